@@ -1,4 +1,6 @@
 # Four nodes: node0 to node2 are Prophet members and stores, node3 is a store only. `make docker` makes the image.
+# This cluster is for show: its shards split at 1,024 bytes, and nodes count as lost within seconds, so that both can be
+# watched. docker/compose.yml is for real use.
 # Each node's HTTP address is its own name; from outside it is at port 8080 to 8083 of this machine.
 # These nodes run in protected mode: without TLS and users, every caller from a private address reads and writes everything. See docs/security.md.
 x-node: &node

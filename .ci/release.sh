@@ -32,10 +32,7 @@ begin matrixkv
 "$static" config default | sed 's|^dir-data = .*|dir-data = "/var/lib/matrixkv"|' >"$dist/$name/matrixkv.toml"
 cp cfg/matrixkv.service "$dist/$name/"
 pack
-cc -O2 -fPIE -c -o "target/static/static-libc.o" .ci/static-libc.c
-RUSTFLAGS=$static_flags cargo rustc "${static_build[@]}" --package matrixkv-sim --bin matrixkv-sim -- \
-    -C "link-args=-Wl,--wrap=dlsym $PWD/target/static/static-libc.o -l:libc.a"
-static=$static-sim
+build_simulator
 begin matrixkv-sim
 cp -r docs/testing/testing-your-store.md docs/testing/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack
@@ -53,7 +50,7 @@ matrixkv-sim-"$version-$host"/matrixkv-sim twice --seeds 1..3 --seconds 10
 (cd "matrixkv-sim-$version-$host" && ./matrixkv-sim chaos --target store.toml --seconds 10 | grep '^seed .*operations')
 for program in matrixkv matrixkv-sim; do
     path=$program-$version-$host/$program
-    [ "$("$path" --version)" = "$program $version" ]
+    [ "$("$path" --version | cut -d' ' -f1,2)" = "$program $version" ]
     ! readelf --wide --program-headers "$path" | grep INTERP || { echo "$program needs libraries of this machine"; exit 1; }
 done
 du -h "$dist"/* | sed "s|$dist/||"

@@ -1,5 +1,5 @@
 /* madsim replaces some functions of libc, and asks dlsym for the real ones. A static program has no dynamic linker to ask, so
- * release.sh links this in place of dlsym (--wrap). glibc's archive has each of these functions under a second name. */
+ * static.sh links this in place of dlsym (--wrap). glibc's archive has each of these functions under a second name. */
 #include <string.h>
 
 #define REAL(public, internal) { extern void internal(void); if (!strcmp(name, #public)) return internal; }

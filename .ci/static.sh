@@ -16,3 +16,10 @@ stripped() {
     strip --strip-debug -o "$1" "$static"
     chmod 0755 "$1"
 }
+# build_simulator: from here on $static is the simulator, built in the same way.
+build_simulator() {
+    cc -O2 -fPIE -c -o "target/static/static-libc.o" .ci/static-libc.c
+    RUSTFLAGS=$static_flags cargo rustc "${static_build[@]}" --package matrixkv-sim --bin matrixkv-sim -- \
+        -C "link-args=-Wl,--wrap=dlsym $PWD/target/static/static-libc.o -l:libc.a"
+    static=$static-sim
+}

@@ -5,24 +5,26 @@ ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
 
 FROM scratch AS prebuilt
-COPY docker/prebuilt/ /usr/local/bin/
-# With /tmp, the default place of the data.
-COPY --chown=10001:10001 docker/rootfs/ /
-# A named volume takes over owner and mode of the folder that it hides: this is why the user can write there.
-COPY --chown=10001:10001 docker/data/ /data/matrixkv/
+COPY docker/prebuilt/bin/ /usr/local/bin/
+COPY --chown=10001:10001 docker/prebuilt/libexec/ /usr/local/libexec/
+# /tmp, and the data folder. A named volume takes over owner and mode of the folder that it hides: this is why the user
+# can write there, and so can root without capabilities.
+COPY --chown=10001:0 docker/prebuilt/folders/ /
 # Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.
-ENV MATRIXKV_RUN_AS=10001:10001
+ENV MATRIXKV_RUN_AS=10001:10001 MATRIXKV_IN_IMAGE=true
 VOLUME /data/matrixkv
-EXPOSE 8080 8081 8082 8083 8084 8085
+EXPOSE 6379 8080 8081 8082 8083 8084 8085
 STOPSIGNAL SIGTERM
+HEALTHCHECK --interval=5s --timeout=5s --start-period=5m CMD ["/usr/local/bin/matrixkv", "ctl", "health"]
 ENTRYPOINT ["/usr/local/bin/matrixkv"]
-CMD ["--addr=0.0.0.0:8080", "--cfg=/etc/cube.toml"]
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
 COPY . .
+ARG MATRIXKV_COMMIT
 RUN cargo build --release --locked --package matrixkv \
-    && objcopy --only-keep-debug target/release/matrixkv matrixkv.debug && strip --strip-debug target/release/matrixkv
+    && objcopy --only-keep-debug target/release/matrixkv matrixkv.debug && strip --strip-debug target/release/matrixkv \
+    && cc -O2 -s -o matrixkv-as-user docker/as-user.c
 
 # The names of functions, for a profiler: `docker build --target debug`, and copy the file out.
 FROM scratch AS debug
@@ -30,10 +32,12 @@ COPY --from=build /source/matrixkv.debug /
 
 FROM ${RUNTIME_IMAGE} AS runtime
 COPY --from=build /source/target/release/matrixkv /usr/local/bin/matrixkv
-COPY --chown=10001:10001 docker/data/ /data/matrixkv/
-ENV MATRIXKV_RUN_AS=10001:10001
+COPY --from=build /source/matrixkv-as-user /usr/local/libexec/matrixkv-as-user
+RUN chown 10001:10001 /usr/local/libexec/matrixkv-as-user && chmod 6755 /usr/local/libexec/matrixkv-as-user \
+    && install -d -o 10001 -g 0 -m 0775 /data/matrixkv
+ENV MATRIXKV_RUN_AS=10001:10001 MATRIXKV_IN_IMAGE=true
 VOLUME /data/matrixkv
-EXPOSE 8080 8081 8082 8083 8084 8085
+EXPOSE 6379 8080 8081 8082 8083 8084 8085
 STOPSIGNAL SIGTERM
+HEALTHCHECK --interval=5s --timeout=5s --start-period=5m CMD ["/usr/local/bin/matrixkv", "ctl", "health"]
 ENTRYPOINT ["/usr/local/bin/matrixkv"]
-CMD ["--addr=0.0.0.0:8080", "--cfg=/etc/cube.toml"]

@@ -1,32 +1,54 @@
 #!/usr/bin/env bash
-# Makes the image `matrixkv`: from source where the base images can be had, else around a static binary that is built
-# here.
+# Makes the image `matrixkv`, or with the argument `sim` the image `matrixkv-sim`: from source where the base images can
+# be had, else around a static binary that is built here. The first way needs only Docker and bash 3.2.
 #   IMAGE=NAME                      another name for the image
 #   BUILD_IMAGE=, RUNTIME_IMAGE=    other base images
 #   PREBUILT=1                      do not look for base images
 set -euo pipefail
 cd "$(dirname "$0")/.."
-image=${IMAGE:-matrixkv}
+case ${1:-} in
+    "") program=matrixkv file=docker/Dockerfile ;;
+    sim) program=matrixkv-sim file=docker/Dockerfile.sim ;;
+    *) echo "usage: $0 [sim]" >&2; exit 2 ;;
+esac
+image=${IMAGE:-$program}
 build_image=${BUILD_IMAGE:-rust:1.95-bookworm}
 runtime_image=${RUNTIME_IMAGE:-debian:bookworm-slim}
-docker version >/dev/null || { echo "docker: no engine answers"; exit 1; }
+docker version >/dev/null || { echo "docker: no engine answers" >&2; exit 1; }
 
-is_to_be_had() { docker image inspect "$1" >/dev/null 2>&1 || timeout 300 docker pull -q "$1" >/dev/null 2>&1; }
+# A pull prints why it fails, and Docker gives up by itself.
+is_to_be_had() { docker image inspect "$1" >/dev/null 2>&1 || docker pull "$1"; }
 
 if [ -z "${PREBUILT:-}" ] && is_to_be_had "$runtime_image" && is_to_be_had "$build_image"; then
     echo "docker: building $image from source on $build_image and $runtime_image"
-    docker build -t "$image" -f docker/Dockerfile \
+    # For `--version`. The build gets no .git, and an unpacked archive has none.
+    commit=
+    if [ -e .git ] && command -v git >/dev/null; then commit=$(git rev-parse --short=8 HEAD) || commit=; fi
+    docker build -t "$image" -f "$file" --build-arg "MATRIXKV_COMMIT=$commit" \
         --build-arg "BUILD_IMAGE=$build_image" --build-arg "RUNTIME_IMAGE=$runtime_image" .
     exit
 fi
 
+if [ "$(uname -s)" != Linux ] || ! command -v cargo >/dev/null; then
+    echo "docker: without $build_image and $runtime_image the build needs Linux with Rust." >&2
+    echo "docker: if a pull has failed, its error is above; BUILD_IMAGE and RUNTIME_IMAGE can name a mirror." >&2
+    exit 1
+fi
 echo "docker: building a static binary here, and $image around it without a base image"
 profile=release
 . .ci/static.sh
-trap 'rm -f docker/prebuilt/matrixkv' EXIT
-stripped docker/prebuilt/matrixkv
-# git keeps no mode of a folder.
-chmod 1777 docker/rootfs/tmp
+root=docker/prebuilt
+trap 'rm -rf $root' EXIT
+mkdir -p $root/bin $root/libexec $root/folders/data/matrixkv $root/folders/tmp
+stripped $root/bin/matrixkv
 echo "docker: the names of its functions, for a profiler, are also in $static.debug"
+if [ $program = matrixkv-sim ]; then
+    build_simulator
+    stripped $root/bin/matrixkv-sim
+fi
+cc -O2 -static -s -o $root/libexec/matrixkv-as-user docker/as-user.c
+chmod 6755 $root/libexec/matrixkv-as-user
+chmod 0775 $root/folders/data $root/folders/data/matrixkv
+chmod 1777 $root/folders/tmp
 # Without BuildKit, which would want to look base images up that this stage does not use.
-DOCKER_BUILDKIT=0 docker build --target prebuilt -t "$image" -f docker/Dockerfile .
+DOCKER_BUILDKIT=0 docker build --target prebuilt -t "$image" -f "$file" .

@@ -1,0 +1,74 @@
+#!/usr/bin/env bash
+# docker/compose.yml under a client that retries: three nodes from variables alone are scaled to five and back, each
+# restarts with a new address, and one loses its volume. The client must see no error, and lose nothing.
+# Exit status 77: no engine answers.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export COMPOSE_PROJECT_NAME=matrixkv-scaling COMPOSE_FILE=docker/compose.yml
+# shellcheck source=docker/cluster.sh
+. docker/cluster.sh
+# shellcheck source=docker/single.sh
+. docker/single.sh
+# shellcheck source=tests/support/writer.sh
+. tests/support/writer.sh
+trap 'kill_writer; remove_labelled; cleanup' EXIT
+fail() {
+    echo "FAILED: $*"
+    "${compose[@]}" logs --tail 15
+    exit 1
+}
+
+ctl() { docker exec "$(container "${asked:-node0}")" matrixkv ctl "$@"; }
+settle() { ctl settled --calm 2 --wait 180; }
+address_of() { inspect "$1" '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}'; }
+has_stores() { [ "$(ctl stores | grep -cw up)" -eq "$1" ]; }
+
+[ -n "${SKIP_BUILD:-}" ] || bash docker/build.sh
+# The founder is the last to start, and the client begins before there is a cluster.
+"${compose[@]}" up -d node2 node1
+begin_writer 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
+"${compose[@]}" up -d
+within 60 "three stores are up" has_stores 3
+for key in k1 k3 k5 k7; do ctl split $key; done
+settle
+
+"${compose[@]}" up -d --scale store=2
+within 60 "five stores are up" has_stores 5
+settle
+mapfile -t stores < <(container store | cut -c 1-12)
+for store in "${stores[@]}"; do ctl drain "$store"; done
+"${compose[@]}" up -d --scale store=0
+for store in "${stores[@]}"; do ctl remove-store "$store"; done
+within 60 "three stores are up" has_stores 3
+settle
+
+# The folders of the removed stores are not taken again.
+"${compose[@]}" up -d --scale store=1
+within 60 "a new store is up" has_stores 4
+settle
+
+for node in node0 node1 node2; do
+    old=$(address_of $node) network=$(inspect $node '{{.HostConfig.NetworkMode}}')
+    within 60 "$node can stop" ctl status --can-stop $node
+    "${compose[@]}" stop $node
+    # Strangers take each free address up to the old one.
+    for _ in 1 2 3 4 5; do
+        stranger=$(docker run -d --label "$prefix" --network "$network" matrixkv)
+        [ "$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$stranger")" != "$old" ] || break
+    done
+    "${compose[@]}" start $node
+    [ "$(address_of $node)" != "$old" ] || fail "$node has kept its address"
+    within 60 "$node is ready at its new address" is_ready "808${node#node}"
+    settle
+done
+
+"${compose[@]}" kill node0
+"${compose[@]}" rm -f node0
+docker volume rm "${COMPOSE_PROJECT_NAME}_node0"
+"${compose[@]}" up -d --scale store=1
+within 120 "the founder is ready with an empty volume" is_ready 8080
+asked=node1 settle
+[ "$(ctl prophet -o json | grep -o '"voter":true' | wc -l)" -eq 3 ] || fail "Prophet lacks a member"
+
+judge_writer ctl scan --all
+echo "the cluster is scaled without an error"
