@@ -1,0 +1,74 @@
+#!/usr/bin/env bash
+# An upgrade from the last release is held open, used, rolled back node by node, done again and finished, while a client
+# writes. The release refuses an incremental backup of this build.
+#   tests/soak/held-upgrade.sh [OLD_SERVER]
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+release=c0d92ee7
+git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the last release, $release"; exit 77; }
+# shellcheck source=tests/support/nodes.sh
+. tests/support/nodes.sh
+# shellcheck source=tests/support/writer.sh
+. tests/support/writer.sh
+trap 'kill_writer; cleanup' EXIT
+new=$binary old=${1:-}
+if [ -z "$old" ]; then
+    mkdir "$work/release"
+    git archive $release | tar -x -C "$work/release"
+    (cd "$work/release" && cargo build --quiet --bin matrixkv --target-dir target)
+    old=$work/release/target/debug/matrixkv
+fi
+all_ctl() { "$new" ctl --node "$all" "$@"; }
+# roll BINARY: restarts the nodes with it, as the upgrade guide says.
+roll() {
+    for node in "${nodes[@]}"; do
+        within 60 "node$node can stop" all_ctl status --can-stop "node$node"
+        stop "$node"
+        binary=$1 start "$node"
+        within 60 "node$node is ready with $1" is_ready "$node"
+        all_ctl settled --calm 0 --wait 120
+    done
+}
+is_final() { grep -q 'no older build opens this data folder' "$work/node$1.log"; }
+has_holders() { [ "$(all_ctl upgrade | grep -cw yes)" -eq "$1" ]; }
+# use ROUND: asks for what new builds store in new ways: long values, transactions, retries, splits and TTLs.
+use() {
+    head -n 2000 "$work/pairs" | sed "s/^/$1/" | all_ctl load -
+    head -c 2000000 /dev/zero | tr '\0' x | curl -fsS -X PUT --data-binary @- "http://$(http 1)/kv/long-$1?ttl=1h"
+    all_ctl split "$1"
+    curl -fsS -H "Idempotency-Key: $1" "http://$(http 2)/txn" \
+        -d '{"then":[{"op":"add","key":"a-count","by":1},{"op":"add","key":"z-count","by":1}]}'
+    all_ctl backup "$work/$1" "${@:2}"
+}
+
+export MATRIXKV_HOLD_UPGRADE=true
+binary=$old start_all
+IFS=, read -ra addresses <<<"$all"
+begin_writer "${addresses[@]}"
+use before
+roll "$new"
+within 60 "all nodes hold the upgrade" has_holders 4
+use held --since "$work/before"
+# Without the hold, the next heartbeats of the stores would make the upgrade final. They come every few seconds.
+for _ in $(seq 30); do
+    has_holders 4 || fail "the hold has ended"
+    sleep 1
+done
+for node in "${nodes[@]}"; do ! is_final "$node" || fail "node$node has raised its folder"; done
+
+roll "$old"
+use back
+if said=$("$old" ctl --node "$all" restore "$work/held" --overwrite 2>&1); then fail "the release restores an increment"; fi
+say "the release refuses an increment: $said"
+
+roll "$new"
+all_ctl upgrade --finish
+for node in "${nodes[@]}"; do within 60 "node$node has raised its folder" is_final "$node"; done
+use final --since "$work/held"
+judge_writer all_ctl scan --all
+[ "$(all_ctl get a-count)$(all_ctl get z-count)" = 44 ] || fail "a transaction is lost"
+for round in before held back final; do
+    [ "$(curl -fsS "http://$(http 3)/kv/long-$round" | wc -c)" -eq 2000000 ] || fail "the long value of '$round' is lost"
+    [ "$(grep -c "^$round" "$work/writer.found")" -eq 2000 ] || fail "rows of '$round' are lost"
+done
+say "the upgrade was held, rolled back and finished"
