@@ -79,7 +79,8 @@ fn the_page_has_no_disaster_without_a_test() {
         "A member of Prophet is lost",
         "Shards have lost their majority",
         "Most disks are lost",
-        "All disks are lost, or keys were deleted by mistake",
+        "Keys were deleted by mistake",
+        "All disks are lost",
         "A volume is restored from a copy",
         "Addresses have changed",
     ];
@@ -292,8 +293,24 @@ fn most_disks_are_lost() {
 }
 
 #[test]
-fn all_disks_are_lost_or_keys_were_deleted_by_mistake() {
-    let [backup, restore] = commands("All disks are lost, or keys were deleted by mistake");
+fn keys_were_deleted_by_mistake() {
+    let [count, restore] = commands("Keys were deleted by mistake");
+    let folder = Folder::new();
+    let (node, copy) = (single(&folder, ""), folder.0.join("copy").display().to_string());
+    ["a/1", "b/1"].iter().for_each(|key| within("it is written", || node.writes(key, "old")));
+    done(&node, &["backup", &copy]);
+    done(&node, &["delete", "a/1"]);
+    within("it is written", || node.writes("b/1", "new"));
+    let run = |command: &str| run(&node, &command.replace("DIR", &copy).replace("PREFIX", "a/"), "");
+    run(count);
+    assert!(node.has_nothing_at("a/1"));
+    run(restore);
+    assert!(node.reads("a/1", "old") && node.reads("b/1", "new"));
+}
+
+#[test]
+fn all_disks_are_lost() {
+    let [backup, restore] = commands("All disks are lost");
     let folder = Folder::new();
     let nodes = cluster(&folder, 3, 3);
     let pair = |n| (format!("{n:03}\t#\\"), format!("a\nb {}", "\u{e9}".repeat(n)));

@@ -155,7 +155,7 @@ fn a_node_without_a_cluster_is_live_but_not_ready() {
     assert_eq!(node.request("GET", "/health", b"").status, 200);
     assert_eq!(node.request("GET", "/ready", b"").status, 503);
     let answer = node.get("k");
-    assert!(answer.status == 503 && answer.body.contains("which users there are"), "{answer:?}");
+    assert!(answer.status == 503 && answer.body.contains("cannot register with Prophet yet"), "{answer:?}");
     node.stop();
 }
 

@@ -13,6 +13,9 @@ const PROPHET_NODE: &str = "prophet.prophet-node = true\n";
 
 /// A valid value other than the default, for each key.
 const OTHER_VALUES: &[(&str, &str)] = &[
+    ("host", r#""node0""#),
+    ("peers", "[\"node0\"]\nhost = \"node0\""),
+    ("bind", "\"0.0.0.0\"\nhost = \"node0\""),
     ("addr-raft", r#""127.0.0.1:1""#),
     ("addr-advertise-raft", r#""node0:2""#),
     ("addr-client", r#""[::1]:3""#),
@@ -20,6 +23,8 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("dir-data", r#""/data""#),
     ("labels", r#"[["zone", "z1"], ["rack", "r1"]]"#),
     ("capacity", r#""2TB""#),
+    ("shutdown-delay", r#""5s""#),
+    ("hold-upgrade", "true"),
     ("redis.addr", r#""127.0.0.1:6379""#),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),

@@ -1,6 +1,7 @@
 //! Tests of the engine, Prophet and the configuration, which need no node.
 
 mod config;
+mod config_sources;
 mod engine;
 #[path = "../support/garble.rs"]
 mod garble;

@@ -77,7 +77,10 @@ impl Connection {
         let authorization = address.rsplit_once('@').map(|(token, _)| format!("Bearer {token}"));
         let address = host_of(address);
         let not_sent = |error: String| RequestError::NotSent(format!("{address}: {error}"));
-        let stream = env.connect(address).await.map_err(|error| not_sent(error.to_string()))?;
+        let stream = env.connect(address).await.map_err(|error| {
+            // The address is named once.
+            not_sent(error.to_string().replace(&format!("cannot connect to {address}"), "cannot connect"))
+        })?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_sent(error.to_string()))?;
         env.spawn("http client", async move {

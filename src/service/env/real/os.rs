@@ -14,7 +14,6 @@ mod linux {
         fs::{Advice, FallocateFlags, fadvise, fallocate},
         io::{ReadWriteFlags, Result, preadv2},
         net::sockopt::set_tcp_user_timeout,
-        process::{Signal, set_parent_process_death_signal},
     };
 
     /// Reads the bytes that are in the system's cache, and never waits for the disk.
@@ -39,7 +38,7 @@ mod linux {
 
     /// This process gets SIGTERM when its parent exits.
     pub fn terminate_with_parent() -> Result<()> {
-        set_parent_process_death_signal(Some(Signal::TERM))
+        rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     }
 }
 

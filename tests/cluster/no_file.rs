@@ -1,0 +1,111 @@
+//! Nodes that start from variables alone, with a list of peers.
+
+use std::{fs, net::TcpStream, process::Command};
+
+use crate::support::{Folder, Node, Plan, asked, ctl, done, next_host, within};
+
+/// A node without a file and without `--addr`.
+fn plan(folder: &Folder, host: &str, peers: &[String], more: &[&'static str]) -> Plan {
+    let plan = Plan::new(&folder.0, host, "", "");
+    let variables = [
+        format!("MATRIXKV_HOST={host}"),
+        format!("MATRIXKV_PEERS={}", peers.join(",")),
+        format!("MATRIXKV_DATA={}", plan.data().display()),
+        "MATRIXKV_CAPACITY=1GB".into(),
+        "MATRIXKV_PROPHET_FOUNDING_WAIT=200ms".into(),
+        "MATRIXKV_PORT=tcp://10.0.0.1:8080".into(),
+    ];
+    let variables = variables.into_iter().map(|variable| &*variable.leak()).chain(more.iter().copied());
+    let launcher = ["env"].into_iter().chain(variables).chain(["sh", "-c", "exec \"$0\" --die-with-parent"]);
+    Plan { launcher: launcher.collect(), ..plan }
+}
+
+fn listening(plan: &Plan) -> Node {
+    let node = plan.start();
+    within("the node listens", || TcpStream::connect(plan.address()).is_ok());
+    node
+}
+
+fn count(node: &Node, path: &str, part: &str) -> usize {
+    asked(node, path).to_string().matches(part).count()
+}
+
+#[test]
+fn peers_found_one_cluster_and_write_once_it_is_replicated() {
+    let (folder, mut hosts) = (Folder::new(), [(); 4].map(|()| next_host()));
+    hosts.sort();
+    let plans = hosts.each_ref().map(|host| plan(&folder, host, &hosts[..3], &[]));
+    let (store, second, first) = (listening(&plans[3]), listening(&plans[1]), listening(&plans[0]));
+    let cause = format!("{}:8084 does not answer", hosts[2]);
+    within("the first names the silent peer", || first.set("k", "v").body.contains(&cause));
+    assert!(!first.log().contains("a new cluster is founded") && store.set("k", "v").status == 503);
+
+    let mut third = listening(&plans[2]);
+    within("a write is acknowledged", || store.writes("k", "v"));
+    assert!(count(&store, "/shards", r#""learner":false"#) >= 3, "{}", asked(&store, "/shards"));
+    assert_eq!(count(&store, "/prophet", r#""voter":true"#), 3);
+    third.wait_until_ready();
+    assert!(done(&third, &["stores"]).contains(&hosts[3]) && !third.log().contains("MATRIXKV_PORT"));
+
+    // The founder has lost its disk, and no other peer answers.
+    let cluster = asked(&third, "/prophet")["cluster-id"].clone();
+    let [second, third] = [second, third].map(Node::kill);
+    fs::remove_dir_all(first.kill().data()).unwrap();
+    let mut first = listening(&plans[0]);
+    within("it names the silent peers", || first.get("k").body.contains(&cause));
+    let _others = [second.start(), third.start()];
+    first.wait_until_ready();
+    within("it has the key", || first.reads("k", "v"));
+    within("it is in the old cluster", || asked(&first, "/prophet")["cluster-id"] == cluster);
+}
+
+#[test]
+fn peers_with_different_lists_found_nothing() {
+    let (folder, mut hosts) = (Folder::new(), [(); 3].map(|()| next_host()));
+    hosts.sort();
+    let first = listening(&plan(&folder, &hosts[0], &hosts[..2], &[]));
+    let _second = listening(&plan(&folder, &hosts[1], &hosts[1..], &[]));
+    within("the lists are named", || ctl(&first, &["status"]).2.contains("has the peers"));
+}
+
+#[test]
+fn a_node_serves_and_is_not_ready_during_its_shutdown_delay() {
+    let (folder, host) = (Folder::new(), [next_host()]);
+    let mut node = plan(&folder, &host[0], &host, &["MATRIXKV_SHUTDOWN_DELAY=1h"]).start();
+    node.wait_until_ready();
+    node.ask_to_stop();
+    within("it is not ready", || node.request("GET", "/ready", b"").body.contains("shutting down"));
+    within("it serves", || node.writes("k", "v") && node.request("GET", "/health", b"").status == 200);
+    assert!(ctl(&node, &["status"]).1.contains("a shutdown has begun"));
+    node.ask_to_stop();
+    assert_eq!(node.exit_status(), Some(1));
+
+    let mut node = plan(&folder, &host[0], &host, &["MATRIXKV_SHUTDOWN_DELAY=100ms"]).start();
+    node.wait_until_ready();
+    node.stop();
+}
+
+#[test]
+fn status_names_a_folder_that_will_not_last() {
+    let (memory, host) = (Folder(format!("/dev/shm/matrixkv-status-{}", std::process::id()).into()), [next_host()]);
+    let mut node = plan(&memory, &host[0], &host, &[]).start();
+    node.wait_until_ready();
+    let notice = format!("NOTICE: the data folder of {} is in memory", host[0]);
+    within("status has the notice", || ctl(&node, &["status"]).1.contains(&notice));
+}
+
+#[test]
+fn the_check_lists_the_source_of_each_value() {
+    let (folder, host) = (Folder::new(), next_host());
+    let output = Command::new(env!("CARGO_BIN_EXE_matrixkv"))
+        .args(["config", "check", "--host", &host])
+        .env("MATRIXKV_DATA", folder.0.join("data"))
+        .output()
+        .unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{printed}");
+    for (key, source) in [("host", "--host"), ("dir-data", "MATRIXKV_DATA"), ("addr-raft", "follows from host")] {
+        let is_listed = |line: &str| line.starts_with(&format!("{key} = ")) && line.ends_with(&format!("# {source}"));
+        assert!(printed.lines().any(is_listed), "{key}: {printed}");
+    }
+}
