@@ -6,7 +6,8 @@ ARG RUNTIME_IMAGE=debian:bookworm-slim
 
 FROM scratch AS prebuilt
 COPY docker/prebuilt/bin/ /usr/local/bin/
-COPY --chown=10001:10001 docker/prebuilt/libexec/ /usr/local/libexec/
+# From an archive, since COPY --chown clears the set-user-ID bit.
+ADD docker/prebuilt/libexec.tar /usr/local/libexec/
 # /tmp, and the data folder. A named volume takes over owner and mode of the folder that it hides: this is why the user
 # can write there, and so can root without capabilities.
 COPY --chown=10001:0 docker/prebuilt/folders/ /

@@ -47,7 +47,7 @@ if [ $program = matrixkv-sim ]; then
     stripped $root/bin/matrixkv-sim
 fi
 cc -O2 -static -s -o $root/libexec/matrixkv-as-user docker/as-user.c
-chmod 6755 $root/libexec/matrixkv-as-user
+tar -cf $root/libexec.tar --owner=10001 --group=10001 --numeric-owner --mode=6755 -C $root/libexec matrixkv-as-user
 chmod 0775 $root/folders/data $root/folders/data/matrixkv
 chmod 1777 $root/folders/tmp
 # Without BuildKit, which would want to look base images up that this stage does not use.

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 # shellcheck source=docker/single.sh
 . docker/single.sh
 servers=()
-trap '[ ${#servers[@]} -eq 0 ] || kill -KILL "${servers[@]}"; remove_labelled' EXIT
+trap '[ ${#servers[@]} -eq 0 ] || { kill -KILL "${servers[@]}" && wait; } 2>/dev/null; remove_labelled' EXIT
 if [ -z "${KUBERNETES:-}" ]; then
     command -v micromamba >/dev/null || { echo "skipped: neither KUBERNETES nor micromamba is there"; exit 77; }
     micromamba create -q -y -p "$work/tools" -c conda-forge kubernetes-server kubernetes-client etcd
@@ -104,9 +104,10 @@ ctl 0 settled --calm 2 --wait 120
 ! docker logs "$prefix-0" 2>&1 | grep MATRIXKV_ || fail "a variable gets a warning"
 
 docker stop "$prefix-0" >/dev/null &
+stopping=$!
 within 5 "a pod that is told to stop is not ready" is_not_ready 0
 [ "$(ctl 0 get k)" = v ] || fail "it does not serve during its shutdown delay"
-wait $!
+wait $stopping
 [ "$(docker inspect -f '{{.State.ExitCode}}' "$prefix-0")" = 0 ] || fail "it did not stop within its grace period"
 docker rm "$prefix-0" >/dev/null
 start 0 a
