@@ -134,8 +134,11 @@ impl<E: Env> Restore<'_, E> {
 
     async fn preview(&self, selection: Option<Selection>) -> Result<End, String> {
         let Restore { env, nodes, backup, keys, args } = self;
-        let (bar, tries) = (file::bar(*keys, "comparing"), tries(args.in_flight, args.give_up));
-        let is_whole = selection.is_none();
+        let (is_whole, tries) = (selection.is_none(), tries(args.in_flight, args.give_up));
+        if !is_whole {
+            Selection::check_cluster(*env, nodes, backup, tries).await?;
+        }
+        let bar = file::bar(*keys, "comparing");
         let preview = selection.unwrap_or_default().preview(*env, nodes, backup, tries, file::counter(&bar)).await;
         bar.finish_and_clear();
         let Preview { missing, different, equal } = preview?;
@@ -147,7 +150,7 @@ impl<E: Env> Restore<'_, E> {
             true => {
                 format!("A restore would add {missing}, replace {different} values, and set all TTLs as in the backup")
             }
-            false if is_whole => "A restore needs an empty cluster, or --overwrite".into(),
+            false if is_whole => "Without --overwrite a restore writes them only if the cluster is empty".into(),
             false => format!("A restore would add {missing}, and replace values only with --overwrite"),
         };
         print_line!(

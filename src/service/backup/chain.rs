@@ -26,7 +26,7 @@ impl Backup {
             let base = match (&later.since, named.next()) {
                 (None, None) => break,
                 (Some(link), None) => find(disk, later, link)?,
-                (Some(link), Some(folder)) => fitting(Backup::open_alone(disk, folder)?, later, link)?,
+                (Some(link), Some(folder)) => fitting(Backup::open_link(disk, folder)?, later, link)?,
                 (None, Some(folder)) => {
                     let (full, other) = (later.folder.display(), folder.display());
                     return Err(format!(
@@ -57,18 +57,18 @@ fn find(disk: &impl Disk, increment: &Backup, link: &Link) -> Result<Backup, Str
     let beside = increment.folder.parent().zip(made_in.file_name()).map(|(parent, name)| parent.join(name));
     let mut first_error = None;
     for folder in beside.as_deref().into_iter().chain([made_in]).filter(|folder| disk.list(folder).is_ok()) {
-        match Backup::open_alone(disk, folder).and_then(|base| fitting(base, increment, link)) {
+        match Backup::open_link(disk, folder).and_then(|base| fitting(base, increment, link)) {
             Ok(base) => return Ok(base),
             Err(error) => _ = first_error.get_or_insert(error),
         }
     }
-    let cause = first_error.unwrap_or_else(|| "it is neither there nor beside the increment".into());
-    Err(format!(
-        "{} is an increment, and needs the backup that was in {:?}: {cause}. Name the folders of the chain, the oldest \
-         first",
-        increment.folder.display(),
-        link.folder
-    ))
+    let cause = first_error.unwrap_or_else(|| {
+        "it is neither there nor beside the increment. Name the folders of the chain, the oldest first; `ctl backup` \
+         takes each earlier one with --since"
+            .into()
+    });
+    let (increment, link) = (increment.folder.display(), &link.folder);
+    Err(format!("{increment} is an increment, and needs the backup that was in {link:?}: {cause}"))
 }
 
 /// `base`, if `increment` builds on it.

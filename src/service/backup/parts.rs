@@ -106,24 +106,47 @@ pub(super) fn read(disk: &impl Disk, path: &Path) -> Result<String, String> {
 }
 
 pub(super) fn damaged(path: &Path) -> String {
-    format!("{} is damaged, or does not follow the file before it; remove it and all after it", path.display())
+    format!("{} is damaged, or does not follow the file before it", path.display())
 }
+
+/// The remedy for a backup that was complete. New files would show another moment, and no increment would fit them.
+const PUT_BACK: &str = "put it back from a copy";
 
 impl Backup {
     /// The complete files in `folder`, without the backups on which they may build. An error names a damaged file.
     pub(super) fn open_alone(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        let backup = Backup::begun(disk, folder)?;
-        let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
-        let why = match backup.files.len() {
-            _ if backup.is_complete() => return Ok(backup),
-            0 => format!("{} has no backup", folder.display()),
-            _ => format!("the backup in {0} is not complete: `ctl backup {0}{since}` completes it", folder.display()),
-        };
-        Err(why)
+        Backup::open_whole(disk, folder, |backup| {
+            let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
+            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", folder.display())
+        })
     }
 
-    /// The part of a backup that `folder` has.
+    /// As [`Self::open_alone`] for a backup on which an increment builds. It cannot have been interrupted.
+    pub(super) fn open_link(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
+        Backup::open_whole(disk, folder, |_| String::new())
+    }
+
+    fn open_whole(disk: &impl Disk, folder: &Path, other_remedy: impl Fn(&Backup) -> String) -> Result<Backup, String> {
+        let backup = Backup::read_files(disk, folder, PUT_BACK)?;
+        let (shown, next) = (folder.display(), backup.next_path(backup.extension()));
+        match backup.files.len() {
+            _ if backup.is_complete() => Ok(backup),
+            0 => Err(format!("{shown} has no backup")),
+            _ => Err(format!(
+                "the backup in {shown} is not complete: {} is missing; {PUT_BACK}{}",
+                next.display(),
+                other_remedy(&backup)
+            )),
+        }
+    }
+
+    /// The part of a backup that `folder` has, in order to continue it.
     pub(super) fn begun(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
+        Backup::read_files(disk, folder, "put it back, or remove it and all after it")
+    }
+
+    /// The `remedy` is for a file that is missing or damaged.
+    fn read_files(disk: &impl Disk, folder: &Path, remedy: &str) -> Result<Backup, String> {
         let mut backup = Backup { folder: folder.into(), ..Backup::default() };
         let names = disk.list(folder).map_err(|error| error.to_string())?;
         let parts: Vec<_> = names.iter().filter_map(|name| Some((name, extension_of(name)?))).collect();
@@ -136,12 +159,12 @@ impl Backup {
         for (name, extension) in parts {
             let (path, expected) = (folder.join(name), backup.next_path(extension));
             if path > expected && !backup.is_complete() {
-                let (missing, next) = (expected.display(), path.display());
-                return Err(format!("{missing} is missing; put it back, or remove {next} and all after it"));
+                return Err(format!("{} is missing before {}; {remedy}", expected.display(), path.display()));
             }
             let is_next = path == expected && !backup.is_complete();
-            if !is_next || backup.add(&read(disk, &path)?).is_none() || backup.extension() != extension {
-                return Err(damaged(&path));
+            let text = String::from_utf8(disk.read(&path).map_err(|error| error.to_string())?).unwrap_or_default();
+            if !is_next || backup.add(&text).is_none() || backup.extension() != extension {
+                return Err(format!("{}; {remedy}", damaged(&path)));
             }
             backup.files.push(path);
         }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 
 use super::{
     load::{Sums, Tries, load_unless_present},
-    nodes::Nodes,
+    nodes::{Nodes, parse},
     pairs::Pairs,
     parts::Backup,
     rows::Rows,
@@ -77,6 +77,11 @@ impl Selection {
         Ok(count)
     }
 
+    /// Fails if [`Self::restore`] would refuse this cluster.
+    pub async fn check_cluster<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> Result<(), String> {
+        demand_protection(Nodes::new(env, nodes, 0), backup, tries.give_up).await
+    }
+
     /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
     pub async fn restore<E: Env>(
         &self,
@@ -87,7 +92,7 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<Sums, String> {
-        demand_protection(Nodes::new(env, nodes, 0), backup, tries.give_up).await?;
+        Selection::check_cluster(env, nodes, backup, tries).await?;
         let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
         while !sums.has_given_up
             && let Some(pairs) = self.batch(&mut rows)?
@@ -139,8 +144,12 @@ async fn demand_protection<E: Env>(mut nodes: Nodes<E>, backup: &Backup, timeout
         // A cluster that cannot be reached is reported once, and not for each key.
         return nodes.insist("GET", "/health", &[], timeout).await.map(drop);
     }
-    let Prophet { cluster_id, .. } = nodes.get("/prophet", timeout).await?;
-    if backup.cluster != Some(cluster_id) && nodes.get::<Users>("/users", timeout).await?.users.is_empty() {
+    let users = nodes.insist("GET", "/users", &[], timeout).await?;
+    // Only a cluster with users refuses one of them, who may still write these keys.
+    if users.status == 403 || !parse::<Users>(&users)?.users.is_empty() {
+        return Ok(());
+    }
+    if backup.cluster != Some(nodes.get::<Prophet>("/prophet", timeout).await?.cluster_id) {
         let why = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
                    an administrator first (`ctl user add NAME --role admin`)";
         return Err(why.into());
