@@ -161,6 +161,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.parts.address_book.lock().expect("no holder panics").follow(&orders);
                     self.learn_version(orders.version).await?;
                     self.parts.check_policy(&orders);
+                    self.parts.router.hear_of_stores(&orders.stores);
                     self.parts.router.upgrade().hear(&orders.stores);
                     self.raise_folder(orders.folder).await?;
                     self.parts.inboxes.to_store(store::Input::StoreOrders(orders));

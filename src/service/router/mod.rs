@@ -114,6 +114,8 @@ struct State {
     has_company: bool,
     /// The time of Prophet's last answer.
     prophet_heard: Option<Instant>,
+    /// Whether Prophet has last said that it hears no other store.
+    are_others_silent: bool,
     /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
     followers_behind: BTreeMap<ShardId, Instant>,
     rotation: Rotation,
@@ -279,7 +281,9 @@ impl<E: Env> Router<E> {
             return Ok(());
         }
         let why = format!("this request needs {version}, and the cluster has {}", known.0);
-        Err(Failure::NotNow(format!("{why}; it rises when all nodes run a newer build")))
+        Err(Failure::NotNow(format!(
+            "{why}; it rises when all nodes run a newer build, and none holds the upgrade open"
+        )))
     }
 
     /// `raft.max-entry-bytes` of this node.

@@ -13,7 +13,7 @@ use super::{Router, lock};
 use crate::{
     env::{Env, within},
     types::ShardRoute,
-    wire::Op,
+    wire::{Op, StoreInfo},
 };
 
 /// The time for a read that shows that the node serves. A load balancer often waits for one second.
@@ -126,10 +126,18 @@ impl<E: Env> Router<E> {
         let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
         let state = lock(&self.state);
         if state.local.is_empty() {
-            is_prophet_silent
+            // Prophet's only voter may be on this node, and answers it in any partition.
+            is_prophet_silent || state.are_others_silent
         } else {
             state.local.values().all(|route| route.leader.is_none())
         }
+    }
+
+    /// Prophet has answered a heartbeat with these stores.
+    pub(crate) fn hear_of_stores(&self, stores: &[StoreInfo]) {
+        let mut state = lock(&self.state);
+        let mut others = stores.iter().filter(|store| store.id != state.store && !store.state.is_gone()).peekable();
+        state.are_others_silent = others.peek().is_some() && others.all(StoreInfo::is_silent);
     }
 
     /// The least time that a follower waits for its leader.
