@@ -64,6 +64,11 @@ impl StoreInfo {
     /// The label of a node that an administrator has asked to finish the upgrade to this version.
     pub const FINISHES: &str = "matrixkv-finishes-upgrade";
 
+    /// The labels of its configuration, without those of an upgrade.
+    pub fn configured_labels(&self) -> impl Iterator<Item = &(String, String)> {
+        self.labels.iter().filter(|(name, _)| name != Self::HOLDS && name != Self::FINISHES)
+    }
+
     /// The version in the label `name`.
     pub fn labelled_version(&self, name: &str) -> Option<ClusterVersion> {
         let (_, value) = self.labels.iter().find(|(label, _)| label == name)?;

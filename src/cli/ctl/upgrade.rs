@@ -16,6 +16,8 @@ use crate::{
 };
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
+/// A node that runs hears of the command and answers within a few heartbeats.
+const NAME_EVERY: Duration = Duration::from_secs(30);
 
 pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> End {
     report(ask(env, nodes, "GET", "/upgrade", &[]).await)
@@ -24,13 +26,18 @@ pub(super) async fn show<E: Env>(env: &E, nodes: &[String]) -> End {
 /// The command is repeated, since the asked node keeps it only in memory.
 pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration) -> End {
     let (body, deadline) = (show::json(UpgradeCommand::Finish {}), env.now() + timeout);
-    let mut has_begun = false;
+    let (mut has_begun, mut name_at) = (false, env.now());
     loop {
         let answer = ask(env, nodes, "POST", "/upgrade", body.as_bytes()).await;
         let goes_on = match &answer {
             Ok(Answer { status: 200, body, .. }) => {
                 has_begun = true;
-                decode(body).is_ok_and(|upgrade: Upgrade| upgrade.cluster_version < upgrade.newest_version)
+                let open = decode(body).ok().filter(|upgrade: &Upgrade| upgrade.finishing);
+                if let Some(upgrade) = open.as_ref().filter(|_| env.now() >= name_at) {
+                    name_awaited(upgrade);
+                    name_at = env.now() + NAME_EVERY;
+                }
+                open.is_some()
             }
             Ok(Answer { status, .. }) => *status == 503,
             Err(_) => has_begun,
@@ -50,6 +57,16 @@ pub(super) async fn finish<E: Env>(env: &E, nodes: &[String], timeout: Duration)
     }
 }
 
+fn name_awaited(upgrade: &Upgrade) {
+    let awaited = upgrade.nodes.iter().filter(|node| node.holds || node.folder < upgrade.newest_version);
+    let (holding, others): (Vec<_>, Vec<_>) = awaited.partition(|node| node.holds);
+    let names: Vec<_> =
+        if holding.is_empty() { others } else { holding }.iter().map(|node| printable(&node.name)).collect();
+    if !names.is_empty() {
+        eprintln!("matrixkv: the upgrade goes on even if this command ends, and waits for {}", names.join(", "));
+    }
+}
+
 fn report(answer: Result<Answer, RequestError>) -> End {
     if matches!(answer, Ok(Answer { status: 404, .. })) {
         return refused("the node that was asked runs an older build; ask one that is upgraded");
@@ -57,11 +74,13 @@ fn report(answer: Result<Answer, RequestError>) -> End {
     print_answer(answer, versions)
 }
 
-fn versions(Upgrade { cluster_version, newest_version, nodes, .. }: Upgrade) -> Shown {
+fn versions(Upgrade { cluster_version, newest_version, finishing, nodes, .. }: Upgrade) -> Shown {
     let state = if cluster_version >= newest_version {
         "no upgrade is under way".to_owned()
+    } else if finishing || nodes.iter().all(|node| !node.holds && node.build == newest_version) {
+        format!("the upgrade to version {newest_version} is being finished, so do not roll a node back")
     } else if nodes.iter().any(|node| node.folder > cluster_version) {
-        format!("the upgrade to version {newest_version} is being finished, and cannot be rolled back")
+        format!("the upgrade to version {newest_version} has raised some folders, and cannot be rolled back")
     } else if nodes.iter().any(|node| node.holds) {
         format!("the upgrade to version {newest_version} is held open, and each node can be rolled back")
     } else {

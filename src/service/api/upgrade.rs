@@ -20,6 +20,8 @@ pub struct Upgrade {
     pub cluster_version: u16,
     /// The newest version that any node's build knows.
     pub newest_version: u16,
+    /// Whether an administrator has told the nodes to finish the upgrade.
+    pub finishing: bool,
     /// Each store in use, by its last heartbeat.
     pub nodes: Vec<UpgradedNode>,
     /// Empty.

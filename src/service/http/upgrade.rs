@@ -23,7 +23,7 @@ pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
 pub(super) async fn finish<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let finished = async {
         let UpgradeCommand::Finish {} = read(&front, body).await?;
-        let upgrade = versions(&front).await?;
+        let mut upgrade = versions(&front).await?;
         // The end of the holds would make the upgrade final at the restart of that node, without anyone asking.
         let older = upgrade.nodes.iter().filter(|node| node.build < upgrade.newest_version);
         let older: Vec<_> = older.map(|node| node.name.as_str()).collect();
@@ -34,6 +34,7 @@ pub(super) async fn finish<E: Env>(Authorized(front): Authorized<E>, body: Body)
         if upgrade.cluster_version < upgrade.newest_version {
             front.audit(&"finish the upgrade");
             front.router.upgrade().finish();
+            upgrade.finishing = true;
         }
         Ok(upgrade)
     };
@@ -58,5 +59,8 @@ async fn versions<E: Env>(front: &Front<E>) -> Result<Upgrade, ApiError> {
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
     let newest_version = nodes.iter().map(|node| node.build).fold(front.router.upgrade().build().0, u16::max);
-    Ok(Upgrade { cluster_version: version.0, newest_version, nodes, error: String::new() })
+    let asks = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES).is_some() && !store.state.is_gone();
+    let is_asked = front.router.upgrade().is_finishing() || status.stores.iter().any(asks);
+    let finishing = is_asked && version.0 < newest_version;
+    Ok(Upgrade { cluster_version: version.0, newest_version, finishing, nodes, error: String::new() })
 }

@@ -52,6 +52,11 @@ impl Upgrade {
         lock(&self.0).phase = Phase::Finishing;
     }
 
+    /// Whether an administrator has asked this node to finish the upgrade.
+    pub fn is_finishing(&self) -> bool {
+        lock(&self.0).phase == Phase::Finishing
+    }
+
     /// Adapts this node's heartbeat, in a cluster that has `version`.
     pub fn mark(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let State { build, phase } = *lock(&self.0);
