@@ -102,6 +102,13 @@ impl Look<'_> {
         self.world.truth().is_calm_since(self.began)
     }
 
+    /// Whether Prophet's leader may still lack the first heartbeats of shards. It hands over in a calm cluster too, if
+    /// an administrator keeps leaders off its node.
+    fn is_prophet_new(&self) -> bool {
+        let elected_by = self.began.saturating_sub(2 * self.world.knobs().shard_heartbeat);
+        !self.world.truth().rivals.is_current_since(elected_by)
+    }
+
     fn explain_path(&self) -> String {
         let shards = self.world.record().observer.descriptors();
         let place = (self.began.as_micros() as usize).checked_rem(shards.len());
@@ -120,6 +127,7 @@ impl Look<'_> {
             ("/explain", Some(400)) => {
                 demand(view["error"].as_str().is_some_and(|why| why.contains("shard")), "no reason")
             }
+            ("/explain", Some(503)) if self.is_prophet_new() && text.contains("no leader that Prophet knows") => Ok(()),
             (_, Some(503)) => demand(!self.is_calm() && view["error"] != "", "only faults are a reason to refuse"),
             (_, Some(status)) if status != 200 => Err("the request is valid".into()),
             ("/status", _) => status(&view),
