@@ -38,6 +38,7 @@ fn peers_found_one_cluster_and_write_once_it_is_replicated() {
     let (store, second, first) = (listening(&plans[3]), listening(&plans[1]), listening(&plans[0]));
     let cause = format!("{}:8084 does not answer", hosts[2]);
     within("the first names the silent peer", || first.set("k", "v").body.contains(&cause));
+    within("so does /ready", || first.request("GET", "/ready", b"").body.contains(&cause));
     assert!(!first.log().contains("a new cluster is founded") && store.set("k", "v").status == 503);
 
     let mut third = listening(&plans[2]);

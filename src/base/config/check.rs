@@ -158,7 +158,7 @@ fn check_hosts(config: &Config) -> Result<(), Fault> {
         }
     }
     if let Some([twice, _]) = config.peers.array_windows().find(|[one, next]| one == next) {
-        return Err(("peers", quoted(twice), "each host once".into()));
+        return Err(("peers", quoted(twice), "each host once, in upper or lower case".into()));
     }
     let is_listed = config.host.as_ref().is_some_and(|host| config.peers.contains(host));
     if !config.peers.is_empty() && is_listed != config.prophet.prophet_node {

@@ -117,6 +117,7 @@ impl Kind {
         match self {
             Self::Labels => "NAME=VALUE, several with commas, each name once".into(),
             Self::Urls | Self::Names | Self::AscendingKeys => format!("{self}, with commas between them"),
+            Self::Duration(..) => format!("{self}, with its unit"),
             _ => self.to_string(),
         }
     }

@@ -55,6 +55,11 @@ pub(super) fn doubt(name: &str, value: &str) -> Option<Warning> {
     let meant = variables().filter(is_near).min_by_key(|known| strsim::osa_distance(name, known));
     let (file, key) = ("the environment".to_owned(), name.escape_debug().to_string());
     Some(match meant {
+        _ if matches!(rest, "ADDR" | "PORT") => Warning::Ambiguous {
+            file,
+            key,
+            why: "unknown variable, ignored; the flag --addr sets the HTTP address".into(),
+        },
         Some(meant) => {
             Warning::Ambiguous { file, key, why: format!("unknown variable, ignored; did you mean {meant}?") }
         }

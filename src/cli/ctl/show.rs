@@ -75,6 +75,7 @@ impl Names {
 /// `/status`: one line if the cluster is healthy, otherwise a paragraph for each problem.
 pub(super) fn status(Status { healthy, stores, shards, replicas, problems, .. }: Status) -> Shown {
     let state = if healthy { "healthy" } else { "NOT healthy" };
+    let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
     let mut lines = vec![format!(
         "The cluster is {state} (stores in use: {stores}, shards: {shards}, replicas wanted: {replicas})"
     )];

@@ -232,8 +232,17 @@ impl Observed {
             )
         } else if missing.iter().all(has_new_folder) {
             let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
+            // Without Prophet this node may know an old set of replicas, and the newer ones may be on any store.
+            let is_stale = matches!(self.leader, Leader::Silent(_));
+            let others =
+                self.stores.iter().filter(|(id, store)| store.contact != Contact::Answers && !missing.contains(id));
+            let others: BTreeSet<_> = others.map(|(id, _)| *id).filter(|_| is_stale).collect();
+            let first = match others.is_empty() {
+                true => String::new(),
+                false => format!("first start {}, which may have newer replicas. Then ", self.names(&others)),
+            };
             recover = format!(
-                "start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
+                "{first}start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
                  `matrixkv ctl recover {numbers}`, as in docs/disasters.md"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
@@ -356,6 +365,9 @@ impl Observed {
             });
         }
         let (severity, under_way) = match (&self.leader, store.info.state) {
+            (Leader::Silent(_), _) if replicas == 0 => {
+                (Severity::Notice, "this node knows of no replica there, but only Prophet would know of all".into())
+            }
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
             (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down) => (Severity::Risk, replaced),
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),

@@ -31,7 +31,9 @@ impl Prophet {
         };
         let needed = ClusterSettings::since(&key);
         if self.meta()?.version() < needed {
-            let why = format!("{key} needs {needed}; it rises when all nodes run a newer build");
+            let why = format!(
+                "{key} needs {needed}; it rises when all nodes run a newer build, and none holds the upgrade open"
+            );
             return Some(ProphetReply::Refused(why));
         }
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;

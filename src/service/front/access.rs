@@ -19,8 +19,7 @@ use crate::{
     wire::Op,
 };
 
-const IF_IT_LASTS: &str = "If this lasts, ask another node; if its log says that it has set damaged files aside, see \
-    docs/disasters.md";
+const IF_IT_LASTS: &str = "If this lasts, ask another node, and read the log of this one";
 
 /// The users that a node knows.
 pub struct Access {
@@ -93,6 +92,11 @@ impl Access {
     /// Clients get this reason while the node has not joined its cluster.
     pub fn explain_wait(&self, why: &str) {
         *self.wait.write().expect("no holder panics") = why.into();
+    }
+
+    /// That reason, until the node has joined.
+    pub fn reason_to_wait(&self) -> Option<Arc<str>> {
+        self.known().is_none().then(|| self.wait.read().expect("no holder panics").clone())
     }
 
     /// Takes over the users of the cluster.

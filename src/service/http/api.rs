@@ -220,6 +220,9 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
         Err(error) => return plain_error(&error),
     };
     let mut checks = front.router.checks();
+    if let Some((trouble, why)) = checks[0].trouble.as_mut().zip(front.access.reason_to_wait()) {
+        *trouble += &format!(": {why}");
+    }
     if checks.iter().all(|check| !check.is_needed || check.trouble.is_none()) {
         checks.push(front.router.check_service().await);
     }

@@ -34,7 +34,8 @@ pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
 
 async fn answer<E: Env>(front: &Front<E>, request: DiskRequest) -> Response {
     if front.router.lacks(ClusterVersion::REPAIRS) {
-        return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /verify"));
+        let why = "some nodes run a build without /verify, or hold the upgrade open";
+        return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", why));
     }
     if !front.router.knows(ClusterVersion::REPAIRS) {
         return refused(&Failure::NotNow("this node has not heard of Prophet yet".into()));

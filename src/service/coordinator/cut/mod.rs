@@ -135,7 +135,8 @@ impl<E: Env> CutCoordinator<E> {
         }
         let (paused, late) = paused_and_late(all, replies);
         // A longer pause would not bring a store back that answers nothing.
-        let is_short = late.iter().any(|address| !self.router.is_silent_at(address));
+        let silent: Vec<_> = late.iter().filter(|address| self.router.is_silent_at(address)).cloned().collect();
+        let is_short = silent.len() < late.len();
         self.send_step(late, cut, CutStep::End);
         let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
         if !pieces.cover(needed) {
@@ -143,7 +144,10 @@ impl<E: Env> CutCoordinator<E> {
             if is_short {
                 *pause = (*pause * PAUSE_GROWTH).min(self.pause_max);
             }
-            return Err("a shard has no leader, or it or its store needs more than limits.cut-pause-max".into());
+            return Err(match is_short || silent.is_empty() {
+                true => "a shard has no leader, or it or its store needs more than limits.cut-pause-max".into(),
+                false => format!("a shard has no leader, and the stores at {} do not answer", silent.join(", ")),
+            });
         }
         lock(&self.known).insert(cut, pieces, self.router.env().now());
         Ok(cut)
