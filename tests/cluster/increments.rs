@@ -54,12 +54,12 @@ fn a_chain_restores_exactly_and_a_broken_one_not_at_all() {
     assert!(verify().status.success());
     let file = format!("{full}/000001.rows");
     fs::write(&file, fs::read_to_string(&file).unwrap().replace("first", "fyrst")).unwrap();
-    let said = String::from_utf8(verify().stderr).unwrap();
-    assert!(said.contains("000001.rows is damaged") && !said.contains("remove"), "{said}");
+    let error = String::from_utf8(verify().stderr).unwrap();
+    assert!(error.contains("000001.rows is damaged") && !error.contains("remove"), "{error}");
     // To complete this link would replace its files, and the second increment would fit nothing.
     fs::remove_file(format!("{first}/000002.changes")).unwrap();
-    let said = String::from_utf8(verify().stderr).unwrap();
-    assert!(said.contains("000002.changes is missing; put it back") && !said.contains("completes"), "{said}");
+    let error = String::from_utf8(verify().stderr).unwrap();
+    assert!(error.contains("000002.changes is missing; put it back") && !error.contains("completes"), "{error}");
 }
 
 #[test]
