@@ -29,6 +29,7 @@ has_stores() { [ "$(ctl stores | grep -cw up)" -eq "$1" ]; }
 begin_writer 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
 "${compose[@]}" up -d
 within 60 "three stores are up" has_stores 3
+within 60 "the cluster is replicated" is_ready 8080
 for key in k1 k3 k5 k7; do ctl split $key; done
 settle
 
