@@ -76,6 +76,11 @@ impl Prophet {
 
     /// A member knows no leader. The leader calls it back, so a follower forwards this once.
     pub(super) fn called(&mut self, from: Box<MemberInfo>, is_passed_on: bool) {
+        // A learner asks for no votes, so these calls are all that the others hear of it.
+        let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
+        if removed.is_some_and(|removed| removed.node == from.node) {
+            return self.next_ready.send_before_commit.push(Send::Removed { address: from.peer_address, id: from.id });
+        }
         self.hear_member((*from).clone());
         let leader = self.group.status().leader;
         if is_passed_on || self.group.leads() || leader == from.id {
