@@ -455,6 +455,11 @@ impl Knobs {
         self.has_peers && !self.old_builds
     }
 
+    /// The time for which a node goes on as usual after it is asked to stop.
+    pub fn shutdown_delay(&self) -> Duration {
+        if self.uses_peers() { Duration::from_millis(100) } else { Duration::ZERO }
+    }
+
     /// Whether there is an upgrade, and the nodes hold it open.
     pub fn is_upgrade_held(&self) -> bool {
         self.holds_upgrade && self.old_builds

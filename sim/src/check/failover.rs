@@ -37,7 +37,7 @@ pub fn election_bound(knobs: &Knobs, fault: LastFault, shard: ShardId, voters: u
     let is_fast = fault == LastFault::Stop || fault == LastFault::Kill && shard != ShardId::METADATA;
     let first = match fault {
         // The leader needs a follower that has answered a heartbeat lately.
-        LastFault::Stop => knobs.tick * (knobs.heartbeat_ticks as u32 + 1),
+        LastFault::Stop => knobs.shutdown_delay() + knobs.tick * (knobs.heartbeat_ticks as u32 + 1),
         LastFault::Kill if is_fast => LOOK + turns,
         // The voter with the longest log may ask while the others still trust their leader, and must time out again.
         // Prophet's group waits like this after a kill too, since data do not need it.

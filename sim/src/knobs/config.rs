@@ -29,7 +29,8 @@ impl Knobs {
         // The order of the list does not matter.
         let mut peers: Vec<_> = (0..self.prophet_nodes).map(|member| place(member).host).collect();
         peers.rotate_left(node % self.prophet_nodes);
-        format!("host = {:?}\npeers = {peers:?}\nshutdown-delay = \"100ms\"\n", place(node).host)
+        let delay = self.shutdown_delay().as_millis();
+        format!("host = {:?}\npeers = {peers:?}\nshutdown-delay = \"{delay}ms\"\n", place(node).host)
     }
 
     /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`

@@ -106,9 +106,11 @@ async fn judge<G: Cluster>(
 /// All keys, ascending.
 async fn scan<G: Cluster>(client: &Client<G>, node: usize) -> Result<Vec<Bytes>, String> {
     let program = Program::with_env(client.env.clone(), [client.cluster.client_address(node)]);
+    // The time for all pages is fixed, so their number must not grow with the keys.
+    let rows = 30 + client.cluster.knobs().bulk_keys / 8;
     let (mut keys, mut next) = (Vec::new(), Some(Bytes::new()));
     while let Some(start) = next {
-        let page = program.scan(start, 30).await.map_err(|failure| failure.to_string())?;
+        let page = program.scan(start, rows).await.map_err(|failure| failure.to_string())?;
         keys.extend(page.rows.into_iter().map(|(key, _)| key));
         next = page.next;
     }

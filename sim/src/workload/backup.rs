@@ -120,7 +120,11 @@ async fn copy(
             Some(Ok(copied)) => return Some(copied.backup),
             Some(Err(why)) if world.truth().is_calm_since(began) => return wrong(world, format!("fails: {why}")),
             Some(Err(_)) => world.sleep(BACK_OFF.1).await,
-            None => world.record().count("backups interrupted", 1),
+            // The interruption may come after the last file, while the cut is ended.
+            None => match Backup::open(env.disk(), Path::new(folder)) {
+                Ok(complete) => return Some(complete),
+                Err(_) => world.record().count("backups interrupted", 1),
+            },
         }
     }
 }
