@@ -43,8 +43,8 @@ fn each_task_is_done_with_the_commands_of_its_page() {
     let (mut run, removed) = (BTreeSet::new(), store_of(&nodes[3]));
     for command in commands() {
         let mut text = command.replace("DATA", left.data().to_str().unwrap());
-        if text.contains("SHARD STORE") {
-            // Otherwise Prophet may move the replica that the command is about.
+        if text.contains("SHARD STORE") || text.ends_with("ctl verify") {
+            // Otherwise Prophet may move the replica that the command is about, or still replace the removed one.
             done(&nodes[0], &["settled"]);
         }
         if text.contains(" STORE") {
