@@ -194,6 +194,10 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
             return plain_error(&ApiError::bad("", format!("the body is not a command: {}", cause(&body, &error))));
         }
     };
+    // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
+    if let (Admin::RemoveMember { .. }, Err(failure)) = (&admin, front.router.gate().pass_write()) {
+        return refused(&failure);
+    }
     let request = AdminRequest::from(admin);
     front.audit(&request);
     match front.router.ask_prophet_for(ProphetRequest::Admin(request)).await {
