@@ -4,7 +4,7 @@
 use super::{Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, operator::Kind, scheduler};
 use crate::{
     health::Contact,
-    types::{Peer, PeerRole, ShardId, StoreId},
+    types::{KeyRange, Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, StoreState},
 };
 
@@ -258,7 +258,11 @@ impl Prophet {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let heard = self.view.load(store).replicas;
+        // The new half of a split may report later than the old one, and has replicas on the same stores.
+        let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
+        let may_hold_more = self.may_run(store) && !KeyRange::all().without(ranges).is_empty();
         match known.max(heard) {
+            0 if may_hold_more => Err(format!("a new shard has not reported yet, and may have a replica on {store}")),
             0 => Ok(()),
             held => Err(format!("{store} holds {held} replicas; drain it first")),
         }
