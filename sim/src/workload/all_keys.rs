@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::{client::Client as Program, types::Rng};
+use matrixkv::{client::Client as Program, env::within, types::Rng};
 
 use super::{
     client::{BACK_OFF, Client},
@@ -21,6 +21,9 @@ use crate::{
 /// The share of runs that end with `FLUSHDB`. In the others the rows stay for the last comparison of the replicas.
 const FLUSHING: f64 = 0.3;
 
+/// The pages in a few passes over the keys of all workloads, where each has a row or two.
+const TINY_PAGES_MAX: u32 = 500;
+
 /// Judges these commands as client `number`, trying again until `until`. Fails with the one that is not served.
 pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
@@ -29,7 +32,15 @@ pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Durati
         rng.chance(FLUSHING).then(|| pick(&mut rng, &["FLUSHDB", "FLUSHALL", "FLUSHDB ASYNC", "FLUSHALL SYNC"]));
     loop {
         let node = pick(&mut rng, &cluster.nodes_up());
-        let judged = client.in_time_for_all_shards(judge(&client, node, flush, &mut rng)).await;
+        // A store that answers with a row or two takes a round trip for each of them.
+        let trips = if cluster.knobs().thresholds.contains_key("store-page-bytes") { TINY_PAGES_MAX } else { 0 };
+        let judged = {
+            let mut judging = std::pin::pin!(judge(&client, node, flush, &mut rng));
+            match client.in_time_for_all_shards(&mut judging).await {
+                None if trips > 0 => within(&client.env, cluster.knobs().latency_max() * 2 * trips, judging).await,
+                judged => judged,
+            }
+        };
         match judged.unwrap_or_else(|| Err("no answer in time".into())) {
             Ok(Some(wrong)) => {
                 cluster.record().violation(Invariant::Answer, cluster.now(), format!("node{node}: {wrong}"))

@@ -25,9 +25,6 @@ use crate::{
 /// How much longer than the request deadline a client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The pages in a few passes over the keys of all workloads, where each has a row or two.
-const TINY_PAGES_MAX: u32 = 500;
-
 /// How much later than the node's own limit an answer may arrive: the way of request and answer, with a lost piece.
 const TRAVEL_MAX: Duration = Duration::from_secs(1);
 
@@ -288,11 +285,7 @@ impl<G: Cluster> Client<G> {
     /// The same for requests that ask each shard in turn.
     pub async fn in_time_for_all_shards<T>(&self, answer: impl Future<Output = T>) -> Option<T> {
         let shards = self.cluster.record().observer.shards() as u32;
-        let knobs = self.cluster.knobs();
-        // A store that answers with a row or two takes a round trip for each of them.
-        let trips = if knobs.thresholds.contains_key("store-page-bytes") { TINY_PAGES_MAX } else { 0 };
-        let for_pages = knobs.latency_max() * 2 * trips;
-        within(&self.env, knobs.request_deadline + PATIENCE + PATIENCE / 4 * shards + for_pages, answer).await
+        within(&self.env, self.cluster.knobs().request_deadline + PATIENCE + PATIENCE / 4 * shards, answer).await
     }
 
     async fn try_to_send(
