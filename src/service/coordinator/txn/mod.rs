@@ -17,12 +17,13 @@ use active::ActiveTries;
 use bytes::Bytes;
 use overdue::{OverdueLocks, Target};
 pub(crate) use settle::SHARDS_AT_ONCE;
-use settle::{End, Ends, Settler};
+use settle::{End, Ends, Settler, starts_ttl};
 use stalls::{SHARD_TIMEOUT, Stalls};
+use tokio::sync::oneshot;
 
 use crate::{
     client::Failure,
-    env::{Channel, Env},
+    env::{Channel, Env, within},
     planted::{Bug, planted},
     probe::probe,
     router::{Router, lock, txn::unexpected},
@@ -122,7 +123,11 @@ impl<E: Env> TxnCoordinator<E> {
         match answer? {
             (TxnAnswer::Decided { settled, has_anchor }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
-                own.end(End::Settle(settlements, has_anchor));
+                if starts_ttl(&settlements) {
+                    self.await_secondaries(own, settlements, deadline).await;
+                } else {
+                    own.end(End::Settle(settlements, has_anchor));
+                }
                 Ok(Decision::Committed)
             }
             (TxnAnswer::NoAnchor, may_be_done) => {
@@ -140,6 +145,18 @@ impl<E: Env> TxnCoordinator<E> {
                 Err(unexpected())
             }
         }
+    }
+
+    /// Ends a committed try, and waits for its secondary writes. A TTL starts when its shard gets the write, so with an
+    /// earlier answer the key would outlive the TTL that the client counts from that answer.
+    async fn await_secondaries(&self, mut own: Try, settlements: Settlements, deadline: Instant) {
+        probe!("the answer to a transaction waits for a secondary key's TTL to start");
+        let (waiter, written) = oneshot::channel();
+        own.end(End::Awaited(settlements, waiter));
+        // The transaction is committed, and its client must hear that in time even if the other shard is down.
+        let env = self.router.env();
+        let timeout = self.router.rpc().patience(SHARD_TIMEOUT).min(deadline.since(env.now()) / 2);
+        within(env, timeout, written).await;
     }
 
     /// Asks for the outcome of a try whose answer was lost. If it has not committed, it never will.
@@ -201,7 +218,11 @@ impl<E: Env> TxnCoordinator<E> {
         }
         match answer?.0 {
             TxnAnswer::Concluded(ran, settlements) => {
-                own.end(End::Short(settlements));
+                if starts_ttl(&settlements) {
+                    self.await_secondaries(own, settlements, deadline).await;
+                } else {
+                    own.end(End::Short(settlements));
+                }
                 return Ok(Some(ran));
             }
             TxnAnswer::Fenced(fence) => self.pass_fence(fence),

@@ -1,5 +1,5 @@
-//! The ends of transactions: their last writes, and the release of their keys and anchors. No client waits for that, so
-//! short transactions share its commands.
+//! The ends of transactions: their last writes, and the release of their keys and anchors. A client waits for those
+//! writes only if they start a TTL, so short transactions share their commands.
 //!
 //! Invariants:
 //! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
@@ -15,8 +15,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use tokio::sync::mpsc;
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::sync::{mpsc, oneshot};
 
 use super::active::ActiveTries;
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
     router::{Router, lock, txn::unexpected},
     threshold::{Threshold, threshold},
     types::ClusterVersion,
-    wire::{Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
+    wire::{Change, Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
 /// Shards that a transaction asks at once.
@@ -50,6 +50,8 @@ pub(super) enum End {
     Settle(Settlements, bool),
     /// It is committed by [`TxnOp::Commit`].
     Short(Settlements),
+    /// It is committed, and its anchor is left. The sender is dropped when the writes have ended.
+    Awaited(Settlements, oneshot::Sender<()>),
 }
 
 /// Takes the ends of tries. The task behind it lasts as long as one of these does.
@@ -111,6 +113,10 @@ impl<E: Env> Settler<E> {
             End::Short(keys) => {
                 let has_anchor = has_effects(&keys);
                 self.finish(&holder, keys, has_anchor).await
+            }
+            End::Awaited(keys, waiter) => {
+                let writes = self.settle(holder.id, keys).inspect(|_| drop(waiter));
+                self.forget_after(writes, vec![(holder.anchor.clone(), holder.id)]).await
             }
         };
         lock(&self.active).end(holder.id.number);
@@ -250,6 +256,14 @@ fn share(all: impl Iterator<Item = (Holder, Settlements)>, bytes_max: usize) -> 
 
 fn has_effects(settlements: &Settlements) -> bool {
     settlements.iter().any(|(_, effect)| effect.is_some())
+}
+
+/// Whether one of these writes starts a TTL.
+pub(super) fn starts_ttl(settlements: &Settlements) -> bool {
+    settlements.iter().any(|(_, effect)| match effect.as_ref().and_then(|effect| effect.change.as_ref()) {
+        Some(Change::Put(_, lifetime) | Change::Keep(lifetime)) => lifetime.millis().is_some(),
+        Some(Change::Remove) | None => false,
+    })
 }
 
 fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
