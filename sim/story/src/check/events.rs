@@ -99,9 +99,9 @@ impl Events {
     }
 
     /// The shard that had `key` at that time.
-    pub(super) fn holder(&self, key: &str, at: Duration) -> Option<ShardId> {
+    pub(super) fn holder(&self, key: &[u8], at: Duration) -> Option<ShardId> {
         let known = self.ranges.iter().take_while(|(since, ..)| *since <= at);
-        known.fold(None, |holder, (_, shard, range)| match range.contains(key.as_bytes()) {
+        known.fold(None, |holder, (_, shard, range)| match range.contains(key) {
             true => Some(*shard),
             false => holder.filter(|holder| holder != shard),
         })

@@ -374,9 +374,14 @@ impl Observer {
 
     /// A key in words, with the shard that has it now.
     pub fn key(&self, key: &str) -> String {
+        self.binary_key(key.as_bytes())
+    }
+
+    /// As [`Self::key`], for a key that need not be UTF-8.
+    pub fn binary_key(&self, key: &[u8]) -> String {
         let inner = self.lock();
         let shard = inner.events.holder(key, inner.last_seen).map_or(String::new(), |shard| format!(" of {shard}"));
-        format!("key {}{shard}", show::text(key))
+        format!("key {}{shard}", show::text(&String::from_utf8_lossy(key)))
     }
 
     /// Something was found by another check.

@@ -108,7 +108,7 @@ impl Events {
         moments.sort();
         let mut shards: BTreeSet<_> = show::shards_in(message).into_iter().collect();
         for one in operations {
-            shards.extend(moments.iter().filter_map(|moment| self.holder(&one.key, *moment)));
+            shards.extend(moments.iter().filter_map(|moment| self.holder(one.key.as_bytes(), *moment)));
         }
         let named = show::nodes_in(&show::named(message, &self.homes)).collect();
         let nodes = if shards.is_empty() { named } else { self.nodes_of(&shards) };
