@@ -52,13 +52,14 @@ async fn is_replicated<E: Env>(parts: &Parts<E>) {
 }
 
 async fn has_been_replicated<E: Env>(parts: &Parts<E>) {
+    let mut rounds = peer_list::Rounds::new();
     loop {
         parts.env.sleep(PAUSE).await;
         let cluster = parts.router.cluster();
         if cluster.is_none() {
             continue;
         }
-        let answers = peer_list::ask(parts).await;
+        let answers = rounds.ask(parts).await;
         if answers.iter().flatten().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
             return;
         }

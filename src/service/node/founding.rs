@@ -66,8 +66,9 @@ impl<E: Env> ProphetTask<E> {
         let (began, mut logged) = (env.now(), String::new());
         // Without peers that answer, a call from a member still shows where the cluster is.
         let mut is_called = false;
+        let mut rounds = peer_list::Rounds::new();
         loop {
-            let answers = peer_list::ask(&self.parts).await;
+            let answers = rounds.ask(&self.parts).await;
             let why = match peer_list::judge(config.host.as_deref().unwrap_or_default(), &config.peers, &answers) {
                 Verdict::Wait(why) if !is_called => why,
                 Verdict::Found if !is_called => match self.obstacle_to_founding(env.now().since(began))? {

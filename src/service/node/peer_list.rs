@@ -16,8 +16,9 @@ use crate::{
     router::{Standing, fetch_standing},
 };
 
-/// The time for a peer's answer. It includes a look-up and a handshake, perhaps with a distant node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for a peer's answer, at first and at most. It includes a look-up and a handshake, perhaps with a distant node.
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
+const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// The answer of a peer: `None` from an older build, and an error with the cause of silence.
 pub(super) type Answer = Result<Option<Standing>, String>;
@@ -43,19 +44,45 @@ pub(super) fn standing<E: Env>(parts: &Parts<E>, had_cluster: bool) -> Standing 
     }
 }
 
-/// Asks all other peers at once.
-pub(super) async fn ask<E: Env>(parts: &Parts<E>) -> Vec<Answer> {
-    let answers = parts.config.prophet.external_etcd.iter().map(async |url| {
-        let answer = fetch_standing(&parts.env, url, ANSWER_TIMEOUT).await;
-        answer.map_err(|why| format!("{url} does not answer ({why})"))
-    });
-    join_all(answers).await
+/// Rounds of questions to the peers. Their timeout grows, so that a slow peer does not count as silent for ever.
+pub(super) struct Rounds {
+    timeout: Duration,
+}
+
+impl Rounds {
+    pub fn new() -> Rounds {
+        Rounds { timeout: ANSWER_TIMEOUT_MIN }
+    }
+
+    /// Asks all other peers at once.
+    pub async fn ask<E: Env>(&mut self, parts: &Parts<E>) -> Vec<Answer> {
+        let (began, timeout) = (parts.env.now(), self.timeout);
+        let answers = parts.config.prophet.external_etcd.iter().map(async |url| {
+            let answer = fetch_standing(&parts.env, url, timeout).await;
+            answer.map_err(|why| format!("{url} does not answer ({why})"))
+        });
+        let answers = join_all(answers).await;
+        self.adapt(parts.env.now().since(began), &answers);
+        answers
+    }
+
+    fn adapt(&mut self, took: Duration, answers: &[Answer]) {
+        if answers.iter().flatten().any(has_cluster) {
+            // One such answer is enough, and a dead peer must not delay the join.
+            self.timeout = ANSWER_TIMEOUT_MIN;
+        } else if took >= self.timeout {
+            self.timeout = ANSWER_TIMEOUT_MAX.min(self.timeout * 2);
+        }
+    }
+}
+
+/// An older build has no list, and founds a cluster or joins one by itself.
+fn has_cluster(answer: &Option<Standing>) -> bool {
+    answer.as_ref().is_none_or(|peer| peer.cluster_id != 0)
 }
 
 /// Decides for the member `host` of `peers` by the `answers` of the others.
 pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict {
-    // An older build has no list, and founds a cluster or joins one by itself.
-    let has_cluster = |answer: &Option<Standing>| answer.as_ref().is_none_or(|peer| peer.cluster_id != 0);
     if answers.iter().flatten().any(has_cluster) {
         return Verdict::Join;
     }
@@ -86,6 +113,19 @@ pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
+        let (mut rounds, silent) = (Rounds::new(), || Err("no answer in time".into()));
+        rounds.adapt(Duration::from_millis(1), &[Err("connection refused".into())]);
+        assert_eq!(rounds.timeout, ANSWER_TIMEOUT_MIN);
+        for seconds in [8, 16, 32, 32] {
+            rounds.adapt(rounds.timeout, &[silent()]);
+            assert_eq!(rounds.timeout.as_secs(), seconds);
+        }
+        rounds.adapt(rounds.timeout, &[silent(), Ok(None)]);
+        assert_eq!(rounds.timeout, ANSWER_TIMEOUT_MIN);
+    }
 
     #[test]
     fn only_the_first_peer_founds_and_only_after_all_have_answered() {
