@@ -24,6 +24,7 @@ const TINY: &[(&str, u64)] = &[
     ("command-row-bytes", 200),
     ("commit-blocks", 2),
     ("commit-blocks-searched", 1),
+    ("compared-shards", 1),
     ("confirmations", 1),
     ("copied-event-bytes", 16),
     ("duplicate-window", 32),

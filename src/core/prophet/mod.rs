@@ -28,6 +28,7 @@ mod members;
 mod merges;
 mod meta;
 pub mod operator;
+mod partners;
 mod places;
 mod policy;
 mod recovery;

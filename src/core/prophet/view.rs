@@ -10,6 +10,7 @@ use super::{
     by_store::ByStore,
     conditions::Conditions,
     operator::Operators,
+    partners::Partners,
 };
 use crate::{
     planted::{Bug, planted},
@@ -75,6 +76,8 @@ pub struct ClusterView {
     pub(super) conditions: Conditions,
     /// The merges that are ordered, and the shards that they have ended.
     pub(super) merges: Merges,
+    /// The shards that stores share.
+    pub(super) partners: Partners,
     loads: BTreeMap<StoreId, Load>,
     /// The sum of all loads.
     total: Load,
@@ -128,6 +131,12 @@ impl ClusterView {
             self.led.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
             self.led.add(id, route.leader.map(|leader| leader.store));
         }
+        if known.is_none_or(|known| known.shard.peers != route.shard.peers) {
+            self.partners.add(&route.shard);
+            if let Some(known) = known {
+                self.partners.remove(&known.shard);
+            }
+        }
         self.weigh(&heartbeat, u64::wrapping_add);
         if let Some(mut before) = self.shards.insert(id, heartbeat) {
             if planted(Bug::WeighTheGone) {
@@ -147,6 +156,7 @@ impl ClusterView {
         let Some(last) = self.shards.remove(&shard) else { return };
         self.held.remove(shard, stores(&last.route));
         self.led.remove(shard, last.route.leader.map(|leader| leader.store));
+        self.partners.remove(&last.route.shard);
         self.weigh(&last, u64::wrapping_sub);
     }
 

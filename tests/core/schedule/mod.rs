@@ -360,6 +360,35 @@ fn shards_even_out_by_count_and_size_without_flapping() {
 }
 
 #[test]
+fn a_cluster_that_grows_keeps_its_shards_on_few_sets_of_stores() {
+    let mut made = Made::new(9);
+    (1..=180).for_each(|id| drop(made.shard(id, &[1, 2, 3])));
+    let mut moves = 0;
+    while let Some((shard, draft)) = made.next_place() {
+        made.carry_out(shard, &draft);
+        moves += 1;
+    }
+    assert!(moves <= 360 + 36, "{moves} moves, of which balance needs 360");
+    let mut sets = BTreeMap::<Vec<_>, usize>::new();
+    for heartbeat in made.view.shards.values() {
+        let mut stores: Vec<_> = heartbeat.route.shard.peers.iter().map(|peer| peer.store).collect();
+        stores.sort();
+        *sets.entry(stores).or_default() += 1;
+    }
+    assert_eq!(sets.values().filter(|shards| **shards >= 55).count(), 3, "{sets:?}");
+}
+
+#[test]
+fn no_replica_of_a_balanced_cluster_moves_for_fewer_partners() {
+    let mut made = Made::new(9);
+    for id in 0..72 {
+        let step = [1, 2, 4, 5][id as usize / 18];
+        made.shard(1 + id, &[0, step, 2 * step].map(|offset| 1 + (id + offset) % 9));
+    }
+    assert!(made.next_place().is_none());
+}
+
+#[test]
 fn a_heartbeat_of_an_older_epoch_or_term_is_not_believed() {
     let mut made = Made::new(3);
     let heartbeat = made.shard(1, &[1, 2, 3]);

@@ -74,27 +74,54 @@ fn lead(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
     None
 }
 
-fn place(cluster: &Cluster) -> Option<(ShardId, Option<StoreId>, Option<ReplicaId>)> {
+/// A shard, the store that gives its replica, and the one that takes it.
+type Move = (ShardId, StoreId, StoreId);
+
+/// All moves of the first store that has any, those to the lowest taker first.
+fn moves(cluster: &Cluster) -> Vec<Move> {
     let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    let gap = gap(&stores);
+    let (gap, mut moves) = (gap(&stores), Vec::new());
     for (giver, heavy) in &stores {
         for (taker, light) in stores.iter().rev().filter(|(_, light)| heavy - light > gap) {
             for (shard, heartbeat) in &cluster.view.shards {
                 let route = &heartbeat.route.shard;
-                let Some(old) = route.peer_on(*giver) else { continue };
                 let others = || route.peers.iter().map(|peer| peer.store).filter(|store| store != giver);
-                let may_move = scheduler::unrest(cluster, heartbeat).is_none()
+                let may_move = route.peer_on(*giver).is_some()
+                    && scheduler::unrest(cluster, heartbeat).is_none()
                     && cluster.unfit(route, *taker).is_none()
                     && cluster.isolation(*taker, others()) >= cluster.isolation(*giver, others())
                     && 2.0 * cluster.weight(heartbeat.size) <= heavy - light;
                 if may_move {
-                    return Some((*shard, Some(*taker), Some(old.replica)));
+                    moves.push((*shard, *giver, *taker));
                 }
             }
         }
+        if !moves.is_empty() {
+            break;
+        }
     }
-    None
+    moves
+}
+
+/// The shards that the other replicas of a shard share with the taker, less those that they share with the giver.
+fn affinity_gain(cluster: &Cluster, (shard, giver, taker): Move) -> i64 {
+    let shards = || cluster.view.shards.values().map(|heartbeat| &heartbeat.route.shard);
+    let shared =
+        |a, b| shards().filter(|shard| shard.peer_on(a).is_some() && shard.peer_on(b).is_some()).count() as i64;
+    let others = cluster.view.shards[&shard].route.shard.peers.iter().filter(|peer| peer.store != giver);
+    others.map(|peer| shared(peer.store, taker) - shared(peer.store, giver)).sum()
+}
+
+/// The scheduler's move is an allowed one, and is the first of those unless it gains more affinity.
+fn assert_move(cluster: &Cluster, found: Option<&(ShardId, OperatorDraft)>, seed: u64) {
+    let allowed = moves(cluster);
+    let Some((shard, draft)) = found else { return assert_eq!(allowed, [], "seed {seed}") };
+    let giver = cluster.view.shards[shard].route.shard.peer(draft.remove.unwrap()).unwrap().store;
+    let found = (*shard, giver, draft.add.unwrap());
+    assert!(allowed.contains(&found), "seed {seed}: {found:?}");
+    let gains = affinity_gain(cluster, found) > affinity_gain(cluster, allowed[0]);
+    assert!(found == allowed[0] || gains, "seed {seed}: {found:?} instead of {:?}", allowed[0]);
 }
 
 /// The indexes of the view and of the operators agree with what they stand for.
@@ -180,8 +207,7 @@ fn the_schedulers_find_the_same_as_plain_loops() {
             let (next_lead, next_place) = (made.next_lead(), made.next_place());
             let found = next_lead.as_ref().map(|(shard, draft)| (*shard, draft.lead));
             assert_eq!(found, relieve(&made.cluster()).or_else(|| lead(&made.cluster())), "seed {seed}");
-            let found = next_place.as_ref().map(|(shard, draft)| (*shard, draft.add, draft.remove));
-            assert_eq!(found, place(&made.cluster()), "seed {seed}");
+            assert_move(&made.cluster(), next_place.as_ref(), seed);
             (leads, places) = (leads + u32::from(next_lead.is_some()), places + u32::from(next_place.is_some()));
             let Some((shard, draft)) = next_lead.or(next_place) else { break };
             if rng.chance(0.3) {

@@ -1,4 +1,8 @@
-//! Balances replicas by number and size, from the store with the highest load to the one with the lowest.
+//! Balances replicas by number and size, from the store with the highest load to one with a low load. Among the moves
+//! that balance needs, it prefers those that keep a store's [partners](crate::prophet::partners) few. It starts none
+//! for that alone.
+
+use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
     Search, TOLERANCE, is_calm,
@@ -6,70 +10,114 @@ use super::{
 };
 use crate::{
     prophet::{checker::OperatorDraft, cluster::Cluster, operator::Kind},
+    threshold::{Threshold, threshold},
     types::{ShardId, StoreId},
     wire::ShardHeartbeat,
 };
 
-/// The next replica to move: from the store with the highest load that can give one, to the one with the lowest load
-/// that can take one.
-pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
-    let (stores, gap) = scores(cluster);
-    let (_, highest) = *stores.first()?;
-    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > gap);
-    let takers = Takers::new(cluster, light.filter(|(store, _)| cluster.closed(*store).is_none()));
-    let least = takers.least()?;
-    let givers = stores.iter().take_while(|(_, load)| load - least > gap);
-    let givers = givers.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    search.find(givers, |giver| give(cluster, giver, &takers, gap))
+/// Once a move is found, so many further shards of its giver are looked at, and so many takers for each.
+const COMPARED_SHARDS: Threshold<usize> = threshold!("compared-shards", 256);
+const COMPARED_TAKERS: usize = 8;
+
+/// The loads that decide which moves are allowed.
+#[derive(Clone, Copy)]
+struct Levels {
+    average: f64,
+    /// The difference between two stores that is allowed.
+    gap: f64,
 }
 
-/// The first of the giver's shards that may go to the lowest of the takers.
-fn give(cluster: &Cluster, giver: StoreId, takers: &Takers, gap: f64) -> Option<(ShardId, OperatorDraft)> {
+/// A move of one replica, with the shards that its peers share with the taker, less those with the giver.
+#[derive(Clone, Copy)]
+struct Move {
+    taker: Taker,
+    affinity_gain: i64,
+}
+
+impl Move {
+    /// The greater one is the better move.
+    fn merit(&self) -> (i64, Reverse<usize>) {
+        (self.affinity_gain, Reverse(self.taker.rank))
+    }
+}
+
+/// The next replica to move: from the store with the highest load that can give one, to one with a low load.
+pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, OperatorDraft)> {
+    let (stores, levels) = scores(cluster);
+    let (_, highest) = *stores.first()?;
+    let light = stores.iter().rev().copied().take_while(|(_, load)| highest - load > levels.gap);
+    let takers = Takers::new(cluster, light.filter(|(store, _)| cluster.closed(*store).is_none()));
+    let least = takers.least()?;
+    let givers = stores.iter().take_while(|(_, load)| load - least > levels.gap);
+    let givers = givers.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
+    search.find(givers, |giver| give(cluster, giver, &takers, levels))
+}
+
+/// The giver's move that gains most affinity. A shard that has begun to leave a set of stores has little affinity to
+/// the rest of it, so its other replicas follow, and they go to the partners of the first one.
+fn give(cluster: &Cluster, giver: StoreId, takers: &Takers, levels: Levels) -> Option<(ShardId, OperatorDraft)> {
     let load = cluster.score(giver);
-    let mut best: Option<(Taker, &ShardHeartbeat)> = None;
-    for heartbeat in cluster.view.held_by(giver).filter(|heartbeat| is_calm(cluster, heartbeat)) {
-        let taker = taker(cluster, heartbeat, (giver, load), takers, gap);
-        if let Some(taker) = taker.filter(|taker| best.is_none_or(|(best, _)| taker.rank < best.rank)) {
-            best = Some((taker, heartbeat));
+    let mut shards = cluster.view.held_by(giver).filter(|heartbeat| is_calm(cluster, heartbeat));
+    // Shards on the same stores have the same moves, unless their sizes forbid one.
+    let mut movable_sets = BTreeSet::new();
+    let mut find_move = |heartbeat: &ShardHeartbeat| {
+        let peers = heartbeat.route.shard.peers.iter();
+        let mut others: Vec<_> = peers.map(|peer| peer.store).filter(|store| *store != giver).collect();
+        others.sort_unstable();
+        if movable_sets.contains(&others) {
+            return None;
         }
-        if best.is_some_and(|(best, _)| best.rank == 0) {
-            break;
+        let found = best_move(cluster, heartbeat, (giver, load), &others, takers, levels)?;
+        movable_sets.insert(others);
+        Some(found)
+    };
+    let (mut best, mut heartbeat) = shards.find_map(|heartbeat| Some((find_move(heartbeat)?, heartbeat)))?;
+    for other in shards.take(COMPARED_SHARDS.get()) {
+        if let Some(better) = find_move(other).filter(|found| found.merit() > best.merit()) {
+            (best, heartbeat) = (better, other);
         }
     }
-    let (taker, heartbeat) = best?;
-    let shard = &heartbeat.route.shard;
+    let (shard, taker) = (&heartbeat.route.shard, best.taker);
     let reason = format!("{giver} carries {load:.1}, {} carries {:.1}", taker.store, taker.load);
     let (add, remove) = (Some(taker.store), shard.peer_on(giver).map(|old| old.replica));
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(Kind::BalanceShards, reason) }))
 }
 
-/// The first of the takers to which this shard's replica on the giver may move.
-fn taker(
+/// The best move of this shard's replica on the giver. Its peers are on the stores `others`.
+fn best_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
     (giver, load): (StoreId, f64),
+    others: &[StoreId],
     takers: &Takers,
-    gap: f64,
-) -> Option<Taker> {
-    let others = heartbeat.route.shard.peers.iter().map(|peer| peer.store).filter(|store| *store != giver);
-    let shared = cluster.settings.location_labels.len() - cluster.isolation(giver, others);
+    Levels { average, gap }: Levels,
+) -> Option<Move> {
+    let shared = cluster.settings.location_labels.len() - cluster.isolation(giver, others.iter().copied());
     let weight = cluster.weight(heartbeat.size);
-    let is_lower = |taker: &&Taker| load - taker.load > gap && 2.0 * weight <= load - taker.load;
-    let mut lower = takers.sharing(shared).iter().take_while(is_lower);
-    lower.find(|taker| obstacle(cluster, heartbeat, giver, taker.store, load - taker.load).is_none()).copied()
+    let is_lower = |taker: &Taker| load - taker.load > gap && 2.0 * weight <= load - taker.load;
+    let lower = takers.sharing(shared).iter().copied().take_while(is_lower);
+    let mut allowed =
+        lower.filter(|taker| obstacle(cluster, heartbeat, giver, taker.store, load - taker.load).is_none());
+    let lowest = allowed.next()?;
+    // A taker above the average would have to give a replica away again.
+    let further = allowed.take(COMPARED_TAKERS - 1).take_while(|taker| taker.load + weight <= average);
+    let affinity = |store| cluster.view.partners.affinity(store, others);
+    let lost = affinity(giver);
+    let moves = once(lowest).chain(further).map(|taker| Move { taker, affinity_gain: affinity(taker.store) - lost });
+    moves.max_by_key(Move::merit)
 }
 
-/// The loads of the stores in use, the highest first, and the difference that is allowed.
-fn scores(cluster: &Cluster) -> (Vec<(StoreId, f64)>, f64) {
+/// The loads of the stores in use, the highest first.
+fn scores(cluster: &Cluster) -> (Vec<(StoreId, f64)>, Levels) {
     let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
     let average = stores.iter().map(|(_, score)| score).sum::<f64>() / stores.len().max(1) as f64;
-    (stores, (average * TOLERANCE).max(1.0))
+    (stores, Levels { average, gap: (average * TOLERANCE).max(1.0) })
 }
 
 /// The reason why the replicas of a calm shard stay.
 pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
-    let (stores, gap) = scores(cluster);
+    let (stores, Levels { gap, .. }) = scores(cluster);
     let givers = || stores.iter().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_some());
     let takers = || stores.iter().rev().filter(|(store, _)| heartbeat.route.shard.peer_on(*store).is_none());
     let uneven = givers().flat_map(|giver| takers().map(move |taker| (giver, taker)));
