@@ -89,6 +89,7 @@ pub struct Metrics {
     commits: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
+    driver_busy: Counter<f64, std::sync::atomic::AtomicU64>,
     applied: Counter,
     elections: Counter,
     resignations: Counter,
@@ -140,6 +141,7 @@ impl Default for Metrics {
             commits: times(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
+            driver_busy: Counter::default(),
             applied: Counter::default(),
             elections: Counter::default(),
             resignations: Counter::default(),
@@ -192,6 +194,8 @@ impl Metrics {
         );
         all.register_with_unit("committed", "Keys and values committed to disk", bytes(), self.committed_bytes.clone());
         all.register("writes_throttled", "Writes that waited for a flush", self.throttled_writes.clone());
+        let busy = "Time for which the task that drives all shards has run";
+        all.register_with_unit("driver_busy", busy, seconds(), self.driver_busy.clone());
         all.register("entries_applied", "Raft entries applied", self.applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
@@ -272,6 +276,11 @@ impl Metrics {
     /// Counts the repair of a value.
     pub(crate) fn value_repaired(&self) {
         self.repaired_values.inc();
+    }
+
+    /// The store's driver has run for this time.
+    pub(crate) fn driver_ran(&self, time: Duration) {
+        self.driver_busy.inc_by(time.as_secs_f64());
     }
 
     /// Counts the bytes that a scrub has read.

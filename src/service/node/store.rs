@@ -1,6 +1,6 @@
 //! The task of the store.
 
-use std::sync::Arc;
+use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use tokio::sync::mpsc;
 
@@ -73,7 +73,15 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
         metrics: parts.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
-    drive(parts.env.clone(), parts.engine.clone(), store, inbox, setup, deliver).await?;
+    let mut driver = pin!(drive(parts.env.clone(), parts.engine.clone(), store, inbox, setup, deliver));
+    // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
+    poll_fn(|context| {
+        let began = parts.env.now();
+        let polled = driver.as_mut().poll(context);
+        parts.metrics.driver_ran(parts.env.now().since(began));
+        polled
+    })
+    .await?;
     Ok(())
 }
 
