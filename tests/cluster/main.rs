@@ -18,6 +18,7 @@ mod files;
 mod format6;
 mod full_disk;
 mod headers;
+mod hints;
 mod increments;
 mod limits;
 mod logs;

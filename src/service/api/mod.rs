@@ -13,6 +13,7 @@ pub mod operators;
 pub mod recovery;
 #[cfg(test)]
 mod reference;
+pub(crate) mod route_hint;
 pub mod settings;
 pub mod status;
 pub mod top;

@@ -3,6 +3,7 @@
 mod failure;
 pub mod http;
 mod keys;
+mod leaders;
 mod nodes;
 mod program;
 mod retries;

@@ -4,6 +4,8 @@
 //! as silent while its request is still waiting. That also works for callers who drop their requests after a time-out
 //! of their own.
 //!
+//! A request for a key goes first to the node that [leads it](super::leaders), if that node has just answered.
+//!
 //! Invariant: a request that may change something goes to a further node only if it has not left.
 
 use std::{
@@ -14,8 +16,12 @@ use std::{
 
 use hyper::{Response, body::Incoming};
 
-use super::http::{Answer, Connection, PATIENCE, RequestError, host_of};
+use super::{
+    http::{Answer, Connection, PATIENCE, RequestError, host_of},
+    leaders::Leaders,
+};
 use crate::{
+    api::route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
     env::{Env, within},
     probe::probe,
     types::Instant,
@@ -38,11 +44,13 @@ pub(super) struct Request<'a> {
     pub path: &'a str,
     pub headers: &'a [(&'a str, &'a str)],
     pub body: &'a [u8],
+    /// The key whose leader takes it best.
+    pub key: Option<&'a [u8]>,
 }
 
 impl Request<'_> {
     pub fn get(path: &str) -> Request<'_> {
-        Request { method: "GET", path, headers: &[], body: &[] }
+        Request { method: "GET", path, headers: &[], body: &[], key: None }
     }
 }
 
@@ -52,7 +60,10 @@ pub(super) struct Nodes<E: Env> {
     pub env: E,
     /// The time for one node to take a connection and to answer.
     pub timeout: Duration,
+    /// Whether it asks for hints, and follows them.
+    pub follows_hints: bool,
     all: Vec<Arc<Node>>,
+    leaders: Arc<Mutex<Leaders>>,
 }
 
 /// A node, and how it has behaved.
@@ -71,6 +82,8 @@ struct State {
     refused: Option<Instant>,
     /// It is not asked whether it is ready before this time.
     next_check: Instant,
+    /// Its name in the last answer with a hint, and the time of that answer.
+    named: Option<(NodeName, Instant)>,
 }
 
 /// Nodes with a lower rank are asked first.
@@ -85,24 +98,60 @@ enum Rank {
 
 impl<E: Env> Nodes<E> {
     pub fn new(env: E, addresses: impl Iterator<Item = String>) -> Self {
-        let all = addresses.map(|address| Arc::new(Node { address, state: Mutex::default() })).collect();
-        Nodes { env, timeout: PATIENCE, all }
+        let all: Vec<_> = addresses.map(|address| Arc::new(Node { address, state: Mutex::default() })).collect();
+        Nodes { env, timeout: PATIENCE, follows_hints: all.len() > 1, all, leaders: Arc::default() }
     }
 
     /// Asks each node at most once, until one answers or a request other than a read has left.
     pub async fn ask(&self, request: Request<'_>) -> Result<Answer, RequestError> {
         let mut last = RequestError::NotSent("no node is given".into());
-        for node in self.in_order() {
+        let mut nodes = self.in_order();
+        let key = request.key.filter(|_| self.follows_hints);
+        let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
+        let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
+        if let Some(place) = key.and_then(|key| self.place_of_leader(key, &nodes)) {
+            probe!(place > 0, "the Rust client follows a hint");
+            nodes[..=place].rotate_right(1);
+        }
+        for node in nodes {
             let has_left = matches!(last, RequestError::Lost(_));
             probe!(has_left, "the Rust client repeats a read on another node");
             match node.ask(&self.env, self.timeout, request).await {
                 Err(RequestError::NotSent(_)) if has_left => {}
                 Err(error @ RequestError::NotSent(_)) => last = error,
                 Err(error) if matches!(request.method, "GET" | "HEAD") => last = error,
-                result => return result,
+                Err(error) => return Err(error),
+                Ok((answer, hint)) => {
+                    if let Some((key, hint)) = key.zip(hint) {
+                        self.leaders().take_hint(key, hint);
+                    }
+                    return Ok(answer);
+                }
             }
         }
         Err(last)
+    }
+
+    /// The place among `nodes` of the leader of `key`, if a request may go there.
+    fn place_of_leader(&self, key: &[u8], nodes: &[&Arc<Node>]) -> Option<usize> {
+        let (leader, now) = (self.leaders().of(key)?, self.env.now());
+        let answered_as_leader = |node: &Node| node.state().named.filter(|(name, _)| *name == leader).map(|(_, at)| at);
+        // A node that has been unheard for longer may be paused and replaced. A write sent there would end as unknown,
+        // although any other node would serve it.
+        let is_fresh = |node: &Node| answered_as_leader(node).is_some_and(|at| now.since(at) < SILENCE_MAX);
+        let place = nodes.iter().position(|node| is_fresh(node) && node.rank(now) == Rank::Serving);
+        if place.is_none() {
+            // A node with a new data folder has a new name, so any of them may be the leader.
+            let is_known = nodes.iter().any(|node| answered_as_leader(node).is_some());
+            for node in nodes.iter().skip(1).filter(|node| !is_known || answered_as_leader(node).is_some()) {
+                self.check(node, now);
+            }
+        }
+        place
+    }
+
+    fn leaders(&self) -> MutexGuard<'_, Leaders> {
+        self.leaders.lock().expect("no holder panics")
     }
 
     /// The nodes by rank. Those that are passed over get a check, so that they can regain their places.
@@ -126,8 +175,10 @@ impl<E: Env> Nodes<E> {
         drop(state);
         let (env, timeout, node) = (self.env.clone(), self.timeout, node.clone());
         self.env.spawn("check a node", async move {
-            let answer = node.ask(&env, timeout, Request::get("/ready")).await;
-            probe!(answer.is_ok_and(|answer| answer.status == 200), "the Rust client finds a node ready again");
+            let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
+            let was_serving = node.rank(env.now()) == Rank::Serving;
+            let is_ready = node.ask(&env, timeout, request).await.is_ok_and(|(answer, _)| answer.status == 200);
+            probe!(is_ready && !was_serving, "the Rust client finds a node ready again");
         });
     }
 }
@@ -142,7 +193,12 @@ impl Node {
     }
 
     /// Asks once, and notes how the node has behaved.
-    async fn ask<E: Env>(&self, env: &E, timeout: Duration, request: Request<'_>) -> Result<Answer, RequestError> {
+    async fn ask<E: Env>(
+        &self,
+        env: &E,
+        timeout: Duration,
+        request: Request<'_>,
+    ) -> Result<(Answer, Option<RouteHint>), RequestError> {
         let kept = self.begin(env.now());
         let mut is_connected = false;
         let asking = async {
@@ -152,14 +208,15 @@ impl Node {
             };
             is_connected = true;
             let answer = connection.exchange(request.method, request.path, request.headers, request.body).await?;
-            Ok((connection, Answer::from(answer)))
+            let hint = answer.headers().get(ROUTE_HINT).and_then(|hint| RouteHint::parse(hint.to_str().ok()?));
+            Ok((connection, Answer::from(answer), hint))
         };
         let result = within(env, timeout, asking).await;
         let host = self.host();
         let error = match result {
-            Some(Ok((connection, answer))) => {
-                self.note_answer(env.now(), answer.status, connection);
-                return Ok(answer);
+            Some(Ok((connection, answer, hint))) => {
+                self.note_answer(env.now(), answer.status, hint.as_ref().map(|hint| hint.node), connection);
+                return Ok((answer, hint));
             }
             Some(Err(error)) => error,
             None if is_connected => RequestError::Lost(format!("{host}: no answer within {timeout:?}")),
@@ -193,8 +250,9 @@ impl Node {
         state.idle.pop().map(|(_, connection)| connection)
     }
 
-    fn note_answer(&self, now: Instant, status: u16, connection: Connection) {
+    fn note_answer(&self, now: Instant, status: u16, name: Option<NodeName>, connection: Connection) {
         let mut state = self.state();
+        state.named = name.map(|name| (name, now)).or(state.named);
         state.silent_from = None;
         state.refused = matches!(status, 503 | 504).then_some(now);
         state.idle.push((now, connection));

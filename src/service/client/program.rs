@@ -68,7 +68,8 @@ pub struct Page {
 
 impl Client {
     /// A client of the cluster to which these nodes belong (`host:port` or `http://host:port` of their HTTP
-    /// addresses). It asks the first one that serves, and leaves a node that has not answered for a second.
+    /// addresses). It asks the first one that serves, and leaves a node that has not answered for a second. Under load
+    /// it sends the requests for a key to the node that leads it, see [`Self::without_hints`].
     pub fn new<N: Into<String>>(nodes: impl IntoIterator<Item = N>) -> Client {
         Client::with_env(RealEnv::new(), nodes)
     }
@@ -100,9 +101,18 @@ impl<E: Env> Client<E> {
         self
     }
 
+    /// Asks the nodes only in the order of their list, for example to stay within one zone. By default the client
+    /// learns from answers which of its nodes leads a key, and saves a hop by asking that one.
+    #[must_use]
+    pub fn without_hints(mut self) -> Self {
+        self.nodes.follows_hints = false;
+        self
+    }
+
     /// The value of `key` with its version; `None` if the key is missing.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Failure> {
-        let answer = self.read(&key_path(key.as_ref())).await?;
+        let path = key_path(key.as_ref());
+        let answer = self.read(Request { key: Some(key.as_ref()), ..Request::get(&path) }).await?;
         match (answer.status, answer.version()) {
             (200, Some(version)) => Ok(Some(Versioned { version, value: answer.body })),
             (404, _) => Ok(None),
@@ -112,7 +122,7 @@ impl<E: Env> Client<E> {
 
     /// Writes `value`, and removes the lifetime that the key may have had.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Failure> {
-        self.write("PUT", &key_path(key.as_ref()), When::Always, value.as_ref()).await.map(drop)
+        self.write("PUT", key.as_ref(), "", When::Always, value.as_ref()).await.map(drop)
     }
 
     /// Writes `value` for a limited time.
@@ -122,23 +132,23 @@ impl<E: Env> Client<E> {
         value: impl AsRef<[u8]>,
         lifetime: Duration,
     ) -> Result<(), Failure> {
-        let path = format!("{}?ttl={}ms", key_path(key.as_ref()), lifetime.as_millis());
-        self.write("PUT", &path, When::Always, value.as_ref()).await.map(drop)
+        let query = format!("?ttl={}ms", lifetime.as_millis());
+        self.write("PUT", key.as_ref(), &query, When::Always, value.as_ref()).await.map(drop)
     }
 
     /// Writes `value` if the condition holds. Whether it held.
     pub async fn set_if(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
-        self.write("PUT", &key_path(key.as_ref()), when, value.as_ref()).await
+        self.write("PUT", key.as_ref(), "", when, value.as_ref()).await
     }
 
     /// Removes `key`.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Failure> {
-        self.write("DELETE", &key_path(key.as_ref()), When::Always, &[]).await.map(drop)
+        self.write("DELETE", key.as_ref(), "", When::Always, &[]).await.map(drop)
     }
 
     /// Removes `key` if the condition holds. Whether it held.
     pub async fn delete_if(&self, key: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
-        self.write("DELETE", &key_path(key.as_ref()), when, &[]).await
+        self.write("DELETE", key.as_ref(), "", when, &[]).await
     }
 
     /// Removes all `keys`, with one command for each of their shards. That is not atomic: after [`Failure::Unknown`]
@@ -146,7 +156,7 @@ impl<E: Env> Client<E> {
     /// would remove a key that was written after its removal. The program may call this again if it wants that.
     pub async fn delete_range(&self, keys: Keys) -> Result<(), Failure> {
         let body = keys.deletion();
-        let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body };
+        let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body, key: None };
         let try_once = || async {
             match is_written(self.nodes.ask(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
@@ -168,7 +178,7 @@ impl<E: Env> Client<E> {
     pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
-        let answer = self.read(&format!("/scan?start-base64={start}&limit={rows_max}")).await?;
+        let answer = self.read(Request::get(&format!("/scan?start-base64={start}&limit={rows_max}"))).await?;
         if answer.status != 200 {
             return Err(failure(&answer));
         }
@@ -184,11 +194,11 @@ impl<E: Env> Client<E> {
         header: Option<(&str, &str)>,
         body: &[u8],
     ) -> Result<Answer, RequestError> {
-        self.nodes.ask(Request { method, path, headers: header.as_slice(), body }).await
+        self.nodes.ask(Request { method, path, headers: header.as_slice(), body, key: None }).await
     }
 
-    async fn read(&self, path: &str) -> Result<Answer, Failure> {
-        self.retrying(|| self.try_to_read(Request::get(path))).await
+    async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
+        self.retrying(|| self.try_to_read(request)).await
     }
 
     /// A read whose connection broke is repeated once, since there may be no other node.
@@ -205,14 +215,16 @@ impl<E: Env> Client<E> {
         }
     }
 
-    async fn write(&self, method: &str, path: &str, when: When, value: &[u8]) -> Result<bool, Failure> {
+    async fn write(&self, method: &str, key: &[u8], query: &str, when: When, value: &[u8]) -> Result<bool, Failure> {
+        let path = &(key_path(key) + query);
         let tag = if let When::Version(version) = when { format!("\"{version}\"") } else { "*".into() };
         let condition = match when {
             When::Always => None,
             When::Absent => Some(("if-none-match", "*")),
             When::Present | When::Version(_) => Some(("if-match", &*tag)),
         };
-        self.send_write(Request { method, path, headers: condition.as_slice(), body: value }, is_written).await
+        let request = Request { method, path, headers: condition.as_slice(), body: value, key: Some(key) };
+        self.send_write(request, is_written).await
     }
 
     /// Sends a write, with retries if they are on. `judge` reads the end of each try.

@@ -172,7 +172,7 @@ impl<E: Env> Client<E> {
     /// Sends one transaction. It waits for other transactions on its keys, so contention does not make it fail.
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Failure> {
         let body = serde_json::to_vec(&txn.0).expect("a transaction is JSON");
-        let request = Request { method: "POST", path: "/txn", headers: &[], body: &body };
+        let request = Request { method: "POST", path: "/txn", headers: &[], body: &body, key: None };
         if txn.may_write() {
             return self.send_write(request, transacted).await;
         }

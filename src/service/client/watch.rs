@@ -292,7 +292,8 @@ impl Source {
         body: &[u8],
         timeout: Duration,
     ) -> Result<Result<(Source, Position), Failure>, RequestError> {
-        let answer = node.open_stream(env, Request { method: "POST", path: "/watch", headers: &[], body }).await?;
+        let answer =
+            node.open_stream(env, Request { method: "POST", path: "/watch", headers: &[], body, key: None }).await?;
         if answer.status() != 200 {
             return Ok(Err(refusal(&complete(answer).await?.into())));
         }

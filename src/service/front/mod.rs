@@ -8,6 +8,7 @@ mod access;
 mod clients;
 mod cuts;
 mod gather;
+mod hint;
 mod measure;
 mod memory;
 mod requests;

@@ -2,7 +2,7 @@
 
 use axum::{
     body::Body,
-    http::{StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -10,7 +10,10 @@ use serde::Serialize;
 
 use super::parse::ApiError;
 use crate::{
-    api::keys::{Read, Written},
+    api::{
+        keys::{Read, Written},
+        route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
+    },
     client::Failure,
 };
 
@@ -41,6 +44,18 @@ pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> R
     match status {
         StatusCode::NOT_MODIFIED => status.into_response(),
         _ => without_value(key, status, &unmet(version), version.is_some()),
+    }
+}
+
+/// Whether a request with these headers asks for a [`RouteHint`].
+pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
+    headers.contains_key(WANT_ROUTE_HINT)
+}
+
+/// Adds the header, if the node has a hint.
+pub(super) fn add_hint(answer: &mut Response, hint: Option<RouteHint>) {
+    if let Some(hint) = hint {
+        answer.headers_mut().insert(ROUTE_HINT, hint.to_string().try_into().expect("it has digits and base64"));
     }
 }
 

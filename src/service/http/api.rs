@@ -3,13 +3,13 @@
 use axum::{
     Router as App,
     extract::Request,
-    http::{HeaderValue, Method, StatusCode, Uri, header},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
     response::{IntoResponse, Redirect, Response},
 };
 
 use super::{
-    answers::{get_error, json, json_body, plain_error, refused},
+    answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
     console, cuts,
     event_source::EventSource,
@@ -214,7 +214,7 @@ async fn health() -> Response {
     json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
-async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
     let is_verbose = match parse::is_verbose(&uri) {
         Ok(is_verbose) => is_verbose,
         Err(error) => return plain_error(&error),
@@ -227,7 +227,11 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
         checks.push(front.router.check_service().await);
     }
     let (status, ready) = Ready::new(&checks, is_verbose);
-    json(status, &ready)
+    let mut answer = json(status, &ready);
+    if wants_hint(&headers) {
+        add_hint(&mut answer, front.route_hint(None));
+    }
+    answer
 }
 
 async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    answers::{answer_data, get_error, plain_error, tag_of, withheld},
+    answers::{add_hint, answer_data, get_error, plain_error, tag_of, wants_hint, withheld},
     authorized::{Authorized, demand_writer},
     bodies::{hold, read_body},
     parse::{self, ApiError, TTL, check_key_bytes, check_value_bytes},
@@ -40,6 +40,7 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
         Err(error) => return plain_error(&error),
     };
     let name = String::from_utf8_lossy(&key).into_owned();
+    let hinted_key = wants_hint(&headers).then(|| key.clone());
     let answer = match METHODS.iter().find(|known| **known == method) {
         Some(&Method::GET | &Method::HEAD) => get(&front, &method, &headers, &name, key).await,
         Some(&Method::PUT) => write(&front, &headers, &name, key, Some(lifetime), body).await,
@@ -52,7 +53,12 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
         }
     };
     probe_each!(answer.as_ref().is_ok_and(is_served), "HTTP serves a key with", method, &METHODS);
-    answer.unwrap_or_else(|error| plain_error(&error))
+    let mut answer = answer.unwrap_or_else(|error| plain_error(&error));
+    // After the request, which has corrected this node's route if that was stale.
+    if let Some(key) = hinted_key {
+        add_hint(&mut answer, front.route_hint(Some(&key)));
+    }
+    answer
 }
 
 /// The key in the path. A question mark or a percent sign in it must be encoded.

@@ -10,7 +10,7 @@ use crate::{
     env::{Channel, Env, within},
     planted::{Bug, planted},
     probe::probe,
-    types::{ClusterId, Instant, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{Inventory, Knowledge, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
 };
 
@@ -228,6 +228,14 @@ impl<E: Env> Router<E> {
     /// This node's store; none before it is registered.
     pub fn store(&self) -> StoreId {
         lock(&self.state).store
+    }
+
+    /// The range of the shard of `key` and the store of its leader, if that is known to be another node.
+    pub(crate) fn led_elsewhere(&self, key: &[u8]) -> Option<(KeyRange, StoreId)> {
+        let state = lock(&self.state);
+        let route = state.cache.find(key)?;
+        let leader = route.leader.filter(|leader| leader.store != state.store)?;
+        Some((route.shard.range.clone(), leader.store))
     }
 
     /// This node's cluster; none before its store runs.

@@ -67,7 +67,12 @@ fn count(maximum: u64, default: u64) -> Value {
 /// The parts that requests for one key share.
 impl Route<'_> {
     fn key_in_path(self) -> Self {
-        self.required("path", "key", key(), "greeting", "The key, percent-encoded. It may have any bytes.")
+        self.required("path", "key", key(), "greeting", "The key, percent-encoded. It may have any bytes.").optional(
+            "header",
+            "Want-Route-Hint",
+            text(),
+            "With any value, the answer has `Route-Hint`, which names the node that leads the key.",
+        )
     }
 
     fn conditions(self) -> Self {

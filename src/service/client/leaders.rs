@@ -1,0 +1,77 @@
+//! The leaders of key ranges, as the hints in answers have named them. A wrong entry costs a hop, since any node serves
+//! any key, and the answer over that hop corrects the entry.
+//!
+//! Invariant: the ranges never overlap.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use crate::{
+    api::route_hint::{NodeName, RouteHint},
+    types::KeyRange,
+};
+
+/// Ranges that are remembered.
+const RANGES_MAX: usize = 65_536;
+
+/// By the start of their range.
+#[derive(Default)]
+pub(super) struct Leaders(BTreeMap<Vec<u8>, (KeyRange, NodeName)>);
+
+impl Leaders {
+    /// The node that has led `key`.
+    pub fn of(&self, key: &[u8]) -> Option<NodeName> {
+        self.entry(key).map(|(_, leader)| *leader)
+    }
+
+    fn entry(&self, key: &[u8]) -> Option<&(KeyRange, NodeName)> {
+        let (_, entry) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        entry.0.contains(key).then_some(entry)
+    }
+
+    /// Takes the hint in the answer to a request for `key`.
+    pub fn take_hint(&mut self, key: &[u8], hint: RouteHint) {
+        if let Some((range, leader)) = hint.elsewhere {
+            return self.learn(range, leader);
+        }
+        // The node leads the key itself, or knows no leader.
+        if let Some((range, _)) = self.entry(key).filter(|(_, leader)| *leader != hint.node) {
+            let start = range.start.clone();
+            self.0.remove(&start);
+        }
+    }
+
+    /// Replaces all entries that overlap `range`.
+    fn learn(&mut self, range: KeyRange, leader: NodeName) {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
+        let before_end = self.0.range::<[u8], _>((Bound::Unbounded, end)).rev();
+        let outdated: Vec<_> =
+            before_end.take_while(|(_, (known, _))| known.overlaps(&range)).map(|(start, _)| start.clone()).collect();
+        for start in outdated {
+            self.0.remove(&start);
+        }
+        if self.0.len() == RANGES_MAX {
+            self.0.pop_first();
+        }
+        self.0.insert(range.start.clone(), (range, leader));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{ClusterId, StoreId};
+
+    #[test]
+    fn a_hint_replaces_all_that_it_overlaps() {
+        let name = |store| NodeName::new(ClusterId(1), StoreId(store));
+        let mut leaders = Leaders::default();
+        for (start, end, store) in [("", "c", 1), ("c", "f", 2), ("f", "m", 3), ("m", "", 4), ("d", "g", 5)] {
+            leaders.learn(KeyRange { start: start.into(), end: end.into() }, name(store));
+        }
+        let found = ["", "c", "d", "f", "g", "z"].map(|key| leaders.of(key.as_bytes()));
+        assert_eq!(found, [Some(1), None, Some(5), Some(5), None, Some(4)].map(|store| store.map(name)));
+        leaders.take_hint(b"d", RouteHint { node: name(5), elsewhere: None });
+        leaders.take_hint(b"z", RouteHint { node: name(5), elsewhere: None });
+        assert_eq!([b"d", b"z"].map(|key| leaders.of(key)), [Some(name(5)), None]);
+    }
+}

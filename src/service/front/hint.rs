@@ -1,0 +1,64 @@
+//! Tells a client which node leads a key.
+//!
+//! Invariant: a hint shows a user no shard boundary outside the prefixes that it may read.
+
+use super::{Caller, Front};
+use crate::{
+    api::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
+    env::Env,
+    types::KeyRange,
+};
+
+impl<E: Env> Front<E> {
+    /// The hint for an answer, which concerns `key` if there is one. `None` before this node has a store.
+    pub(crate) fn route_hint(&self, key: Option<&[u8]>) -> Option<RouteHint> {
+        let (cluster, store) = (self.router.cluster(), self.router.store());
+        if store.is_none() {
+            return None;
+        }
+        let elsewhere = key.and_then(|key| {
+            let (range, leader) = self.router.led_elsewhere(key)?;
+            Some((shown(&self.caller, range, key)?, NodeName::new(cluster, leader)))
+        });
+        Some(RouteHint { node: NodeName::new(cluster, store), elsewhere })
+    }
+}
+
+/// The part of a shard's `range` around `key` that the caller gets to see.
+fn shown(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRange> {
+    let mut part = caller.readable(range).ok()?.into_iter().find(|part| part.contains(key))?;
+    // That may add a few keys of the shard before, whose requests then cost a hop.
+    part.start.truncate(BOUNDARY_BYTES_MAX);
+    part.end.truncate(BOUNDARY_BYTES_MAX);
+    part.contains(key).then_some(part)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::types::{Grant, Role, User};
+
+    fn range(start: &str, end: &str) -> KeyRange {
+        KeyRange { start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn a_user_sees_no_boundary_outside_its_prefixes() {
+        let grants = ["b/", "d/"].map(|prefix| Grant { prefix: prefix.into(), may_write: true }).into();
+        let user = Caller::User(Arc::new(User { name: "a".into(), token_hash: [0; 32], role: Role::Client, grants }));
+        assert_eq!(shown(&user, range("a/secret", "e/secret"), b"d/1"), Some(range("d/", "d0")));
+        assert_eq!(shown(&user, range("b/5", "c/secret"), b"b/7"), Some(range("b/5", "b0")));
+        assert_eq!(shown(&user, range("a/secret", "e/secret"), b"c/1"), None);
+        assert_eq!(shown(&Caller::Stranger("no token"), KeyRange::all(), b"b/1"), None);
+    }
+
+    #[test]
+    fn a_long_boundary_is_shortened_unless_the_key_lies_behind_it() {
+        let long = "m".repeat(1000);
+        let short = &long[..BOUNDARY_BYTES_MAX];
+        assert_eq!(shown(&Caller::Anonymous, range("a", &long), b"b"), Some(range("a", short)));
+        assert_eq!(shown(&Caller::Anonymous, range("a", &long), &long.as_bytes()[..999]), None);
+    }
+}
