@@ -82,6 +82,16 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
+# Requests for a CPU second of the busiest node, with three, six and nine nodes
+scale:
+    cargo build --release
+    bash tests/bench/record.sh scale "just scale"
+
+# p99.9 and the longest stall in an open loop at half the capacity, beside etcd: half an hour for each round
+open-loop:
+    cargo build --release
+    bash tests/bench/record.sh open-loop "just open-loop" etcd
+
 # The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/reference/benchmarks.md
 watches:
     cargo build --release

@@ -3,7 +3,7 @@
 # writes, linearizable reads, every answer checked. All clusters are loaded first. Then each test goes through all of them,
 # so that figures which are compared were measured within a minute. Needs the release binary and the Debian packages below.
 #   ROUNDS=N      how often each test runs (default 3)
-#   LASTS=N       seconds of each measurement (default 8)
+#   LASTS=N       seconds of each measurement (default 20)
 #   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
 #   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
 #   TESTS=...     some of the tests that `tests_of` names
@@ -13,7 +13,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 packages="etcd-server libnghttp2-dev python3"
 binary=${MATRIXKV:-target/release/matrixkv}
-rounds=${ROUNDS:-3} lasts=${LASTS:-8}
+rounds=${ROUNDS:-3} lasts=${LASTS:-20}
 # The command as the page shows it.
 command="just bench"
 for name in WRITE ROUNDS LASTS CASES STORES TESTS; do
@@ -59,18 +59,6 @@ READ='import os, sys
 for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
     while file.read(8 << 20): pass'
-# Waits until the nodes of all clusters together use under a fifth of a core, for ten seconds at most. After a test a
-# cluster still flushes, and its shards send heartbeats until they are quiet. That would slow down the next one.
-await_calm() {
-    local pid files=() before now
-    for pid in ${pids_of[*]}; do files+=("/proc/$pid/stat"); done
-    for _ in $(seq 20); do
-        before=${now:-}
-        now=$(awk '{ cpu += $14 + $15 } END { print cpu }' "${files[@]}")
-        [ -z "$before" ] || [ $((now - before)) -ge 10 ] || break
-        sleep 0.5
-    done
-}
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
     local op=$1 connections=256 before found writers=

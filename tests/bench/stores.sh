@@ -1,6 +1,6 @@
-# Sourced by bench.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
+# Sourced by bench.sh, scale.sh, open-loop.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
 
-work=$(mktemp -d) cluster=
+work=$(mktemp -d) cluster= nodes=3
 declare -A pids_of=() port_of=()
 stop_all() {
     read -ra all <<<"${pids_of[*]}"
@@ -17,9 +17,9 @@ MEMORY_MAX_MB=512
 base=$((20000 + RANDOM % 20 * 500))
 at() { echo "127.0.0.1:$((port_of[$cluster] + 10 * $1 + $2))"; }
 
-# start BINARY: starts three nodes on empty folders.
+# start BINARY: starts three nodes on empty folders, or $nodes of MatrixKV.
 start() {
-    port_of[$cluster]=$((base + 30 * ${#port_of[@]}))
+    port_of[$cluster]=$((base + 100 * ${#port_of[@]}))
     mkdir "$work/$cluster"
     if [[ $store == etcd* ]]; then start_etcd; else start_matrixkv "$1"; fi
 }
@@ -34,7 +34,7 @@ start_matrixkv() {
     local n options=()
     program=$1
     [ "$case" != shards ] || options=(--shard-capacity=30000)
-    for n in 0 1 2; do
+    for ((n = 0; n < nodes; n++)); do
         cat >"$work/$cluster/node$n.toml" <<TOML
 addr-raft = "$(at $n 1)"
 addr-client = "$(at $n 2)"
@@ -43,12 +43,13 @@ dir-data = "$work/$cluster/node$n"
 $([[ $case != *million && $case != watches ]] || echo "memory-max = \"${MEMORY_MAX_MB}MB\"")
 [prophet]
 name = "node$n"
-prophet-node = true
+prophet-node = $([ $n -lt 3 ] && echo true || echo false)
+$([ $n -lt 3 ] || echo "external-etcd = [\"http://$(at 0 4)\"]")
 rpc-addr = "$(at $n 3)"
 [prophet.schedule]
-$([[ $case == shards || $case == *million ]] || echo 'split-load = 0')
+$([[ $case != txn && $case != watches ]] || echo 'split-load = 0')
 [prophet.embed-etcd]
-$([ $n -eq 0 ] || echo "join = \"http://$(at 0 5)\"")
+$([[ $n != [12] ]] || echo "join = \"http://$(at 0 5)\"")
 client-urls = "http://$(at $n 4)"
 peer-urls = "http://$(at $n 5)"
 TOML
@@ -91,7 +92,19 @@ load() {
 ask() {
     local client=matrixkv port=${port_of[$cluster]}
     [[ $store != etcd* ]] || client=$store
-    "$work/ask-$client" "$1" "$keys" "$2" "$3" "$port" $((port + 10)) $((port + 20))
+    "$work/ask-$client" "$work/$cluster/floors" "$1" "$keys" "$2" "$3" $(seq "$port" 10 $((port + 10 * nodes - 1)))
+}
+# Waits until the nodes of all clusters together use under a fifth of a core, for ten seconds at most. After a test a
+# cluster still flushes, and its shards send heartbeats until they are quiet. That would slow down the next one.
+await_calm() {
+    local pid files=() before now
+    for pid in ${pids_of[*]}; do files+=("/proc/$pid/stat"); done
+    for _ in $(seq 20); do
+        before=${now:-}
+        now=$(awk '{ cpu += $14 + $15 } END { print cpu }' "${files[@]}")
+        [ -z "$before" ] || [ $((now - before)) -ge 10 ] || break
+        sleep 0.5
+    done
 }
 # build_client STORE PROTOCOL FLAG...
 build_client() { cc -O2 -o "$work/ask-$1" tests/bench/client/{main,"$2"}.c "${@:3}"; }

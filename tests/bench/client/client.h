@@ -6,9 +6,11 @@
 #include <string.h>
 #include <unistd.h>
 
-/* Key n has the value n % VALUES, so that each one that is read can be checked. */
+/* A value begins with a head: the number of its key, and the stamp of its write, which is the time in microseconds. Its other
+ * bytes are those of values[stamp % VALUES]. The head's length is a multiple of three, so base64 can encode it apart. */
 #define KEY_FORMAT "bench-%09ld"
-enum { KEY_BYTES = 15, VALUE_BYTES = 1000, VALUES = 997 };
+#define HEAD_FORMAT "%08ld%016ld"
+enum { KEY_BYTES = 15, HEAD_BYTES = 24, VALUE_BYTES = 1000, VALUES = 997 };
 extern char values[VALUES][VALUE_BYTES + 1];
 
 /* A connection, with its one request under way. */
@@ -17,6 +19,8 @@ typedef struct {
     /* A read wants `rows` keys from `key` on. A transaction demands that `key` exists, and gives it and `second` half a value each. */
     enum { SET, READ, TXN } kind;
     long key, second, rows;
+    /* The stamp of a set. A set replaces all values with a stamp below `floor`, and a get must find none of those. */
+    long stamp, floor;
     double began;
     void *session;
     size_t answer_bytes;
@@ -24,6 +28,9 @@ typedef struct {
 } Connection;
 
 typedef enum { UNFINISHED, RIGHT, WRONG } Answer;
+
+/* The stamp in this head of a row that `c` has read, or -1 if the head is of another key, or outdated. */
+long stamp_of(const Connection *c, long key, const char *head);
 
 /* Called once, when `values` is filled. */
 void prepare(void);

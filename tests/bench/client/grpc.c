@@ -20,12 +20,12 @@ static Session *session_of(Connection *c) { return c->session; }
 static char *put_key(char *at, int tag, long n) { return at + sprintf(at, "%c%c" KEY_FORMAT, tag, KEY_BYTES, n); }
 
 /* Writes a TxnRequest: if the version of key n is above 0, put half a value there and at a second key. */
-static char *put_txn(char *at, long n, long second) {
+static char *put_txn(char *at, long n, long second, long stamp) {
     long written[] = {n, second};
     at = mempcpy(put_key(mempcpy(at, "\x0a\x15\x08\x01", 4), 0x1a, n), "\x20\x00", 2);
     for (int place = 0; place < 2; place++) {
         at = put_key(mempcpy(at, "\x12\x8b\x04\x12\x88\x04", 6), 0x0a, written[place]);
-        at = mempcpy(mempcpy(at, "\x12\xf4\x03", 3), values[written[place] % VALUES], VALUE_BYTES / 2);
+        at = mempcpy(mempcpy(at, "\x12\xf4\x03", 3), values[stamp % VALUES], VALUE_BYTES / 2);
     }
     return at;
 }
@@ -61,7 +61,8 @@ static int has_rows(Connection *c) {
         char key[2 * KEY_BYTES];
         if (!(at = memmem(at, end - at, key, put_key(key, 0x0a, c->key + row) - key))) return 0;
         if (!(at = memmem(at, end - at, "\x2a\xe8\x07", 3)) || end - (at += 3) < VALUE_BYTES) return 0;
-        if (memcmp(at, values[(c->key + row) % VALUES], VALUE_BYTES)) return 0;
+        long stamp = stamp_of(c, c->key + row, at);
+        if (stamp < 0 || memcmp(at + HEAD_BYTES, values[stamp % VALUES] + HEAD_BYTES, VALUE_BYTES - HEAD_BYTES)) return 0;
     }
     return end - at < VALUE_BYTES;
 }
@@ -107,9 +108,9 @@ static Session *open_session(Connection *c) {
 void send_request(Connection *c) {
     Session *s = c->session ? c->session : open_session(c);
     /* A TxnRequest, a PutRequest or a RangeRequest, behind gRPC's five bytes. */
-    char *end = c->kind == TXN ? put_txn(s->request + 5, c->key, c->second) : put_key(s->request + 5, 0x0a, c->key);
+    char *end = c->kind == TXN ? put_txn(s->request + 5, c->key, c->second, c->stamp) : put_key(s->request + 5, 0x0a, c->key);
     if (c->rows > 1) end = put_key(end, 0x12, c->key + c->rows);
-    if (c->kind == SET) end += sprintf(end, "\x12\xe8\x07%s", values[c->key % VALUES]);
+    if (c->kind == SET) end += sprintf(end, "\x12\xe8\x07" HEAD_FORMAT "%s", c->key, c->stamp, values[c->stamp % VALUES] + HEAD_BYTES);
     s->request_bytes = end - s->request;
     uint32_t length = htonl(s->request_bytes - 5);
     s->request[0] = 0;

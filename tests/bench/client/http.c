@@ -6,11 +6,13 @@
 #endif
 
 typedef char Key[2 * KEY_BYTES];
-static char wholes[VALUES][2 * VALUE_BYTES], halves[VALUES][VALUE_BYTES];
+/* The encoded bytes of each value behind its head, and its first half. */
+static char tails[VALUES][2 * VALUE_BYTES], halves[VALUES][VALUE_BYTES];
+static size_t tail_bytes;
+static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /* Writes the bytes as a string of the store's JSON has them. */
 static char *encode(char *out, const char *bytes, int length) {
-    static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     char *at = ETCD ? out : mempcpy(out, bytes, length);
     for (; ETCD && length > 0; bytes += 3, length -= 3) {
         int bits = bytes[0] << 16 | (length > 1 ? bytes[1] << 8 : 0) | (length > 2 ? bytes[2] : 0);
@@ -20,6 +22,17 @@ static char *encode(char *out, const char *bytes, int length) {
     return out;
 }
 
+/* Reads the head of a value. Returns the text behind it. */
+static char *decode_head(char *head, char *text) {
+    if (!ETCD) return memcpy(head, text, HEAD_BYTES), text + HEAD_BYTES;
+    for (int at = 0; at < HEAD_BYTES; at += 3) {
+        int bits = 0;
+        for (int place = 0; place < 4; place++) bits = bits << 6 | (strchrnul(digits, *text++) - digits);
+        for (int place = 0; place < 3; place++) head[at + place] = bits >> (16 - 8 * place);
+    }
+    return text;
+}
+
 static char *key_of(Key out, long n) {
     Key plain;
     return encode(out, plain, sprintf(plain, KEY_FORMAT, n));
@@ -27,7 +40,7 @@ static char *key_of(Key out, long n) {
 
 void prepare(void) {
     for (int n = 0; n < VALUES; n++) {
-        encode(wholes[n], values[n], VALUE_BYTES);
+        tail_bytes = strlen(encode(tails[n], values[n] + HEAD_BYTES, VALUE_BYTES - HEAD_BYTES));
         encode(halves[n], values[n], VALUE_BYTES / 2);
     }
 }
@@ -46,11 +59,13 @@ void send_request(Connection *c) {
     key_of(key, c->key);
     if (c->kind == SET) {
         path = ETCD ? "/v3/kv/put" : "/set";
-        bytes = sprintf(body, "{" PAIR "}", key, wholes[c->key % VALUES]);
+        char head[2 * HEAD_BYTES], encoded[2 * HEAD_BYTES];
+        encode(encoded, head, sprintf(head, HEAD_FORMAT, c->key, c->stamp));
+        bytes = sprintf(body, "{\"key\":\"%s\",\"value\":\"%s%s\"}", key, encoded, tails[c->stamp % VALUES]);
     } else if (c->kind == TXN) {
         path = ETCD ? "/v3/kv/txn" : "/txn";
         key_of(other, c->second);
-        bytes = sprintf(body, ETCD ? ETCD_TXN : OWN_TXN, key, key, halves[c->key % VALUES], other, halves[c->second % VALUES]);
+        bytes = sprintf(body, ETCD ? ETCD_TXN : OWN_TXN, key, key, halves[c->stamp % VALUES], other, halves[c->stamp % VALUES]);
     } else if (ETCD) {
         path = "/v3/kv/range";
         bytes = c->rows == 1 ? sprintf(body, "{\"key\":\"%s\"}", key)
@@ -90,9 +105,15 @@ static char *behind(char *json, const char *start, const char *wanted) {
 
 static int has_rows(Connection *c, char *json) {
     Key key;
-    for (long n = c->key; n < c->key + c->rows; n++)
-        json = behind(behind(json, "\"key\":\"", key_of(key, n)), "\"value\":\"", wholes[n % VALUES]);
-    return json && !strstr(json, "\"value\":\"");
+    for (long n = c->key; n < c->key + c->rows; n++) {
+        char head[HEAD_BYTES], *value = behind(json, "\"key\":\"", key_of(key, n));
+        if (!value || !(value = strstr(value, "\"value\":\""))) return 0;
+        if (c->answer + c->answer_bytes - value < HEAD_BYTES + (long)tail_bytes) return 0;
+        json = decode_head(head, value + strlen("\"value\":\""));
+        long stamp = stamp_of(c, n, head);
+        if (stamp < 0 || memcmp(json, tails[stamp % VALUES], tail_bytes) || *(json += tail_bytes) != '"') return 0;
+    }
+    return !strstr(json, "\"value\":\"");
 }
 
 Answer receive(Connection *c) {

@@ -1,14 +1,19 @@
 /* The client of bench.sh. It shares the cores with the stores, so it must take little of them.
- *   client OP KEYS CONNECTIONS SECONDS PORT...
+ *   client FLOORS OP KEYS CONNECTIONS SECONDS PORT...
  * OP is set, get, mixed (half and half) or scan. With `skewed-` before it, half of the requests go to a thousandth of the keys.
  * `load` writes each key once, and `age` writes as many random keys. The second key of txn-one is in the same half of the keys
  * as the first, and that of txn-two in the other half. txn-hot is as txn-two, and its first key is always 0.
- * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. */
+ * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost.
+ * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
+ * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. An open
+ * loop adds p99.9, the maximum, and the longest time without an answer. */
 #include "client.h"
 
 #include <arpa/inet.h>
+#include <fcntl.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
+#include <sys/mman.h>
 #include <time.h>
 
 enum { SCAN_ROWS = 100, PRIME = 7919, ANSWERS_MAX = 1 << 24, EVENTS_MAX = 256 };
@@ -18,7 +23,13 @@ enum { PATIENCE = 10 };
 char values[VALUES][VALUE_BYTES + 1];
 static const char *op;
 static long keys, sent, answered, wrong, right_in_time;
-static double end;
+static double began, end, open_rate, last_answer, longest_stall;
+static long *floors, last_stamp;
+/* The sets of each key that are under way, and the stamp of the first one since there was none. Those may happen in any order. */
+static struct { long count, since; } *overlaps;
+/* The connections of an open loop that have no request. */
+static Connection **idle;
+static long idle_count;
 static int is_skewed;
 static float took[ANSWERS_MAX];
 
@@ -30,14 +41,36 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-static void ask(Connection *c) {
+static long new_stamp(void) {
+    struct timespec time;
+    clock_gettime(CLOCK_REALTIME, &time);
+    long micros = time.tv_sec * 1000000 + time.tv_nsec / 1000;
+    return last_stamp = micros > last_stamp ? micros : last_stamp + 1;
+}
+
+static long number_at(const char *digits, int count) {
+    long number = 0;
+    while (count--) number = number * 10 + (*digits++ & 15);
+    return number;
+}
+
+long stamp_of(const Connection *c, long key, const char *head) {
+    long stamp = number_at(head + 8, HEAD_BYTES - 8);
+    /* No test writes beside scans. */
+    return number_at(head, 8) == key && stamp >= (c->rows == 1 ? c->floor : floors[key]) ? stamp : -1;
+}
+
+static void ask(Connection *c, double due) {
     double x = drand48(), square = x * x, fourth = square * square;
     long drawn = (long)((is_skewed ? fourth * fourth * square : x) * keys) * PRIME % keys, half = keys / 2;
     c->rows = is("scan") ? SCAN_ROWS : is("get") || (is("mixed") && sent % 2);
     c->kind = c->rows ? READ : strncmp(op, "txn", 3) ? SET : TXN;
     c->key = is("load") ? sent % keys : is("txn-hot") ? 0 : drawn < keys - c->rows ? drawn : keys - c->rows;
     c->second = ((c->key < half) == is("txn-one") ? 0 : half) + (c->key + 1 + lrand48() % (half - 1)) % half;
-    c->began = now();
+    c->stamp = c->kind == READ ? 0 : new_stamp();
+    if (c->kind == SET && overlaps[c->key].count++ == 0) overlaps[c->key].since = c->stamp;
+    c->floor = c->kind == SET ? overlaps[c->key].since : floors[c->key];
+    c->began = due;
     sent++;
     send_request(c);
 }
@@ -49,11 +82,36 @@ static void take_answer(Connection *c) {
     wrong += answer == WRONG;
     if (wrong > keys && is("load")) errx(1, "the store refuses the load");
     if (answer == WRONG && is("load")) return send_request(c);
+    /* A set that has failed may still happen at any time, so it stays under way. */
+    if (c->kind == SET && answer == RIGHT) {
+        overlaps[c->key].count--;
+        if (c->floor > floors[c->key]) floors[c->key] = c->floor;
+    }
     double time = now();
+    if (time - last_answer > longest_stall) longest_stall = time - last_answer;
+    last_answer = time;
     took[answered++ % ANSWERS_MAX] = (time - c->began) * 1000;
-    if (time >= end) return;
-    right_in_time += answer == RIGHT;
-    if (sent < keys || !(is("load") || is("age"))) ask(c);
+    right_in_time += answer == RIGHT && time < end;
+    if (open_rate) idle[idle_count++] = c;
+    else if (time < end && (sent < keys || !(is("load") || is("age")))) ask(c, time);
+}
+
+/* The requests of an open loop that are due by `time`. */
+static long due_by(double time) { return ((time < end ? time : end) - began) * open_rate; }
+
+/* The connections take turns, since a node closes an idle one. */
+static Connection *take_idle(void) {
+    Connection *c = idle[0];
+    memmove(idle, idle + 1, --idle_count * sizeof *idle);
+    return c;
+}
+
+static long *map_floors(const char *path) {
+    int file = open(path, O_RDWR | O_CREAT, 0600);
+    if (file < 0 || ftruncate(file, keys * sizeof(long))) err(1, "%s", path);
+    long *mapped = mmap(NULL, keys * sizeof(long), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    if (mapped == MAP_FAILED) err(1, "%s", path);
+    return mapped;
 }
 
 static Connection *open_connection(const char *port, int poll) {
@@ -69,26 +127,37 @@ static Connection *open_connection(const char *port, int poll) {
 static int ascending(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
 
 int main(int count, char **arguments) {
-    if (count < 6) errx(2, "usage: client OP KEYS CONNECTIONS SECONDS PORT...");
-    is_skewed = !strncmp(arguments[1], "skewed-", 7);
-    op = arguments[1] + 7 * is_skewed;
-    keys = atol(arguments[2]);
+    if (count < 7) errx(2, "usage: client FLOORS OP KEYS CONNECTIONS SECONDS PORT...");
+    is_skewed = !strncmp(arguments[2], "skewed-", 7);
+    op = arguments[2] + 7 * is_skewed;
+    keys = atol(arguments[3]);
+    int connections = atoi(arguments[4]), poll = epoll_create1(0);
+    open_rate = getenv("RATE") ? atof(getenv("RATE")) : 0;
+    floors = map_floors(arguments[1]);
+    overlaps = calloc(keys, sizeof *overlaps);
+    idle = calloc(connections, sizeof *idle);
     srand48(time(NULL) ^ getpid());
     for (int n = 0; n < VALUES; n++)
         for (int at = 0; at < VALUE_BYTES; at += 8) sprintf(values[n] + at, "%08d", n * PRIME);
     prepare();
-    int poll = epoll_create1(0);
-    double began = now();
-    end = began + atof(arguments[4]);
-    for (int n = 0; n < atoi(arguments[3]); n++) ask(open_connection(arguments[5 + n % (count - 5)], poll));
-    while (answered < sent && now() < end + PATIENCE) {
+    while (idle_count < connections) {
+        Connection *c = open_connection(arguments[6 + idle_count % (count - 6)], poll);
+        idle[idle_count++] = c;
+    }
+    last_answer = began = now();
+    end = began + atof(arguments[5]);
+    while (!open_rate && idle_count) ask(take_idle(), now());
+    while ((answered < sent || sent < due_by(end)) && now() < end + PATIENCE) {
+        while (idle_count && sent < due_by(now())) ask(take_idle(), began + (sent + 1) / open_rate);
         struct epoll_event events[EVENTS_MAX];
-        int ready = epoll_wait(poll, events, EVENTS_MAX, 100);
+        int ready = epoll_wait(poll, events, EVENTS_MAX, open_rate ? 1 : 100);
         for (int n = 0; n < ready; n++) take_answer(events[n].data.ptr);
     }
     if (answered == 0) errx(1, "no answer has come");
     double rate = right_in_time / ((now() < end ? now() : end) - began);
-    long kept = answered < ANSWERS_MAX ? answered : ANSWERS_MAX;
+    long kept = answered < ANSWERS_MAX ? answered : ANSWERS_MAX, asked = open_rate ? due_by(end) : sent;
     qsort(took, kept, sizeof *took, ascending);
-    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + sent - answered);
+    printf("%ld %.0f %.3f %.3f %ld", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + asked - answered);
+    if (open_rate) printf(" %.3f %.3f %.3f", took[kept * 999 / 1000], took[kept - 1], longest_stall * 1000);
+    printf("\n");
 }

@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# One round for record.sh: what three, six and nine nodes would serve if each had a core, which is the number of requests for one
+# CPU second of the busiest node. There are 20 shards and 64 connections for each node. Needs the release binary.
+#   LASTS=N       seconds of each measurement (default 20)
+#   NODES=...     the sizes of the clusters (default "3 6 9"); the first one is the base of the ratios
+# shellcheck disable=SC2034,SC2154 # stores.sh shares these variables
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+binary=${MATRIXKV:-target/release/matrixkv} lasts=${LASTS:-20}
+read -ra sizes <<<"${NODES:-3 6 9}"
+# shellcheck source=/dev/null
+. tests/bench/stores.sh
+case=scale store=matrixkv keys=20000
+SHARDS_PER_NODE=20 CONNECTIONS_PER_NODE=64
+
+rust_client=${RUST_CLIENT:-$(cargo build --release --bench rust-client --message-format=json |
+    sed -n 's/.*"executable":"\([^"]*rust_client[^"]*\)".*/\1/p')}
+build_client matrixkv http
+
+# The CPU time of each node so far, in hundredths of a second.
+cpu() {
+    local pid
+    for pid in ${pids_of[$cluster]}; do awk '{ printf "%d ", $14 + $15 }' "/proc/$pid/stat"; done
+}
+# Prints what `ask` prints, for the Rust client.
+ask_in_rust() {
+    local n addresses=()
+    for ((n = 0; n < nodes; n++)); do addresses+=("$(at "$n" 0)"); done
+    "$rust_client" "$1" "$keys" "$2" "$3" "${addresses[@]}"
+}
+# The number of different sets of nodes that hold a shard.
+replica_sets() {
+    curl -s "http://$(at 0 0)/shards" | python3 -c '
+import json, sys
+print(len({frozenset(replica["store-id"] for replica in shard["replicas"]) for shard in json.load(sys.stdin)["shards"]}))'
+}
+
+for nodes in "${sizes[@]}"; do
+    cluster=nodes$nodes
+    start "$binary"
+    shards=$((SHARDS_PER_NODE * nodes))
+    for ((n = 1; n < shards; n++)); do
+        "$program" ctl --node "$(at 0 0)" split "$(printf 'bench-%09d' $((keys * n / shards)))" >/dev/null || fail "a split"
+    done
+done
+for nodes in "${sizes[@]}"; do
+    cluster=nodes$nodes
+    within 600 "the shards are balanced" "$program" ctl --node "$(at 0 0)" settled --calm 3 --wait 0
+    ask load 256 3600 >/dev/null
+done
+
+for client in plain Rust; do
+    for test in set get; do
+        for nodes in "${sizes[@]}"; do
+            cluster=nodes$nodes
+            await_calm
+            before=$(cpu)
+            if [ $client = plain ]; then asking=ask; else asking=ask_in_rust; fi
+            found=$($asking $test $((CONNECTIONS_PER_NODE * nodes)) "$lasts")
+            echo "$client $test $nodes $(replica_sets) $found $before $(cpu)"
+        done
+    done
+done | awk '
+    BEGIN {
+        print "| client | test | nodes | sets of replicas | wrong | CPU µs of all nodes | requests for a CPU second of the busiest node | over the first |"
+        print "|---|---|---:|---:|---:|---:|---:|---:|"
+    }
+    {
+        all = busiest = 0
+        for (node = 0; node < $3; node++) {
+            used = ($(10 + $3 + node) - $(10 + node)) / 100
+            all += used
+            if (used > busiest) busiest = used
+        }
+        if (!(($1, $2) in base)) base[$1, $2] = $5 / busiest
+        printf "| %s | %s | %d | %d | %d | %.0f | %.0f | %.2f |\n", $1, $2, $3, $4, $9, all * 1e6 / $5, $5 / busiest, $5 / busiest / base[$1, $2]
+    }' | tee -a "${FIGURES:-/dev/null}"
