@@ -13,7 +13,6 @@ pub mod operators;
 pub mod recovery;
 #[cfg(test)]
 mod reference;
-pub(crate) mod route_hint;
 pub mod settings;
 pub mod status;
 pub mod top;

@@ -5,10 +5,8 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use crate::{
-    api::route_hint::{NodeName, RouteHint},
-    types::KeyRange,
-};
+use super::route_hint::{NodeName, RouteHint};
+use crate::types::KeyRange;
 
 /// Ranges that are remembered.
 const RANGES_MAX: usize = 65_536;

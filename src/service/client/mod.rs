@@ -7,6 +7,7 @@ mod leaders;
 mod nodes;
 mod program;
 mod retries;
+pub(crate) mod route_hint;
 mod sessions;
 mod transact;
 mod txn;

@@ -19,9 +19,9 @@ use hyper::{Response, body::Incoming};
 use super::{
     http::{Answer, Connection, PATIENCE, RequestError, host_of},
     leaders::Leaders,
+    route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
 };
 use crate::{
-    api::route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
     env::{Env, within},
     probe::probe,
     types::Instant,

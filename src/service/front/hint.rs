@@ -4,7 +4,7 @@
 
 use super::{Caller, Front};
 use crate::{
-    api::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
+    client::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
     env::Env,
     types::KeyRange,
 };

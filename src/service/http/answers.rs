@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use super::parse::ApiError;
 use crate::{
-    api::{
-        keys::{Read, Written},
+    api::keys::{Read, Written},
+    client::{
+        Failure,
         route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
     },
-    client::Failure,
 };
 
 /// Bytes that are enough for most answers without a value.

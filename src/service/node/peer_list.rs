@@ -16,7 +16,7 @@ use crate::{
     router::{Standing, fetch_standing},
 };
 
-/// The time for a peer's answer, at first and at most. It includes a look-up and a handshake, perhaps with a distant node.
+/// The time for a peer's answer, at first and at most. It includes a look-up and a handshake with a distant node.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
