@@ -196,7 +196,9 @@ impl File for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.cache.timed(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
             // A disk reports a bad sector so, and a file system with checksums a wrong one.
-            if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG)) {
+            let is_bad_sector = matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG));
+            // Only bytes that were written are read, so the file has been truncated.
+            if is_bad_sector || error.kind() == io::ErrorKind::UnexpectedEof {
                 let why = format!("cannot read {}: {error}: {DAMAGED}", self.path.display());
                 return io::Error::new(io::ErrorKind::InvalidData, why);
             }
@@ -302,7 +304,7 @@ mod tests {
         let mut all = [9; 8];
         file.read_at(0, &mut all).unwrap();
         assert_eq!((&all, file.len().unwrap()), (b"\0\0\0abc\0\0", 8));
-        assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::InvalidData);
         disk.remove(&deep.join("name")).unwrap();
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
         let Space { capacity, available } = disk.space(&deep).unwrap();
