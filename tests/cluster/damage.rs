@@ -156,6 +156,40 @@ fn a_node_with_a_damaged_journal_is_refilled_without_a_supervisor() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
+fn the_last_sound_copy_of_a_value_is_found_in_files_that_were_set_aside() {
+    let folder = Folder::new();
+    let mut nodes = three_with(&folder, SMALL_JOURNAL);
+    within("the cluster is healthy", || is_healthy(&nodes[0]));
+    fill(&nodes[0], 400);
+    within("the node knows its peers", || nodes[2].plan.data().join("store.peers").exists());
+    // The search has to get past this one.
+    damage_value(&nodes[2], 0);
+    let plan = nodes.pop().unwrap().kill();
+    nodes.iter().for_each(|node| damage_value(node, 1));
+    let prophet = fs::OpenOptions::new().write(true).open(plan.data().join("prophet.redb")).unwrap();
+    prophet.write_all_at(&[0; 8192], 0).unwrap();
+    let mut node = plan.start();
+    node.wait_for_log("returns as a new store");
+    within("the value is repaired", || nodes.iter().all(|node| node.reads(&key(1), &value(1))));
+    node.wait_for_log("the damaged files that were set aside are removed");
+    assert!(node.reads(&key(0), &value(0)) && node.reads(&key(1), &value(1)));
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_file_of_values_that_is_truncated_under_its_node_is_repaired() {
+    let folder = Folder::new();
+    let mut nodes = three_with(&folder, SMALL_JOURNAL);
+    within("the cluster is healthy", || is_healthy(&nodes[0]));
+    fill(&nodes[0], 200);
+    damage_value(&nodes[1], 20);
+    fs::OpenOptions::new().write(true).open(nodes[1].plan.data().join("store.values")).unwrap().set_len(8192).unwrap();
+    within("all values are repaired", || ctl(&nodes[0], &["verify"]).0 == 0);
+    assert!(nodes[1].is_running() && (0..200).all(|number| nodes[1].reads(&key(number), &value(number))));
+}
+
+#[test]
 #[ignore = "long: run by `just soak`"]
 fn bits_flip_under_load_in_values_of_all_nodes_and_then_anywhere_on_one() {
     const KEYS: usize = 2000;

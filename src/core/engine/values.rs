@@ -34,7 +34,7 @@ const TAG: [u8; 2] = [0xff, 0];
 /// Follows the tag of an escaped value. No value lies at offset zero, so no place goes on like this.
 const ESCAPED: u8 = 0;
 /// Bytes of a record before its key.
-const HEAD_BYTES: usize = 1 + 4 + 4;
+pub(super) const HEAD_BYTES: usize = 1 + 4 + 4;
 
 /// Bytes of a value that [`Values::prefetch`] holds in memory at once.
 const PREFETCH_PIECE_BYTES: usize = 128 << 10;

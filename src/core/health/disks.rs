@@ -46,7 +46,11 @@ impl RollCall {
         }
         if !lost.is_empty() {
             let what = format!("the values of {} are damaged on all their replicas", quoted(lost));
-            let remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}");
+            let mut remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}");
+            // Repairs search the flushed values of such files, but not their journal.
+            if self.disks.values().any(|disk| disk.has_files_aside) {
+                remedy += "; first look for them in the files that were set aside, with `matrixkv inspect --rows`";
+            }
             problems.push(problem(Severity::Outage, what, "requests that need these values fail", remedy));
         }
         problems

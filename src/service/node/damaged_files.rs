@@ -56,6 +56,13 @@ impl<D: Disk> DamagedFiles<D> {
         self.has(|name| name.starts_with(ASIDE))
     }
 
+    /// The files of long values among those that were set aside.
+    pub fn values_aside(&self) -> io::Result<Vec<PathBuf>> {
+        let names = self.disk.list(&self.folder)?.into_iter();
+        let values = names.filter(|name| name.starts_with(ASIDE) && name.ends_with(".store.values"));
+        Ok(values.map(|name| self.folder.join(name)).collect())
+    }
+
     /// The errors of earlier runs that have met a damaged page, a line each.
     pub fn known_damage(&self) -> Result<Option<String>, NodeError> {
         let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);

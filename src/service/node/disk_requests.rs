@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 
-use super::{parts::Parts, tickets::ReplyTo};
+use super::{aside_values::Lookup, parts::Parts, tickets::ReplyTo};
 use crate::{
     engine::{Engine, EngineError, Table},
     env::{Disk, Env},
@@ -53,10 +53,20 @@ pub(super) fn answer<E: Env>(parts: &Parts<E>, ticket: u64, mut reply: DiskReply
 
 fn send_copy<E: Env>(parts: Arc<Parts<E>>, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
     parts.env.clone().spawn("send a copy", async move {
-        let engine = parts.engine.clone();
+        let (engine, id) = (parts.engine.clone(), (key.clone(), hash));
         let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
-        // A failed engine cannot tell whether it has a copy, and neither does a report.
-        answer(&parts, ticket, found.unwrap_or_else(|_| DiskReply::Report(Box::default())));
+        // A report says neither that this node has a copy, nor that it has none.
+        let undecided = || DiskReply::Report(Box::default());
+        let reply = match found {
+            Ok(copy @ DiskReply::Copy(_)) => copy,
+            Ok(none) => match parts.disk_state.aside_values.look_up(&parts.env, &parts.config, id).await {
+                Lookup::Found(value) => DiskReply::Copy(value),
+                Lookup::Missing => none,
+                Lookup::Undecided => undecided(),
+            },
+            Err(_) => undecided(),
+        };
+        answer(&parts, ticket, reply);
     });
 }
 

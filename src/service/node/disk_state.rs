@@ -4,6 +4,7 @@ use std::sync::{Mutex, MutexGuard, atomic::AtomicBool};
 
 use tokio::sync::Notify;
 
+use super::aside_values::AsideValues;
 use crate::wire::DiskReport;
 
 /// The state that these tasks share.
@@ -17,6 +18,7 @@ pub(super) struct DiskState {
     /// Begins a scrub at full speed.
     pub wake_scrub: Notify,
     pub must_verify: AtomicBool,
+    pub aside_values: AsideValues,
 }
 
 impl DiskState {

@@ -6,6 +6,7 @@
 //! - a disk that fails or hangs ends the node. Damage does not: see [`repair`] and [`refill`].
 
 mod addresses;
+mod aside_values;
 mod ballast;
 mod checkup;
 mod cold;

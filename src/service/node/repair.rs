@@ -1,8 +1,8 @@
 //! Fetches the damaged values of a store from other replicas. A copy is taken by its hash, so raft has no part in this,
 //! and it works while every replica has some damage.
 //!
-//! A value is *lost* only if every replica of its shard has answered that it has no copy. A copy that cannot be reached
-//! is not lost.
+//! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
+//! [files that it has set aside](super::aside_values). A replica's copy that cannot be reached is not lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use crate::{
     shard::readable_version,
     store::{self, Damaged, StoredReplica, stored_replicas},
     types::{ClusterVersion, Instant, StoreId, brief},
-    wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, When, Write, decode, encode},
+    wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
 /// The row of `Table::Meta` with the keys that are not repaired, so that a start finds them without a scrub.
@@ -152,14 +152,19 @@ impl<E: Env> Repairer<E> {
             let own = self.parts.identity.get().store;
             let others = owner.shard.peers.iter().filter(|peer| peer.store != own);
             let replies = join_all(others.map(|peer| self.ask(peer.store, owner, value))).await;
-            for reply in &replies {
-                if let Some(DiskReply::Copy(copy)) = reply
-                    && self.repair(value, Some(copy.clone())).await?
-                {
-                    return Ok(None);
-                }
+            if self.repair_from(&replies, value).await? {
+                return Ok(None);
             }
             fate = fate_by(&replies, owner.applied);
+            if fate == Fate::Lost {
+                let replies = self.ask_refilled_stores(owner, value).await;
+                if self.repair_from(&replies, value).await? {
+                    return Ok(None);
+                }
+                if replies.iter().any(|reply| matches!(reply, Some(DiskReply::Report(_)))) {
+                    fate = Fate::Sought;
+                }
+            }
         }
         let (engine, damaged) = (self.parts.engine.clone(), value.clone());
         if owner.is_some() && self.parts.env.disk().offload(move || engine.is_current(&damaged)).await? {
@@ -167,6 +172,27 @@ impl<E: Env> Repairer<E> {
         }
         self.parts.engine.forget_damage(value);
         Ok(None)
+    }
+
+    /// Asks this store and those without a replica. A node that has set its files aside is a new store.
+    async fn ask_refilled_stores(&self, owner: &StoredReplica, value: &DamagedValue) -> Vec<Option<DiskReply>> {
+        let own = self.parts.identity.get().store;
+        let stores = self.parts.address_book.lock().expect("no holder panics").stores.clone();
+        let is_unasked = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
+        // A store that is down would make each round wait for its timeout.
+        let asked = stores.values().filter(|store| is_unasked(store.id) && store.state != StoreState::Down);
+        join_all(asked.map(|store| self.ask(store.id, owner, value))).await
+    }
+
+    async fn repair_from(&self, replies: &[Option<DiskReply>], value: &DamagedValue) -> Result<bool, EngineError> {
+        for reply in replies {
+            if let Some(DiskReply::Copy(copy)) = reply
+                && self.repair(value, Some(copy.clone())).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn ask(&self, store: StoreId, owner: &StoredReplica, value: &DamagedValue) -> Option<DiskReply> {
