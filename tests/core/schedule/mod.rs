@@ -363,19 +363,26 @@ fn shards_even_out_by_count_and_size_without_flapping() {
 fn a_cluster_that_grows_keeps_its_shards_on_few_sets_of_stores() {
     let mut made = Made::new(9);
     (1..=180).for_each(|id| drop(made.shard(id, &[1, 2, 3])));
-    let mut moves = 0;
-    while let Some((shard, draft)) = made.next_place() {
-        made.carry_out(shard, &draft);
-        moves += 1;
+    let (mut moves, mut rounds) = (0, 0);
+    while made.next_place().is_some() {
+        // All moves that the limits allow begin before the first one ends.
+        let mut running = Vec::new();
+        while let Some((shard, draft)) = made.next_place() {
+            made.start(shard.0, draft.kind, plain::steps(&made, shard, &draft));
+            running.push((shard, draft));
+        }
+        (moves, rounds) = (moves + running.len(), rounds + 1);
+        for (shard, draft) in running {
+            made.view.operators.end(shard, "finished", made.now);
+            made.carry_out(shard, &draft);
+        }
     }
-    assert!(moves <= 360 + 36, "{moves} moves, of which balance needs 360");
-    let mut sets = BTreeMap::<Vec<_>, usize>::new();
-    for heartbeat in made.view.shards.values() {
-        let mut stores: Vec<_> = heartbeat.route.shard.peers.iter().map(|peer| peer.store).collect();
-        stores.sort();
-        *sets.entry(stores).or_default() += 1;
-    }
-    assert_eq!(sets.values().filter(|shards| **shards >= 55).count(), 3, "{sets:?}");
+    assert!(moves <= 360 * 5 / 4 && rounds <= 25, "{moves} moves in {rounds} rounds, and balance needs 360");
+    let share_a_shard = |(a, b): &(u64, u64)| {
+        made.view.held_by(StoreId(*a)).any(|heartbeat| heartbeat.route.shard.peer_on(StoreId(*b)).is_some())
+    };
+    let pairs: Vec<_> = (1..=9).flat_map(|a| (a + 1..=9).map(move |b| (a, b))).filter(share_a_shard).collect();
+    assert!(pairs.len() <= 15, "of 36 pairs of stores, at least 9 share a shard, and here {pairs:?}");
 }
 
 #[test]

@@ -77,7 +77,7 @@ fn lead(cluster: &Cluster) -> Option<(ShardId, Option<ReplicaId>)> {
 /// A shard, the store that gives its replica, and the one that takes it.
 type Move = (ShardId, StoreId, StoreId);
 
-/// All moves of the first store that has any, those to the lowest taker first.
+/// All allowed moves: those of the highest giver first, and of these those to the lowest taker.
 fn moves(cluster: &Cluster) -> Vec<Move> {
     let mut stores: Vec<_> = cluster.usable().map(|store| (store, cluster.score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
@@ -97,9 +97,6 @@ fn moves(cluster: &Cluster) -> Vec<Move> {
                 }
             }
         }
-        if !moves.is_empty() {
-            break;
-        }
     }
     moves
 }
@@ -113,15 +110,32 @@ fn affinity_gain(cluster: &Cluster, (shard, giver, taker): Move) -> i64 {
     others.map(|peer| shared(peer.store, taker) - shared(peer.store, giver)).sum()
 }
 
-/// The scheduler's move is an allowed one, and is the first of those unless it gains more affinity.
+/// Whether two more moves for each one under way would even out enough stores for two sets.
+fn awaits_moves(cluster: &Cluster) -> bool {
+    let mut loads: Vec<_> = cluster.usable().map(|store| cluster.score(store)).collect();
+    // The order of a sum decides its rounding.
+    loads.sort_by(|a, b| b.total_cmp(a));
+    let average = loads.iter().sum::<f64>() / loads.len() as f64;
+    let surplus: f64 = loads.iter().filter(|load| **load > average).map(|load| load - average).sum();
+    let running = cluster.view.operators.running().filter(|(_, operator)| operator.kind == Kind::BalanceShards).count();
+    loads.len() >= 6 && running > 0 && 2.0 * running as f64 >= surplus
+}
+
+/// The scheduler's move is an allowed one. It is the first of those, unless another of that giver gains more affinity.
+/// While moves are awaited, it loses none.
 fn assert_move(cluster: &Cluster, found: Option<&(ShardId, OperatorDraft)>, seed: u64) {
-    let allowed = moves(cluster);
-    let Some((shard, draft)) = found else { return assert_eq!(allowed, [], "seed {seed}") };
+    let mut allowed = moves(cluster);
+    let is_held_back = |one: Move| awaits_moves(cluster) && affinity_gain(cluster, one) < 0;
+    let first = allowed.first().copied().filter(|first| !is_held_back(*first));
+    allowed.retain(|one| !is_held_back(*one));
+    let Some((shard, draft)) = found else { return assert_eq!(first, None, "seed {seed}") };
     let giver = cluster.view.shards[shard].route.shard.peer(draft.remove.unwrap()).unwrap().store;
     let found = (*shard, giver, draft.add.unwrap());
     assert!(allowed.contains(&found), "seed {seed}: {found:?}");
-    let gains = affinity_gain(cluster, found) > affinity_gain(cluster, allowed[0]);
-    assert!(found == allowed[0] || gains, "seed {seed}: {found:?} instead of {:?}", allowed[0]);
+    if let Some(first) = first.filter(|first| *first != found) {
+        let gains = affinity_gain(cluster, found) > affinity_gain(cluster, first);
+        assert!(giver == first.1 && gains, "seed {seed}: {found:?} instead of {first:?}");
+    }
 }
 
 /// The indexes of the view and of the operators agree with what they stand for.
@@ -185,7 +199,7 @@ fn any(rng: &mut Rng) -> Made {
 }
 
 /// The steps that Prophet makes of a draft.
-fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardStep> {
+pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardStep> {
     let known = &made.view.shards[&shard].route.shard;
     let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
     let new = draft.add.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });

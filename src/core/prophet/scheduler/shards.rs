@@ -50,12 +50,29 @@ pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, Oper
     let least = takers.least()?;
     let givers = stores.iter().take_while(|(_, load)| load - least > levels.gap);
     let givers = givers.map(|(store, _)| (*store, cluster.view.load(*store).replicas));
-    search.find(givers, |giver| give(cluster, giver, &takers, levels))
+    let gain_min = if must_await_moves(cluster, &stores, levels.average) { 0 } else { i64::MIN };
+    search.find(givers, |giver| give(cluster, giver, &takers, levels, gain_min))
+}
+
+/// Whether balance would be reached if the other replicas of the shards that are moving followed their first one. No
+/// further shard may leave its set of stores then: balance would end with many shards halfway between two sets.
+fn must_await_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
+    let replicas = cluster.settings.max_replicas;
+    let following = cluster.view.operators.count(Kind::BalanceShards) * (replicas as u64 - 1);
+    let surplus: f64 = stores.iter().map(|(_, load)| (load - average).max(0.0)).sum();
+    // Fewer stores have no two sets that are disjoint.
+    stores.len() >= 2 * replicas && following > 0 && following as f64 >= surplus
 }
 
 /// The giver's move that gains most affinity. A shard that has begun to leave a set of stores has little affinity to
 /// the rest of it, so its other replicas follow, and they go to the partners of the first one.
-fn give(cluster: &Cluster, giver: StoreId, takers: &Takers, levels: Levels) -> Option<(ShardId, OperatorDraft)> {
+fn give(
+    cluster: &Cluster,
+    giver: StoreId,
+    takers: &Takers,
+    levels: Levels,
+    gain_min: i64,
+) -> Option<(ShardId, OperatorDraft)> {
     let load = cluster.score(giver);
     let mut shards = cluster.view.held_by(giver).filter(|heartbeat| is_calm(cluster, heartbeat));
     // Shards on the same stores have the same moves, unless their sizes forbid one.
@@ -76,6 +93,9 @@ fn give(cluster: &Cluster, giver: StoreId, takers: &Takers, levels: Levels) -> O
         if let Some(better) = find_move(other).filter(|found| found.merit() > best.merit()) {
             (best, heartbeat) = (better, other);
         }
+    }
+    if best.affinity_gain < gain_min {
+        return None;
     }
     let (shard, taker) = (&heartbeat.route.shard, best.taker);
     let reason = format!("{giver} carries {load:.1}, {} carries {:.1}", taker.store, taker.load);
