@@ -183,8 +183,10 @@ fn a_file_of_values_that_is_truncated_under_its_node_is_repaired() {
     let mut nodes = three_with(&folder, SMALL_JOURNAL);
     within("the cluster is healthy", || is_healthy(&nodes[0]));
     fill(&nodes[0], 200);
-    damage_value(&nodes[1], 20);
+    // This flushes all values. A later flush would extend the file again.
+    within("all nodes have flushed", || ctl(&nodes[0], &["verify"]).0 == 0);
     fs::OpenOptions::new().write(true).open(nodes[1].plan.data().join("store.values")).unwrap().set_len(8192).unwrap();
+    within("a value behind the end is read", || nodes[1].reads(&key(20), &value(20)));
     within("all values are repaired", || ctl(&nodes[0], &["verify"]).0 == 0);
     assert!(nodes[1].is_running() && (0..200).all(|number| nodes[1].reads(&key(number), &value(number))));
 }
