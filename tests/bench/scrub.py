@@ -3,10 +3,12 @@
     scrub.py MATRIXKV
 
 The weekly scrub seldom reads, so this one has an interval of a second: it reads all the time, at its usual pace.
+One stall of the disk decides the p99 of a whole turn, so the table has the median of the turns, and their range.
 """
 
 import asyncio
 import re
+import statistics
 import sys
 import tempfile
 from pathlib import Path
@@ -16,8 +18,12 @@ from three_nodes import LETTERS, MatrixKV, Request
 
 KEYS = 4_000
 VALUE = "v" * 10_000
-TURNS = 3
-SECONDS = 10
+LOADERS = 16
+# A multiple of the three cases, so that each has each place in the order equally often.
+TURNS = 6
+SECONDS = 6
+# The nodes flush the loaded keys meanwhile.
+WARM_UP_SECONDS = 2
 
 
 class AllScrub(MatrixKV):
@@ -43,8 +49,15 @@ async def scrubbed(cluster: MatrixKV) -> int:
     return int(re.findall(r"\nmatrixkv_scrubbed_bytes_total (\d+)", await cluster.view(0, "/metrics"))[0])
 
 
-async def turn(kind: type[MatrixKV], tally: Tally) -> int:
-    """Adds the requests of a new cluster to `tally`, and gives the bytes that one node has scrubbed meanwhile."""
+async def load(cluster: MatrixKV, first: int) -> None:
+    with cluster.connect(0) as connection:
+        for number in range(first, KEYS, LOADERS):
+            if (await connection.ask(cluster.put(key(number), VALUE)))[0] != 200:
+                raise RuntimeError("a key cannot be written")
+
+
+async def turn(kind: type[MatrixKV]) -> tuple[Tally, int]:
+    """The requests of a new cluster, and the bytes that one node has scrubbed meanwhile."""
     with tempfile.TemporaryDirectory() as folder:
         cluster = kind(sys.argv[1], Path(folder), has_relays=False)
 
@@ -53,27 +66,29 @@ async def turn(kind: type[MatrixKV], tally: Tally) -> int:
 
         try:
             await cluster.start()
-            with cluster.connect(0) as connection:
-                for number in range(KEYS):
-                    if (await connection.ask(cluster.put(key(number), VALUE)))[0] != 200:
-                        raise RuntimeError("a key cannot be written")
+            await asyncio.gather(*(load(cluster, first) for first in range(LOADERS)))
+            await closed_loop(cluster, WRITERS, WARM_UP_SECONDS, request, WRITE_PAUSE)
             before = await scrubbed(cluster)
-            measured = await closed_loop(cluster, WRITERS, SECONDS, request, WRITE_PAUSE)
-            tally.times += measured.times
-            tally.errors += measured.errors
-            return await scrubbed(cluster) - before
+            tally = await closed_loop(cluster, WRITERS, SECONDS, request, WRITE_PAUSE)
+            return tally, await scrubbed(cluster) - before
         finally:
             cluster.stop()
 
 
 def main() -> None:
     kinds: dict[str, type[MatrixKV]] = {"between scrubs": MatrixKV, "one node scrubs": OneScrubs, "all three scrub": AllScrub}
-    tallies, read = {name: Tally() for name in kinds}, dict.fromkeys(kinds, 0)
-    for name, kind in [*kinds.items()] * TURNS:
-        read[name] += asyncio.run(turn(kind, tallies[name]))
-    print("| | p99 in ms | errors | scrubbed by a node, MB/s |\n|---|---:|---:|---:|")
-    for name, tally in tallies.items():
-        print(f"| {name} | {tally.p99() * 1000:.2f} | {tally.errors} | {read[name] / 1e6 / TURNS / SECONDS:.1f} |")
+    names = list(kinds)
+    turns: dict[str, list[tuple[Tally, int]]] = {name: [] for name in names}
+    for first in range(TURNS):
+        for place in range(len(names)):
+            name = names[(first + place) % len(names)]
+            turns[name].append(asyncio.run(turn(kinds[name])))
+    print("| | p99 in ms, median | lowest | highest | errors | scrubbed by a node, MB/s |\n|---|---:|---:|---:|---:|---:|")
+    for name, results in turns.items():
+        p99 = [tally.p99() * 1000 for tally, _ in results]
+        errors = sum(tally.errors for tally, _ in results)
+        rate = sum(read for _, read in results) / 1e6 / TURNS / SECONDS
+        print(f"| {name} | {statistics.median(p99):.2f} | {min(p99):.2f} | {max(p99):.2f} | {errors} | {rate:.1f} |")
 
 
 if __name__ == "__main__":
