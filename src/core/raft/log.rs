@@ -283,6 +283,12 @@ impl Log {
         write_hard(self.shard, &self.hard, batch);
     }
 
+    /// As [`Self::write_hard`], with a lower commit index.
+    pub fn write_hard_up_to(&self, commit: u64, batch: &mut Batch) {
+        assert!(commit <= self.hard.commit, "{}: {commit} is not committed", self.shard);
+        write_hard(self.shard, &HardState { commit, ..self.hard.clone() }, batch);
+    }
+
     pub fn set_conf(&mut self, conf: ConfState) {
         self.conf = conf;
     }

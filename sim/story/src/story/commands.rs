@@ -103,6 +103,7 @@ impl Cluster {
             "order" => self.order(words.number(1), words.word(2), words.number(3), words.optional(4)),
             "change" => self.change(words.number(1), words.word(2), words.word(3), words.number(4)),
             "recover" => self.recover(words.number(1), words.word(2)),
+            "recover-all" => self.recover_all(words.number(1)),
             "recover-empty" => self.recover_empty(words.number(1)),
             "left" => self.show_disk(words.number(1)),
             "rows" => self.show_rows(words.number(1)),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
     store::{Input, Send},
-    types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
 };
 
@@ -25,6 +25,8 @@ pub(super) struct Prophet {
     /// The newest descriptors, by the heartbeats of leaders.
     shards: BTreeMap<ShardId, Shard>,
     ids_given: u64,
+    /// The orders of `recover-all`.
+    recoveries: Vec<Recovery>,
 }
 
 impl Prophet {
@@ -111,6 +113,20 @@ impl Cluster {
         });
         let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), into: into.collect() };
         let orders = StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) };
+        self.input(id, Input::StoreOrders(orders));
+    }
+
+    /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
+    pub(super) fn recover_all(&mut self, id: u64) {
+        if self.prophet.recoveries.is_empty() {
+            for ShardRoute { shard, .. } in self.store(id).status().routes {
+                let replica = shard.peer_on(StoreId(id)).expect("the store is a member").replica;
+                let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
+                let into = Shard { epoch: shard.epoch.after_loss(), peers, ..shard };
+                self.prophet.recoveries.push(Recovery { shard: into.id, replica, into: vec![into] });
+            }
+        }
+        let orders = StoreOrders { recover: self.prophet.recoveries.clone(), ..self.orders(ClusterVersion::FIRST) };
         self.input(id, Input::StoreOrders(orders));
     }
 

@@ -177,6 +177,11 @@ impl<M: Machine> Group<M> {
         if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
             self.raft.store().write_hard(batch);
         }
+        // A recovery takes the whole log for committed, but may stop before a merge. A restart forgets the recovery,
+        // so it must forget that commit index too: the merge would take rows that the order then discards.
+        if self.has_left {
+            self.raft.store().write_hard_up_to(self.row.applied, batch);
+        }
         if planted(Bug::AppliedAhead) {
             let log = &self.raft.raft.raft_log;
             if self.machine.is_some() && log.committed > self.row.applied {
