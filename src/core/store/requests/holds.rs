@@ -71,6 +71,14 @@ impl Line {
         is_opening
     }
 
+    /// Refuses the requests of the transaction `id` for this key.
+    fn refuse_own(&mut self, id: TxnId, cx: &mut Context) {
+        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
+        for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
+            refuse(request, Refusal::Held, cx);
+        }
+    }
+
     fn into_requests(self) -> impl Iterator<Item = Waiting> {
         self.writes.into_values().chain(self.reads)
     }
@@ -150,6 +158,9 @@ impl Holds {
         let now = cx.now;
         if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_held_by(Some(holder.id))) {
             line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE, is_ending: false });
+            // After a broken connection a retry waits behind its first copy, whose answer no one gets. It would wait
+            // for its own lock. The router sends it again, and then it passes the line.
+            line.refuse_own(holder.id, cx);
         }
     }
 
@@ -195,9 +206,7 @@ impl Holds {
     fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
         let Some(line) = self.line(shard, key) else { return };
         line.held.iter_mut().for_each(|held| held.is_ending |= held.holder.id == id);
-        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
-        let own: Vec<_> = line.writes.extract_if(.., |_, request| is_own(&request.op)).collect();
-        own.into_iter().for_each(|(_, request)| refuse(request, Refusal::Held, cx));
+        line.refuse_own(id, cx);
     }
 
     /// A lock is released without a write. If it was overdue, its coordinator may be gone, and each request of that
