@@ -83,12 +83,38 @@ struct Outlook {
 }
 
 impl Held<'_> {
-    fn fates(&self, Layout { shards, gaps }: Layout) -> Vec<Outlook> {
+    fn fates(&self, layout: Layout) -> Vec<Outlook> {
+        let by_votes = self.fates_despite(&layout, &BTreeSet::new());
+        let evicted = self.evicted(&layout.shards, &by_votes);
+        if evicted.is_empty() { by_votes } else { self.fates_despite(&layout, &evicted) }
+    }
+
+    /// The shards that Prophet recovers although most of their voters are left: no leader reports them, half of their
+    /// voters have no data, and the shard before them is lost and so may have absorbed them.
+    fn evicted(&self, shards: &[Shard], by_votes: &[Outlook]) -> BTreeSet<ShardId> {
+        let kept: BTreeSet<_> =
+            by_votes.iter().filter(|outlook| outlook.fate == Fate::Kept).filter_map(|outlook| outlook.id).collect();
+        let (mut evicted, mut is_left_lost) = (BTreeSet::new(), false);
+        for shard in shards {
+            let has_data = |peer: &Peer| match self.replicas.get(&peer.store) {
+                Some(replicas) => replicas.contains_key(&shard.id),
+                None => self.silent.contains(&peer.store),
+            };
+            let is_evicted = is_left_lost && !self.led.contains(&shard.id) && !has_majority(shard, has_data);
+            if is_evicted {
+                evicted.insert(shard.id);
+            }
+            is_left_lost = is_evicted || !kept.contains(&shard.id);
+        }
+        evicted
+    }
+
+    fn fates_despite(&self, Layout { shards, gaps }: &Layout, evicted: &BTreeSet<ShardId>) -> Vec<Outlook> {
         // A shard has a higher id than the one that it was split off, whose fate is known by then.
-        let by_id: BTreeMap<_, _> = shards.into_iter().map(|shard| (shard.id, shard)).collect();
+        let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
         let (mut kept, mut fates) = (BTreeSet::new(), Vec::new());
         for shard in by_id.into_values() {
-            if has_majority(&shard, |peer| self.votes(&shard, peer, &kept)) {
+            if !evicted.contains(&shard.id) && has_majority(&shard, |peer| self.votes(&shard, peer, &kept)) {
                 kept.insert(shard.id);
                 fates.push(Outlook { range: shard.range, id: Some(shard.id), fate: Fate::Kept, is_final: true });
                 continue;
@@ -193,6 +219,19 @@ mod tests {
         assert_eq!(outlook([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
         assert_eq!(outlook([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
         assert_eq!(outlook([&merged, &right], [&[&merged], &[]], &[]), (Fate::OneReplica, true));
+    }
+
+    #[test]
+    fn a_voter_without_data_does_not_save_a_shard_behind_a_lost_one() {
+        let right = shard(2, ["m", ""], 2, [1, 2, 7]);
+        for (stores, expected) in [([1, 7, 8], (Fate::OneReplica, false)), ([1, 2, 8], (Fate::Kept, true))] {
+            let left = shard(1, ["", "m"], 2, stores);
+            let replicas = [BTreeMap::from([(left.id, &left)]), [(left.id, &left), (right.id, &right)].into()];
+            let replicas = [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect();
+            let held = Held { replicas, silent: BTreeSet::new(), is_current: true, led: BTreeSet::new() };
+            let last = held.fates(Layout::new([&left, &right])).pop().unwrap();
+            assert_eq!((last.fate, last.is_final), expected);
+        }
     }
 
     #[test]
