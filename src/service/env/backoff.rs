@@ -20,6 +20,12 @@ impl Backoff {
         Backoff { min, max, delay: min }
     }
 
+    /// The current delay.
+    #[cfg_attr(not(feature = "server"), allow(dead_code))]
+    pub fn delay(&self) -> Duration {
+        self.delay
+    }
+
     /// The delay after a failed try. The first one is `min`.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.delay;

@@ -11,14 +11,17 @@ use super::{
     discovery::{Discovery, fetch_members},
 };
 use crate::{
-    env::{Channel, Env, SharedIdentity},
+    env::{Backoff, Channel, Env, SharedIdentity},
     log,
     probe::probe,
+    types::Instant,
     wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
 };
 
 /// The time for one member to answer.
 const PATIENCE: Duration = Duration::from_millis(800);
+/// The same at most, for a node that cannot register in less.
+const PATIENCE_MAX: Duration = Duration::from_millis(3200);
 /// Members that one request may try.
 const HOPS: usize = 6;
 
@@ -33,6 +36,8 @@ pub struct ProphetClient<E: Env> {
     /// The configured client URLs of Prophet's members.
     discovery: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
+    /// The timeout before this node has a store, and so before it measures round trips.
+    first_timeout: Arc<Mutex<Backoff>>,
 }
 
 impl<E: Env> ProphetClient<E> {
@@ -53,6 +58,24 @@ impl<E: Env> ProphetClient<E> {
             identity,
             discovery: Arc::new(discovery),
             leader: Arc::default(),
+            first_timeout: Arc::new(Mutex::new(Backoff::new(PATIENCE, PATIENCE_MAX))),
+        }
+    }
+
+    /// The time for one member to answer. A registration takes a round trip and a commit, so between distant zones it
+    /// would never end in the time that near nodes need.
+    fn timeout(&self) -> Duration {
+        if self.identity.get().store.is_none() {
+            self.first_timeout.lock().expect("no holder panics").delay()
+        } else {
+            self.rpc.patience(PATIENCE)
+        }
+    }
+
+    /// A question has ended. If it has taken all of its `timeout`, the next one gets more.
+    fn note_time(&self, began: Instant, timeout: Duration) {
+        if self.env.now().since(began) >= timeout {
+            self.first_timeout.lock().expect("no holder panics").grow_past(timeout);
         }
     }
 
@@ -73,7 +96,10 @@ impl<E: Env> ProphetClient<E> {
             if hops > HOPS {
                 break;
             }
-            match self.detours.call(&address, Forwarded::Prophet(request.clone()), self.rpc.patience(PATIENCE)).await {
+            let (began, timeout) = (self.env.now(), self.timeout());
+            let answer = self.detours.call(&address, Forwarded::Prophet(request.clone()), timeout).await;
+            self.note_time(began, timeout);
+            match answer {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
                     why = format!("{address} does not lead Prophet");
                     candidates.retain(|candidate| Some(candidate) != leader.as_ref());
@@ -144,7 +170,10 @@ impl<E: Env> ProphetClient<E> {
         let is_ours = !cluster.is_none();
         let mut first = None;
         for url in self.discovery.iter() {
-            match fetch_members(&self.env, url, PATIENCE).await {
+            let (began, timeout) = (self.env.now(), self.timeout());
+            let answer = fetch_members(&self.env, url, timeout).await;
+            self.note_time(began, timeout);
+            match answer {
                 Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
                     cluster = found.cluster;
