@@ -161,7 +161,8 @@ impl<E: Env> Repairer<E> {
                 if self.repair_from(&replies, value).await? {
                     return Ok(None);
                 }
-                if replies.iter().any(|reply| matches!(reply, Some(DiskReply::Report(_)))) {
+                // A node that still searches, or that is silent, may have the last copy.
+                if replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_)))) {
                     fate = Fate::Sought;
                 }
             }
