@@ -149,8 +149,9 @@ impl Engine {
     ) -> Result<Step, EngineError> {
         let before = occupied(disk, path)?;
         let available = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
-        // A store with less than half of its reserve takes no entries, and needs that space only for a flush.
-        let kept = if available < with.reserve / 2 { self.flush_bytes(with.reserve) } else { with.reserve / 2 };
+        // Below five eighths of its reserve a store takes no writes, however much slack it has. Only the rewrite can
+        // end that, so it may take all but the space for a flush.
+        let kept = if available < with.reserve / 8 * 5 { self.flush_bytes(with.reserve) } else { with.reserve / 2 };
         let Some(mut rewrite) = tree.rewrite.take() else {
             let needed = PAGES_PER_ROWS * self.rows_in_tree(tree, with.live)?;
             let slack_max = if available < with.reserve { with.reserve / 16 } else { u64::MAX };
