@@ -240,10 +240,14 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("keys", knobs.keys, 1, 1000)?;
     within("shards", knobs.shards, 1, knobs.keys)?;
     within("skew", knobs.skew as usize, 1, 100)?;
-    within("transaction-round in ms", knobs.transaction_round.as_millis() as usize, 1, 60_000)?;
-    within("bulk-keys", knobs.bulk_keys, 0, if knobs.has_redis() { 100_000 } else { 0 })?;
+    let millis = |time: Duration| usize::try_from(time.as_millis()).unwrap_or(usize::MAX);
+    within("transaction-round in ms", millis(knobs.transaction_round), 1, 60_000)?;
+    within("bulk-keys", knobs.bulk_keys, 0, 100_000)?;
+    if knobs.bulk_keys > 0 && !knobs.has_redis() {
+        return Err("knobs.bulk-keys: they need the Redis port, which is closed with old-builds".into());
+    }
     within("cpu-slowdown", knobs.cpu_slowdown as usize, 0, 10_000)?;
-    within("zone-distance in ms", knobs.zone_distance.as_millis() as usize, 0, 10_000)?;
+    within("zone-distance in ms", millis(knobs.zone_distance), 0, 10_000)?;
     if knobs.zones < 2 && !knobs.zone_distance.is_zero() {
         return Err(format!("knobs.zone-distance: it needs at least 2 zones, and knobs.zones is {}", knobs.zones));
     }

@@ -190,6 +190,9 @@ impl Report {
         writeln!(f, "  cluster  {} nodes, {} clients, {} keys", knobs.nodes, knobs.clients, knobs.keys)?;
         writeln!(f, "  requests {done} done, {refused} refused, {unknown} unknown")?;
         writeln!(f, "  faults   {}", counted(&|name| counters.faults(name)))?;
+        if let Some(fault) = knobs.lasting_fault.filter(|_| counters.faults("lasting") > 0) {
+            writeln!(f, "  lasting  {fault}")?;
+        }
         writeln!(f, "  skipped  {}", counted(&|name| counters.skips(name) + late(name) as u64))?;
         writeln!(f, "--verbose adds the knobs, the plan and all counters")?;
         match &self.foreign_command {

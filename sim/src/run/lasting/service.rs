@@ -59,13 +59,16 @@ pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Brok
 
 /// The status names `node` as slow, for this cause.
 pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Result<(), Broken> {
-    let status = load.send(Call::get("/status"), 0).await.called.json();
+    let called = load.send(Call::get("/status"), 0).await.called;
+    let status = called.json();
     let mut whats = elements(&status["problems"]).iter().filter_map(|problem| problem["what"].as_str());
     let is_named = whats.any(|what| what.starts_with(&Knobs::host(node)) && what.contains(&format!("slow {cause}")));
     if is_named {
         Ok(())
+    } else if status.is_null() {
+        Err((Invariant::Recovery, format!("the request for the status gets {called}")))
     } else {
-        Err((Invariant::Recovery, format!("the status does not blame its {cause}: {status}")))
+        Err((Invariant::Recovery, format!("the status does not name its slow {cause}: {status}")))
     }
 }
 
