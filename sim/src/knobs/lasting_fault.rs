@@ -46,7 +46,8 @@ pub enum LastingFault {
         round_trip: Duration,
     },
     /// A leader neither runs nor closes its connections.
-    FrozenNode,
+    // The braces let serde refuse unknown keys.
+    FrozenNode {},
     /// Clients list all keys again and again, on machines with slow CPUs.
     GreedyScans {
         /// How many.
@@ -63,6 +64,9 @@ pub enum LastingFault {
     SmallDisk {
         /// Whether its file system can punch holes.
         holes: bool,
+        /// Whether most nodes have such a disk.
+        #[serde(default)]
+        majority: bool,
     },
     /// Bits flip in the values of nodes, each in another value.
     DamagedValues {
@@ -94,7 +98,7 @@ impl LastingFault {
                 missed_bytes: pick(rng, &[1 << 20, 4 << 20, 12 << 20]),
             },
             4 => LastingFault::AllDistant { round_trip: millis(pick(rng, &[30, 200, 550])) },
-            5 => LastingFault::FrozenNode,
+            5 => LastingFault::FrozenNode {},
             6 => LastingFault::GreedyScans { clients: pick(rng, &[16, 64]) },
             _ => LastingFault::SlowCpu { slowdown: pick(rng, &[2, 200, 2000]) },
         }
@@ -104,7 +108,7 @@ impl LastingFault {
     pub(crate) fn draw_of_disk(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting disk fault");
         match rng.below(3) {
-            0 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
+            0 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
             1 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
             _ => LastingFault::DamagedFiles { nodes: rng.between(1, 2) as usize },
         }
@@ -206,11 +210,13 @@ impl fmt::Display for LastingFault {
             LastingFault::AllDistant { round_trip } => {
                 write!(f, "all round trips take {} longer", show::time(round_trip))
             }
-            LastingFault::FrozenNode => f.write_str("a node freezes"),
+            LastingFault::FrozenNode {} => f.write_str("a node freezes"),
             LastingFault::GreedyScans { clients } => write!(f, "{clients} clients list all keys again and again"),
             LastingFault::SlowCpu { slowdown } => write!(f, "turns take {slowdown} times as long"),
-            LastingFault::SmallDisk { holes: true } => f.write_str("a small disk fills up"),
-            LastingFault::SmallDisk { holes: false } => f.write_str("a small disk without holes fills up"),
+            LastingFault::SmallDisk { holes, majority } => {
+                let kind = if holes { "" } else { " without holes" };
+                write!(f, "a small disk{kind} fills up{}", if majority { " on most nodes" } else { "" })
+            }
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
             LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
         }

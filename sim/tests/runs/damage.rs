@@ -38,7 +38,13 @@ fn a_refill_survives_a_power_cut_at_each_step() {
 /// A follower's disk fills up, and all keys are deleted. Aims at recovery and cost.
 #[test]
 fn deleting_frees_a_small_disk() {
-    endure(LastingFault::SmallDisk { holes: false }, 1);
+    endure(LastingFault::SmallDisk { holes: false, majority: false }, 1);
+}
+
+/// Their leader has space, and must leave them theirs for the deletions.
+#[test]
+fn deleting_frees_the_disks_of_two_followers() {
+    endure(LastingFault::SmallDisk { holes: true, majority: true }, 1);
 }
 
 /// Transactions need values that are damaged, also on a node that returns when the others have replaced them. Aims at

@@ -55,7 +55,7 @@ pub fn a_node_catches_up_behind_a_narrow_link() {
 /// Aims at service.
 #[test]
 fn no_request_waits_for_a_frozen_leader_that_was_replaced() {
-    endure(LastingFault::FrozenNode);
+    endure(LastingFault::FrozenNode {});
 }
 
 /// Aims at service.

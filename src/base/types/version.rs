@@ -50,7 +50,7 @@ impl ClusterVersion {
     pub const SESSIONS: ClusterVersion = ClusterVersion(12);
 
     /// Repairs of damage: `wire::DiskRequest`, followers that ask for a snapshot, and the rows and files that remember
-    /// damage and scrubs. Also the conditions of nodes, the settings for leaders, and `wire::Top`.
+    /// damage and scrubs. Also the conditions of nodes, the settings for leaders, `wire::Fullness` and `wire::Top`.
     pub const REPAIRS: ClusterVersion = ClusterVersion(13);
 
     /// The newest version that this build knows.

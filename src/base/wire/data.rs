@@ -251,7 +251,14 @@ impl Refusal {
         Refusal::Overloaded(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))
     }
 
-    /// Whether it is one of [`Self::disk_full`].
+    /// The disk of the follower on `store` is full, and the other replicas of `shard` are no majority.
+    pub fn follower_disk_full(store: StoreId, shard: ShardId) -> Refusal {
+        Refusal::Overloaded(format!(
+            "{DISK_FULL}{store} is full (limits.disk-reserve), so {shard} has no majority with space"
+        ))
+    }
+
+    /// Whether it is one of [`Self::disk_full`] or [`Self::follower_disk_full`].
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Refusal::Overloaded(why) if why.starts_with(DISK_FULL))
     }

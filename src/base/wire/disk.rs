@@ -58,6 +58,18 @@ pub struct ReplicaHashes {
     pub hashes: Vec<(u64, u64)>,
 }
 
+/// The writes for which a store's disk has no space. Ascending by their number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Fullness {
+    /// It has space for all.
+    #[default]
+    HasSpace,
+    /// Only its reserve is left, which is for deletions.
+    Full,
+    /// It drops all entries.
+    DropsEntries,
+}
+
 /// The prospect of a damaged value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fate {

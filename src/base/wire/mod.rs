@@ -43,7 +43,7 @@ pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
-pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, ReplicaHashes, Verification};
+pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 pub use health::{Health, Oversight, Problem, Severity};
@@ -145,6 +145,9 @@ pub enum Body {
     AskAddresses,
     /// The answer: the sending store, as Prophet described it last.
     Addresses(Box<StoreInfo>),
+    /// The state of the sending store's disk: when it changes, and with each [`Self::Alive`] while it is full. Since
+    /// [`crate::types::ClusterVersion::REPAIRS`].
+    Fullness(Fullness),
 }
 
 impl Body {

@@ -77,8 +77,10 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
 }
 
 fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let under_way = "it takes a snapshot of each shard that has become smaller, if a quarter of its reserve is free";
-    let remedy = "give its disk more space; deleting keys does not help if other programs have taken that quarter";
+    let under_way = "it takes a snapshot of each shard that has become smaller, if three times that shard and a \
+                     quarter of its reserve are free";
+    let remedy = "give its disk more space; deleting keys helps only while a majority takes entries, and once that \
+                  much is free";
     disk.drops_entries.then(|| {
         let what = format!("{name} drops the entries of its leaders: less than half of its disk-reserve is free");
         problem(Severity::Risk, what, under_way, remedy.into())

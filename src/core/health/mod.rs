@@ -416,16 +416,22 @@ impl Observed {
     fn full(&self, ObservedStore { info, contact, .. }: &ObservedStore) -> Option<Problem> {
         let is_full = |info: &StoreInfo| info.capacity > 0 && info.available == 0;
         (*contact == Contact::Answers && is_full(info)).then(|| {
-            let (leaders, drain) = match self.usable().all(|store| is_full(&store.info)) {
-                true => ("no store has space, so all writes are refused", "add nodes".to_owned()),
-                false => ("stores with free space lead its shards", format!("`matrixkv ctl drain {}`", info.id.0)),
+            let (with_space, wanted) =
+                (self.usable().filter(|store| !is_full(&store.info)).count(), self.shards.wanted);
+            let leaders = match with_space {
+                0 => "no store has space, so all writes are refused",
+                _ if 2 * with_space <= wanted => "no majority has space, so writes are refused",
+                _ => "stores with free space lead its shards",
             };
+            // A drain needs other stores for all replicas of a shard.
+            let drain =
+                if with_space >= wanted { format!("`matrixkv ctl drain {}`", info.id.0) } else { "add nodes".into() };
             Problem {
                 severity: Severity::Risk,
                 what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
                 since_ms: None,
-                under_way: format!("{leaders}; it serves reads, and keys can be deleted"),
-                remedy: format!("give its disk more space, delete keys, or {drain}"),
+                under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
+                remedy: format!("give its disk more space, delete keys (long values free it soonest), or {drain}"),
             }
         })
     }
@@ -606,6 +612,15 @@ mod tests {
         cluster.stores.values_mut().for_each(|store| store.info.available = 0);
         let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
+    }
+
+    #[test]
+    fn a_drain_is_advised_only_if_other_stores_can_take_all_replicas() {
+        for (full, is_advised) in [(1, true), (2, false)] {
+            let mut cluster = observed([Contact::Answers; 4], acts());
+            cluster.stores.values_mut().take(full).for_each(|store| store.info.available = 0);
+            assert_eq!(cluster.health().problems[0].remedy.contains("drain"), is_advised);
+        }
     }
 
     #[test]

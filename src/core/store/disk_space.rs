@@ -4,7 +4,7 @@
 //! A leader's store refuses the writes, and Prophet moves its leaderships to stores with more space. Below half of the
 //! reserve a store also refuses deletions, and drops entries of leaders as if the network had lost them. So a full
 //! follower stops nothing while a majority has space. It misses the deletions too, so it asks for snapshots, and takes
-//! those that are smaller than its replicas.
+//! those that are smaller than its replicas. Where [no majority has space](super::full_peers), the leader refuses.
 //!
 //! The [slack](crate::engine::Reclaimer) of the data files counts as free space. A pinned view keeps its part of the
 //! slack from being used, so it is ended before clients' writes are refused for it.
@@ -20,15 +20,15 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Store;
+use super::{Send, Store};
 use crate::{
     engine::Live,
     log,
     probe::probe,
     raft::Group,
     shard::KvMachine,
-    types::{ClusterVersion, ShardId},
-    wire::{Op, RaftMessage, RangeOp, Refusal, decode},
+    types::{ClusterVersion, Shard, ShardId},
+    wire::{Fullness, Op, RaftMessage, RangeOp, Refusal, decode},
 };
 
 /// A follower that drops entries asks for a snapshot of a shard once in so many election time-outs. Each question costs
@@ -56,6 +56,8 @@ pub(super) struct DiskSpace {
     flush_bytes: Option<u64>,
     /// Whether clients' writes are refused.
     is_full: bool,
+    /// The last state that the other stores were told.
+    announced: Fullness,
     /// The shards whose entries were dropped, each with the tick at which its replica asks for a snapshot.
     starved: BTreeMap<ShardId, u64>,
 }
@@ -99,23 +101,48 @@ pub(super) fn brings_commands(message: &Message) -> bool {
 
 impl Store {
     /// Refuses a write for which there may be no space.
-    pub(super) fn check_disk_space(&self, op: &Op) -> Result<(), Refusal> {
+    pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
         let is_harmless = is_harmless || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
         let leaves_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
             _ => op.may_repeat(),
         };
-        let is_refused = if is_harmless || op.only_removes() && !leaves_row {
+        let refused_from = if is_harmless || op.only_removes() && !leaves_row {
             // Deletions free space in the end, unless the key has to remember them.
-            self.has_no_space_for_entries()
+            Fullness::DropsEntries
+        } else if op.is_read() {
+            return Ok(());
         } else {
-            !op.is_read() && self.disk_space.is_full
+            Fullness::Full
         };
-        if is_refused {
+        if self.fullness() >= refused_from {
             return Err(Refusal::disk_full(self.id, self.disk_space.available, self.config.disk_reserve));
         }
+        if let Some(store) = self.full_peers.obstacle(shard, refused_from, &self.peers.lost) {
+            probe!("a leader refuses a write since the disks of its followers are full");
+            return Err(Refusal::follower_disk_full(store, shard.id));
+        }
         Ok(())
+    }
+
+    fn fullness(&self) -> Fullness {
+        if self.has_no_space_for_entries() {
+            Fullness::DropsEntries
+        } else if self.disk_space.is_full {
+            Fullness::Full
+        } else {
+            Fullness::HasSpace
+        }
+    }
+
+    /// Tells the stores that share shards with this one how full its disk is.
+    fn announce_fullness(&mut self) {
+        let fullness = self.fullness();
+        self.disk_space.announced = fullness;
+        if self.cluster_version >= ClusterVersion::REPAIRS {
+            self.out.send_before_commit.extend(self.peers.neighbours().map(|to| Send::Fullness { to, fullness }));
+        }
     }
 
     /// The data files have this slack.
@@ -153,6 +180,11 @@ impl Store {
             self.end_views();
         }
         self.ask_for_smaller_snapshot();
+        let (ticks, group) = (self.peers.ticks, &self.config.group);
+        self.full_peers.forget_before(ticks.saturating_sub(group.election_ticks as u64));
+        if self.disk_space.is_full && ticks.is_multiple_of(group.heartbeat_ticks as u64) {
+            self.announce_fullness();
+        }
     }
 
     /// Ends all cuts, exports and outgoing snapshots. Their owners begin again.
@@ -207,14 +239,18 @@ impl Store {
     }
 
     fn judge_disk_space(&mut self) {
-        let (reserve, space) = (self.config.disk_reserve, &mut self.disk_space);
-        let is_full = space.is_short(reserve);
-        if std::mem::replace(&mut space.is_full, is_full) == is_full {
+        let reserve = self.config.disk_reserve;
+        let is_full = self.disk_space.is_short(reserve);
+        let was_full = std::mem::replace(&mut self.disk_space.is_full, is_full);
+        if self.fullness() != self.disk_space.announced {
+            self.announce_fullness();
+        }
+        if was_full == is_full {
             return;
         }
         // Prophet learns at once that this store should give up its leaderships, or may have some again.
         self.due.store_heartbeat = self.now;
-        let (available, free) = (space.available, space.free(reserve));
+        let (available, free) = (self.disk_space.available, self.disk_space.free(reserve));
         if is_full {
             probe!("a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");

@@ -10,8 +10,8 @@ use crate::{
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
-        Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal, ShardHeartbeat,
-        ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
+        Fullness, Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
+        ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
     },
 };
 
@@ -69,6 +69,8 @@ pub enum Input {
         /// Shards whose replica there is out of service.
         without: Vec<ShardId>,
     },
+    /// The state of another store's disk.
+    Fullness(StoreId, Fullness),
     /// Prophet needs a heartbeat of every shard that this store leads.
     ReportAll,
     /// Messages to that store are lost at the moment.
@@ -201,6 +203,13 @@ pub enum Send {
         to: StoreId,
         /// Shards of both stores whose replica here is out of service.
         without: Vec<ShardId>,
+    },
+    /// Tells another store the state of this one's disk.
+    Fullness {
+        /// The receiver.
+        to: StoreId,
+        /// That state.
+        fullness: Fullness,
     },
     /// Asks Prophet whether these replicas are still members.
     AskMembership(Vec<MembershipAsk>),

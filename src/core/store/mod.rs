@@ -21,6 +21,7 @@ mod damage;
 mod disk_space;
 mod feature;
 mod features;
+mod full_peers;
 mod heartbeat;
 mod history;
 mod inspect;
@@ -113,6 +114,7 @@ pub struct Store {
     damage: damage::Damage,
     status: status::Reported,
     peers: peer_stores::PeerStores,
+    full_peers: full_peers::FullPeers,
     windows: crate::raft::Windows,
 }
 
@@ -158,6 +160,7 @@ impl Store {
             damage: damage::Damage::default(),
             status: status::Reported::default(),
             peers: peer_stores::PeerStores::default(),
+            full_peers: full_peers::FullPeers::default(),
             windows: Default::default(),
         };
         store.read_tombstones(view)?;

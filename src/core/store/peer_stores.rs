@@ -43,6 +43,11 @@ impl PeerStores {
         known.map(|store| (*store, !self.lost.contains(store))).collect()
     }
 
+    /// The stores with which this one shares shards.
+    pub fn neighbours(&self) -> impl Iterator<Item = StoreId> {
+        self.neighbours.iter().copied()
+    }
+
     fn name_of(&self, store: StoreId) -> String {
         self.names.get(&store).cloned().unwrap_or_else(|| store.to_string())
     }

@@ -74,6 +74,7 @@ impl Store {
             }
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
+            Input::Fullness(store, fullness) => self.full_peers.hear(store, fullness, self.peers.ticks),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
             Input::ReadAhead(id) => self.features.sending.has_read_ahead(id),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),

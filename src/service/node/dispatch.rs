@@ -176,6 +176,9 @@ impl<E: Env> Dispatcher<E> {
                 addresses::ask_if_unknown(&self.parts, sender.identity, &via);
                 self.parts.inboxes.to_store(store::Input::Alive { store: sender.identity.store, without });
             }
+            (Channel::Raft, Body::Fullness(fullness)) => {
+                self.parts.inboxes.to_store(store::Input::Fullness(sender.identity.store, fullness));
+            }
             (Channel::Raft, Body::AskAddresses) => addresses::answer(&self.parts, &via),
             (Channel::Raft, Body::Addresses(store)) => addresses::learn(&self.parts, sender.identity, *store),
             (Channel::Raft, Body::Confirm(confirmations)) => {

@@ -92,6 +92,7 @@ impl<E: Env> Outbox<E> {
             Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
             Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
             Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
+            Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.parts, id, range, bytes),
             Send::Overdue(overdue) => transactions::look_after(&self.parts, *overdue),

@@ -53,12 +53,12 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
         }
         LastingFault::SlowCpu { slowdown } => service::demand(&load, || world.cpu(node).set_slowdown(slowdown)).await,
         LastingFault::AllDistant { round_trip } => service::demand_steady_leaders(&load, round_trip).await,
-        LastingFault::FrozenNode => service::demand_quick_failover(&load, node).await,
+        LastingFault::FrozenNode {} => service::demand_quick_failover(&load, node).await,
         LastingFault::GreedyScans { clients } => greed::demand_fairness(&load, clients).await,
         LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }
-        LastingFault::SmallDisk { holes } => recovery::free_space(&load, node, holes).await,
+        LastingFault::SmallDisk { holes, majority } => recovery::free_space(&load, node, holes, majority).await,
         LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
         LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
     };

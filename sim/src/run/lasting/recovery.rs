@@ -43,7 +43,10 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
     let limit = GRACE + per_value * missed as u32 * CATCH_UP_FACTOR;
     let interval = (per_value * LINK_SHARE).max(WRITE_INTERVAL_MIN);
     let meanwhile = limit.div_duration_f64(interval) as u64;
+    let until = world.now() + limit;
     load.steady((missed..missed + meanwhile).map(|number| load.put(number, VALUE_BYTES)), interval).await;
+    // Over a very narrow link the last write is long before the limit.
+    world.sleep_until(until).await;
     let (sent, needed) = (world.net().bytes_sent_to(node) - sent_before, (missed + meanwhile) * VALUE_BYTES);
     let bytes = format!("was sent {sent} bytes for {needed} bytes of values");
     // Only the last writes may still be on their way.
@@ -56,13 +59,16 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
     Ok(())
 }
 
-/// Clients write more than the disk of `node` holds, and delete it all.
-pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool) -> Result<(), Broken> {
+/// Clients write more than the disk of `node` holds, and delete it all. The next nodes may have such disks too.
+pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_majority: bool) -> Result<(), Broken> {
     let world = &load.world;
     let (disk, free) = (world.disk(node), world.knobs().disk_reserve() + SPARE_BYTES);
     let (used_before, values) = (disk.used(), free / VALUE_BYTES);
-    disk.set_holes(has_holes);
-    disk.fill_up(free);
+    let nodes = world.knobs().nodes;
+    for small in node..=node + if is_majority { nodes / 2 } else { 0 } {
+        world.disk(small % nodes).set_holes(has_holes);
+        world.disk(small % nodes).fill_up(free);
+    }
     // A leader with a full disk may refuse these.
     load.steady((0..values).map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN).await;
     for number in 0..values {

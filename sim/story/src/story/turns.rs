@@ -216,6 +216,7 @@ impl Cluster {
             Send::Removed { to, removal } => (to, Input::Removed(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
             Send::Alive { to, without } if self.checks.is_some() => (to, Input::Alive { store: StoreId(id), without }),
+            Send::Fullness { to, fullness } => (to, Input::Fullness(StoreId(id), fullness)),
             Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
             Send::Overdue(overdue) => return self.requests.coordinators.take_overdue(*overdue),

@@ -37,7 +37,8 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
                 writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
             }
         }
-        Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
+        Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) => {}
+        Send::Alive { .. } | Send::Fullness { .. } => {}
         Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.holder.id).unwrap(),
         Send::Cut { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
         Send::Absorb { shard, only_asks: true, .. } => writeln!(out, "  {id} asks whether {shard} may go").unwrap(),

@@ -119,7 +119,7 @@ impl Store {
         }
         // A follower names its leader instead, which may have space and a sound value.
         if group.leads() {
-            self.check_disk_space(&op)?;
+            self.check_disk_space(&op, here)?;
             self.damage.check(&op)?;
         }
         check_load(&op, &self.waiting, &self.config)?;

@@ -133,7 +133,7 @@ fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
         Body::Removed(removal) => (removal.shard, Kind::Removal),
         Body::MemberRemoved(_) => (ShardId::METADATA, Kind::Removal),
-        Body::Alive { .. } => (ShardId::METADATA, Kind::Alive),
+        Body::Alive { .. } | Body::Fullness(_) => (ShardId::METADATA, Kind::Alive),
         Body::Request { request: Request::Data(request), .. } => {
             (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
         }
