@@ -583,7 +583,8 @@ impl Observer {
 
     /// The leader of each group in its highest term, according to the facts.
     pub fn leaders(&self) -> Vec<(ShardId, Leadership)> {
-        self.lock().elections.leaders().collect()
+        let inner = self.lock();
+        inner.elections.leaders().filter(|(shard, _)| !inner.ranges.has_vanished(*shard)).collect()
     }
 
     /// An election of the calm cluster that no leader asked for. To be asked when the nodes have stopped.

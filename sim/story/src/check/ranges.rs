@@ -43,6 +43,8 @@ pub struct Ranges {
     absorbed: BTreeSet<ShardId>,
     /// The last descriptors of the shards whose keys another one has.
     ended: BTreeMap<ShardId, Shard>,
+    /// Shards that were split off on lost nodes alone, and whose keys a recovery has taken back.
+    vanished: BTreeSet<ShardId>,
     /// The most losses of a shard that each one has absorbed. It counts them as its own.
     inherited: BTreeMap<ShardId, u64>,
     /// The losses of each shard after its own last recovery.
@@ -166,7 +168,13 @@ impl Ranges {
 
     /// Whether `shard` has gone on without its majority since it had this descriptor.
     pub(super) fn is_recovered_since(&self, shard: &Shard) -> bool {
-        self.recoveries.get(&shard.id).is_some_and(|losses| *losses > shard.epoch.losses())
+        let has_more_losses = |losses: &u64| *losses > shard.epoch.losses();
+        self.has_vanished(shard.id) || self.recoveries.get(&shard.id).is_some_and(has_more_losses)
+    }
+
+    /// Whether the keys of `shard` have gone on in the shard that it was split off.
+    pub(super) fn has_vanished(&self, shard: ShardId) -> bool {
+        self.vanished.contains(&shard) && !self.newest.contains_key(&shard)
     }
 
     /// `node` starts, and will report each of its replicas. A replica that was destroyed just before the last end,
@@ -331,11 +339,12 @@ impl Ranges {
     /// shard shows up after all, it overlaps.
     fn forget_vanished(&mut self, recovered: &Shard) {
         let (living, epochs) = (&self.living, &self.epochs);
-        self.newest.retain(|id, other| {
+        let vanished = self.newest.extract_if(.., |id, other| {
             let is_taken = other.epoch.losses() < recovered.epoch.losses() && recovered.range.covers(&other.range);
             let exists = || living.keys().any(|key| key.1 == *id) || epochs.keys().any(|key| key.1 == *id);
-            *id == recovered.id || !is_taken || exists()
+            *id != recovered.id && is_taken && !exists()
         });
+        self.vanished.extend(vanished.map(|(id, _)| id));
     }
 
     /// Whether its replicas are on the stores where they may be.
