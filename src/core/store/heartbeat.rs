@@ -71,6 +71,7 @@ impl Store {
         self.features.cuts.tick(now, self.is_disk_full(), &mut self.out);
         self.ask_membership(now);
         self.tick_disk_space();
+        self.tick_garbage();
         self.resume_stalled(ticks.is_multiple_of(self.config.group.election_ticks as u64));
         self.send_store_heartbeats(now);
         self.send_shard_heartbeats(now);

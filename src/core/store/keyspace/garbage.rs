@@ -2,7 +2,8 @@
 //! The list is durable. A range stays occupied until it is empty, so that a new replica does not take old rows for its
 //! own.
 //!
-//! If the keys of a destroyed replica could not be read, all rows without an owner are removed in the end.
+//! If the keys of a destroyed replica could not be read, all rows without an owner are removed in the end. So are
+//! the rows that a replica loses when a snapshot takes it past a split, but those are [spared](Garbage::spare) at first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner.
 
@@ -21,6 +22,10 @@ use crate::{
 /// The replica that owned the rows.
 type Owner = (ShardId, ReplicaId);
 
+/// Rows are spared for so many election timeouts, and so many times as long while a replica waits for its data.
+const SPARED_ELECTIONS: u64 = 4;
+const WAITING_FACTOR: u64 = 16;
+
 /// The ranges that are still to be swept.
 #[derive(Default)]
 pub struct Garbage {
@@ -28,6 +33,8 @@ pub struct Garbage {
     ranges: BTreeMap<Owner, Option<KeyRange>>,
     /// Where the last sweep ended. The removed rows before it would slow down the next one.
     next: Option<(Owner, Vec<u8>)>,
+    /// The ticks for which rows without an owner stay, if a replica waits for its data all that time.
+    spared_ticks: u64,
 }
 
 fn key((shard, replica): Owner) -> Vec<u8> {
@@ -46,7 +53,7 @@ impl Garbage {
             let range = if value.is_empty() { None } else { Some(decode(&value)?) };
             ranges.insert((ShardId(number(shard)?), ReplicaId(number(replica)?)), range);
         }
-        Ok(Garbage { ranges, next: None })
+        Ok(Garbage { ranges, next: None, spared_ticks: 0 })
     }
 
     /// The rows of `range` lose their owner in this batch.
@@ -59,6 +66,28 @@ impl Garbage {
     pub fn add_unknown(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         batch.put(Table::Garbage, key((shard, replica)), Bytes::new());
         self.ranges.insert((shard, replica), None);
+    }
+
+    /// The replica of `shard` is about to skip a split. Its rows of the other half stay for a while, and occupy no
+    /// keys: the leader of that half may need them to repair a value before it can send its own snapshot.
+    pub fn spare(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
+        // The replica lives on, and its own id is needed when it is destroyed.
+        self.add_unknown(shard, ReplicaId::NONE, batch);
+        // A sweep under way may have passed these rows.
+        self.next = None;
+        self.spared_ticks = SPARED_ELECTIONS * WAITING_FACTOR * election_ticks;
+    }
+
+    pub fn is_sparing(&self) -> bool {
+        self.spared_ticks > 0
+    }
+
+    pub fn stop_sparing(&mut self) {
+        self.spared_ticks = 0;
+    }
+
+    pub fn tick(&mut self, is_data_awaited: bool) {
+        self.spared_ticks = self.spared_ticks.saturating_sub(if is_data_awaited { 1 } else { WAITING_FACTOR });
     }
 
     /// The known ranges.

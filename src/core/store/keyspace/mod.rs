@@ -11,7 +11,7 @@ pub mod ranges;
 use std::collections::BTreeMap;
 
 use self::{garbage::Garbage, ranges::Ranges};
-use super::{Store, budget::Budget};
+use super::{Store, budget::Budget, lifecycle::replica::State};
 use crate::{
     engine::{Batch, EngineError},
     types::{KeyRange, ReplicaId, ShardId},
@@ -100,9 +100,24 @@ impl Store {
     /// It must also wait while a snapshot reserves keys: the sweep would skip them, and old rows would stay if the
     /// snapshot is given up.
     pub(super) fn may_sweep(&self) -> bool {
+        let is_due = || self.keys.reserved().len() == 0 && !self.keys.garbage.is_sparing();
+        self.keys.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
+    }
+
+    /// Whether keys without an owner may have rows that a sweep will remove.
+    pub(super) fn has_unowned_rows(&self) -> bool {
         let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.held_by(shard).is_some());
-        let is_known = || self.keys.reserved().len() == 0 && are_known();
-        self.keys.garbage.ranges().next().is_some() || self.keys.garbage.unknown() > 0 && is_known()
+        self.keys.garbage.unknown() > 0 && are_known()
+    }
+
+    pub(super) fn tick_garbage(&mut self) {
+        let is_data_awaited = [State::AwaitingSnapshot, State::Installing]
+            .into_iter()
+            .any(|state| !self.replicas.in_state(state).is_empty());
+        self.keys.garbage.tick(is_data_awaited);
+        if self.is_disk_full() {
+            self.keys.garbage.stop_sparing();
+        }
     }
 
     /// Removes a slice of garbage.

@@ -58,6 +58,11 @@ impl Store {
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.creations) {
             if let PendingCreation::First(shard) = &creation {
+                // An empty shard would take such rows for its own. Prophet repeats the order.
+                if self.has_unowned_rows() {
+                    self.keys.garbage.stop_sparing();
+                    continue;
+                }
                 self.make_way_for_empty(shard, batch);
             }
             match creation {

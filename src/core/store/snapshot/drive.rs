@@ -22,7 +22,7 @@ use crate::{
         feature::context,
         lifecycle::replica::{Installing, State},
     },
-    types::{Fact, ReplicaId, ShardId},
+    types::{ClusterVersion, Fact, ReplicaId, ShardId},
     wire::{SnapshotAck, SnapshotChunk, SnapshotState, decode},
 };
 
@@ -147,7 +147,13 @@ impl Store {
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
         }
-        let to_clear = to_clear(&receiving.head, &self.replicas);
+        let mut to_clear = to_clear(&receiving.head, &self.replicas);
+        let skips_split = matches!(&to_clear[..], [new, old] if !new.covers(old));
+        if skips_split && self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full() {
+            probe!("a replica that skips a split spares the rows of the other half");
+            to_clear.truncate(1);
+            self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
+        }
         let Receiving { head, id, stage, .. } = receiving;
         let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
         installing.write(batch);
