@@ -365,25 +365,29 @@ impl Disaster {
         if self.is_survivable(lost, is_witness) {
             self.kept_until = world.now();
         }
-        if let Some(half) = self.half_at_risk(lost, behind) {
-            world.record().observer.lost_shard(half);
-            self.may_lose_half = true;
+        for half in self.half_at_risk(lost, behind) {
+            world.record().observer.lost_shard(half.id);
+            self.may_lose_half |= half.range.contains(KEYS[1].as_bytes());
         }
         true
     }
 
-    /// The second half of the witness, if no node that is left has a replica of it, and the first half may take the
-    /// rows of the node that is `behind` before anyone knows of the loss. It does so with a snapshot if it keeps its
-    /// majority, or by telling that node of its removal.
-    fn half_at_risk(&self, lost: &[usize], behind: usize) -> Option<ShardId> {
-        let shards = self.world.record().observer.descriptors();
-        let [first, second] = KEYS.map(|key| shards.iter().find(|shard| shard.range.contains(key.as_bytes())));
-        let (voters, second) = (self.voters(first?), second?.id);
-        let is_left = |node: &usize| !lost.contains(node);
+    /// The shards of the witness's second half, which may have split again, of which no node that is left has a
+    /// replica, if the first half may take the rows of the node that is `behind` before anyone knows of the loss. It
+    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal.
+    fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
+        let mut shards = self.world.record().observer.descriptors();
+        let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {
+            return Vec::new();
+        };
+        let (voters, is_left) = (self.voters(&first), |node: &usize| !lost.contains(node));
         let has_majority = 2 * voters.iter().copied().filter(is_left).count() > voters.len();
         let tells_removal = !voters.contains(&behind) && voters.iter().any(is_left);
-        let has_replica = |node| self.world.truth().progress.has_data(node, second);
-        ((has_majority || tells_removal) && !(0..self.stores.len()).filter(is_left).any(has_replica)).then_some(second)
+        let has_replica = |shard: &Shard| {
+            (0..self.stores.len()).filter(is_left).any(|node| self.world.truth().progress.has_data(node, shard.id))
+        };
+        shards.retain(|shard| is_witness(shard) && shard.range.start > first.range.start && !has_replica(shard));
+        if has_majority || tells_removal { shards } else { Vec::new() }
     }
 
     /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
