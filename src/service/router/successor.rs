@@ -47,7 +47,13 @@ pub(super) fn can_answer(op: &Op) -> bool {
 impl<E: Env> Router<E> {
     /// Returns when a store other than `old` is known to lead the shard of `key`.
     pub(super) async fn await_successor(&self, key: &[u8], old: StoreId) {
-        let leader = || lock(&self.state).cache.find(key).and_then(|route| route.leader);
+        let leader = || {
+            let state = lock(&self.state);
+            let route = state.cache.find(key)?;
+            // A late refusal may have made the cache forget the leader, which this node's replica reports only once.
+            let local = state.local.get(&route.shard.id).filter(|local| local.term >= route.term);
+            route.leader.or(local.and_then(|local| local.leader))
+        };
         for turn in 0.. {
             self.ask_for_leader(key, old, turn).await;
             if leader().is_some_and(|leader| leader.store != old) {
