@@ -288,9 +288,15 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
             }
             (Channel::Prophet, Request::Prophet(request)) => {
-                self.queue_in_prophet(reply_to, sender.identity.node, request);
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, sender.identity.node, request);
+                }
             }
-            (Channel::Prophet, Request::ProphetFor { node, request }) => self.queue_in_prophet(reply_to, node, request),
+            (Channel::Prophet, Request::ProphetFor { node, request }) => {
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, node, request);
+                }
+            }
             (Channel::Member, Request::Join(request)) => {
                 let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
                 if !self.parts.inboxes.to_prophet(prophet::Input::Join { ticket, request }) {
@@ -312,6 +318,12 @@ impl<E: Env> Dispatcher<E> {
             return true;
         }
         is_new
+    }
+
+    /// Whether the network has delivered an administrator's command again. The copy would be refused, and that answer
+    /// could arrive first. Nodes without a store are not remembered, since there may be any number of them.
+    fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
+        request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
     }
 
     fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
