@@ -24,9 +24,9 @@ const MORE_SEEDS: Range<u64> = 4..42;
 const FOLDER_SEEDS: [u64; 2] = [45, 57];
 
 /// Ordinary seeds with rare situations of splits, snapshots, recoveries and damage.
-const RARE_SEEDS: [u64; 22] = [
+const RARE_SEEDS: [u64; 25] = [
     42, 44, 50, 53, 58, 68, 72, 18097, 18098, 18106, 18117, 18139, 18215, 18224, 18263, 18278, 18751, 21424, 21428,
-    21447, 21449, 21453,
+    21447, 21449, 21453, 24612, 24621, 24646,
 ];
 
 /// The situations that these seeds may miss. A sweep of 500 must reach them all.
