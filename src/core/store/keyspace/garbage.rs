@@ -3,7 +3,7 @@
 //! own.
 //!
 //! If the keys of a destroyed replica could not be read, all rows without an owner are removed in the end. So are
-//! the rows that a replica loses when a snapshot takes it past a split, but those are [spared](Garbage::spare) at first.
+//! the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::spare) at first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner.
 
