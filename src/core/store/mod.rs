@@ -163,6 +163,7 @@ impl Store {
             full_peers: full_peers::FullPeers::default(),
             windows: Default::default(),
         };
+        store.keys.garbage.renew_sparing(store.config.group.election_ticks as u64);
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;

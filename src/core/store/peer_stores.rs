@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
-use super::{Send, Store, lifecycle::replica::State};
+use super::{Send, Store};
 use crate::{
     log,
     raft::Group,
@@ -80,9 +80,7 @@ impl Store {
             let alive_message =
                 |to: &StoreId| Send::Alive { to: *to, without: self.replicas.quarantined_shared_with(*to) };
             // A replica without data does not know its peers, but they know it.
-            let lacks_peers = [State::AwaitingSnapshot, State::Installing]
-                .into_iter()
-                .any(|state| !self.replicas.in_state(state).is_empty());
+            let lacks_peers = self.replicas.awaits_data();
             let callers =
                 self.peers.callers.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
             let messages: Vec<_> = self.peers.neighbours.iter().chain(callers).map(alive_message).collect();

@@ -22,6 +22,10 @@ use crate::{
 /// The replica that owned the rows.
 type Owner = (ShardId, ReplicaId);
 
+/// Stands for the owner of spared rows, so that a start spares them again. The replica that has lost them lives on, and
+/// its own id is needed when it is destroyed.
+const SPARED: ReplicaId = ReplicaId(u64::MAX);
+
 /// Rows are spared for so many election timeouts, and so many times as long while a replica waits for its data.
 const SPARED_ELECTIONS: u64 = 4;
 const WAITING_FACTOR: u64 = 16;
@@ -71,11 +75,22 @@ impl Garbage {
     /// The replica of `shard` is about to skip a split. Its rows of the other half stay for a while, and occupy no
     /// keys: the leader of that half may need them to repair a value before it can send its own snapshot.
     pub fn spare(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
-        // The replica lives on, and its own id is needed when it is destroyed.
-        self.add_unknown(shard, ReplicaId::NONE, batch);
+        self.add_unknown(shard, SPARED, batch);
         // A sweep under way may have passed these rows.
         self.next = None;
-        self.spared_ticks = SPARED_ELECTIONS * WAITING_FACTOR * election_ticks;
+        self.renew_sparing(election_ticks);
+    }
+
+    /// Spared rows get their whole time again. After a start the other nodes may need that time to start too.
+    pub fn renew_sparing(&mut self, election_ticks: u64) {
+        if self.ranges.keys().any(|(_, replica)| *replica == SPARED) {
+            self.spared_ticks = SPARED_ELECTIONS * WAITING_FACTOR * election_ticks;
+        }
+    }
+
+    /// Whether the rows that `shard` has lost by a skipped split are left to a sweep.
+    pub fn has_spared(&self, shard: ShardId) -> bool {
+        self.ranges.contains_key(&(shard, SPARED))
     }
 
     pub fn is_sparing(&self) -> bool {

@@ -11,7 +11,7 @@ pub mod ranges;
 use std::collections::BTreeMap;
 
 use self::{garbage::Garbage, ranges::Ranges};
-use super::{Store, budget::Budget, lifecycle::replica::State};
+use super::{Store, budget::Budget};
 use crate::{
     engine::{Batch, EngineError},
     types::{KeyRange, ReplicaId, ShardId},
@@ -111,10 +111,7 @@ impl Store {
     }
 
     pub(super) fn tick_garbage(&mut self) {
-        let is_data_awaited = [State::AwaitingSnapshot, State::Installing]
-            .into_iter()
-            .any(|state| !self.replicas.in_state(state).is_empty());
-        self.keys.garbage.tick(is_data_awaited);
+        self.keys.garbage.tick(self.replicas.awaits_data());
         if self.is_disk_full() {
             self.keys.garbage.stop_sparing();
         }

@@ -155,6 +155,11 @@ impl Replicas {
         &self.by_state[state as usize]
     }
 
+    /// Whether a replica waits for a snapshot, or installs one.
+    pub fn awaits_data(&self) -> bool {
+        [State::AwaitingSnapshot, State::Installing].into_iter().any(|state| !self.in_state(state).is_empty())
+    }
+
     pub fn is(&self, shard: ShardId, state: State) -> bool {
         self.in_state(state).contains(&shard)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    install::{is_intact, to_clear},
+    install::{is_intact, skips_split, to_clear},
     receive::{Occupied, Receiving, ack, answer},
     send::Progress,
 };
@@ -123,8 +123,8 @@ impl Store {
             stages.insert(installing.stage);
             installing.head.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
-                installing.to_clear =
-                    if installing.is_cleared { Vec::new() } else { to_clear(&installing.head, &self.replicas) };
+                let ranges = to_clear(&installing.head, &self.replicas, &self.keys.garbage);
+                installing.to_clear = if installing.is_cleared { Vec::new() } else { ranges };
                 probe!("a start goes on with an interrupted installation");
                 self.begin_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
@@ -147,13 +147,14 @@ impl Store {
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
         }
-        let mut to_clear = to_clear(&receiving.head, &self.replicas);
-        let skips_split = matches!(&to_clear[..], [new, old] if !new.covers(old));
-        if skips_split && self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full() {
+        let may_spare = self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full();
+        // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
+        let may_spare = may_spare || self.keys.garbage.has_spared(shard);
+        if may_spare && skips_split(&receiving.head, &self.replicas) {
             probe!("a replica that skips a split spares the rows of the other half");
-            to_clear.truncate(1);
             self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
         }
+        let to_clear = to_clear(&receiving.head, &self.replicas, &self.keys.garbage);
         let Receiving { head, id, stage, .. } = receiving;
         let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
         installing.write(batch);

@@ -22,6 +22,7 @@ use crate::{
     store::{
         budget::{Budget, clear, slice},
         contained::contained_rows,
+        keyspace::garbage::Garbage,
         lifecycle::replica::{Installing, Replicas},
     },
     types::{KeyRange, Shard},
@@ -82,9 +83,14 @@ impl Installing {
     }
 }
 
-/// The old range may reach beyond the new one: the keys of a split that this replica never applied.
-pub fn to_clear(head: &RaftMessage, replicas: &Replicas) -> Vec<KeyRange> {
-    let old = replicas.descriptor(head.shard);
+/// Whether the old range reaches beyond the new one, by the keys of a split that this replica never applied.
+pub fn skips_split(head: &RaftMessage, replicas: &Replicas) -> bool {
+    head.range.as_ref().zip(replicas.descriptor(head.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
+}
+
+/// The new range, and the old one unless its rows are spared.
+pub fn to_clear(head: &RaftMessage, replicas: &Replicas, garbage: &Garbage) -> Vec<KeyRange> {
+    let old = replicas.descriptor(head.shard).filter(|_| !garbage.has_spared(head.shard));
     head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
 }
 
