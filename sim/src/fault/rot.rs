@@ -96,12 +96,14 @@ struct Record<'a> {
 
 /// The records in `file`, live or not. The product's own tables are not asked where they are.
 fn records(file: &[u8]) -> Vec<Record<'_>> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let (mut found, mut at) = (Vec::<Record>::new(), 0);
     while let Some(head) = file.get(at..at + HEAD_BYTES) {
         let length = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes")) as usize;
         let (key, value) = (at + HEAD_BYTES, at + HEAD_BYTES + length(1));
         let end = value + length(5);
         if head[0] == Table::Data as u8 && length(1) > 0 && end > value && end <= file.len() {
+            // A record that reaches into this one has a damaged length. Its "value" has bytes of other nodes' keys.
+            found.pop_if(|last| last.value.end > at as u64);
             found.push(Record { head: at as u64..key as u64, key: &file[key..value], value: value as u64..end as u64 });
             // Not behind the value, since a damaged length could hide the next records.
             at = key;
@@ -109,4 +111,17 @@ fn records(file: &[u8]) -> Vec<Record<'_>> {
         at += 1;
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_length_does_not_lead_into_the_next_record() {
+        let record = |key: u8, length: u8| [Table::Data as u8, 1, 0, 0, 0, length, 0, 0, 0, key, b'v', b'v'];
+        let keys = |file: &[u8]| records(file).iter().map(|record| record.key[0]).collect::<Vec<_>>();
+        assert_eq!(keys(&[record(b'a', 2), record(b'b', 2)].concat()), b"ab");
+        assert_eq!(keys(&[record(b'a', 2 | 8), record(b'b', 2)].concat()), b"b");
+    }
 }
