@@ -1,6 +1,7 @@
 //! The troubles that only the nodes themselves know: connections, Prophet's members, certificates.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -74,10 +75,14 @@ impl RollCall {
 
     /// Stores that run and share a shard, and do not hear each other. They cannot elect a leader without a third one.
     fn unheard(&self, shards: &BTreeMap<ShardId, Seen>) -> impl Iterator<Item = Problem> {
+        // `shards` has each shard as of the first look that found it sound. Replicas may have moved between the looks,
+        // from one shard that needs the link to another one.
+        let latest = LazyCell::new(|| self.shards());
         let unheard = self.checkups().filter_map(move |checkup| {
             let shares = |other| {
                 let has_voter = |seen: &Seen, store| seen.shard.voters().any(|peer| peer.store == store);
-                shards.values().any(|seen| has_voter(seen, checkup.id) && has_voter(seen, other))
+                let has_both = |seen| has_voter(seen, checkup.id) && has_voter(seen, other);
+                shards.values().chain(latest.values()).any(has_both)
             };
             let others = checkup.neighbours.iter().filter(|(other, is_heard)| !is_heard && self.answers(*other));
             let others: Vec<_> =

@@ -215,30 +215,42 @@ mod tests {
         assert!(!seen(&[1, 2], &[]).can_spare(&[StoreId(4)], &call()));
     }
 
+    /// The store `id` answers, and has these `neighbours`.
+    fn answer_with(call: &mut RollCall, id: StoreId, neighbours: Vec<(StoreId, bool)>) {
+        let info = store(id.0, Contact::Answers).info;
+        let own =
+            StoreCheckup { id, led: vec![], leaderless: vec![], quarantined: vec![], neighbours, available: None };
+        let checkup = Checkup {
+            name: info.name.clone(),
+            node: info.node,
+            runs_prophet: false,
+            store: Some(own),
+            unreachable: vec![],
+            certificate_left: None,
+        };
+        call.stores.insert(id, (info, Answer::Checkup(Box::new(checkup))));
+    }
+
+    #[test]
+    fn a_cut_link_is_named_if_only_the_last_look_finds_a_shard_on_it() {
+        let mut call = call();
+        answer_with(&mut call, StoreId(2), vec![(StoreId(3), false)]);
+        answer_with(&mut call, StoreId(3), vec![]);
+        let earlier_looks = BTreeMap::new();
+        let is_named = |call: &RollCall| {
+            call.findings(&earlier_looks).problems.iter().any(|problem| problem.what.contains("does not hear"))
+        };
+        assert!(!is_named(&call), "no shard needs the link");
+        call.routes.push(ShardRoute { shard: seen(&[], &[]).shard, leader: None, term: 1 });
+        assert!(is_named(&call));
+    }
+
     #[test]
     fn a_store_is_needed_until_the_other_two_have_heard_each_other() {
         for have_heard in [false, true] {
             let mut call = call();
             for (id, other) in [(StoreId(2), StoreId(3)), (StoreId(3), StoreId(2))] {
-                let info = store(id.0, Contact::Answers).info;
-                let neighbours = if have_heard { vec![(other, true)] } else { vec![] };
-                let own = StoreCheckup {
-                    id,
-                    led: vec![],
-                    leaderless: vec![],
-                    quarantined: vec![],
-                    neighbours,
-                    available: None,
-                };
-                let checkup = Checkup {
-                    name: info.name.clone(),
-                    node: info.node,
-                    runs_prophet: false,
-                    store: Some(own),
-                    unreachable: vec![],
-                    certificate_left: None,
-                };
-                call.stores.insert(id, (info, Answer::Checkup(Box::new(checkup))));
+                answer_with(&mut call, id, if have_heard { vec![(other, true)] } else { vec![] });
             }
             assert_eq!(seen(&[], &[]).can_spare(&[StoreId(1)], &call), have_heard);
         }
