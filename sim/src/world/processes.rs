@@ -142,7 +142,7 @@ impl World {
                 self.0.record.observer.lost_folder(node);
                 return;
             }
-            Err(NodeError::DiskStalled(_)) if stall.is_some() => {
+            Err(NodeError::DiskStalled(limit)) if stall.is_some() || slot.disk.slowest_commit() > limit => {
                 slot.gave_up = true;
                 self.0.record.count("nodes that gave up their disk", 1);
                 self.0.record.observer.event(self.now(), format!("node{node} stops because its disk stalls"));

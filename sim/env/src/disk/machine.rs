@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    ops::Range,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -70,6 +71,8 @@ pub(super) struct Machine {
     /// The last stall, also when it is over.
     pub(super) stalled_from: u64,
     pub(super) stalled_until: u64,
+    /// The longest offloaded work that is under way or has just ended.
+    pub(super) slowest: Range<u64>,
     pub(super) capacity: u64,
     /// Whether the file system takes back the space of discarded bytes.
     pub(super) has_holes: bool,
@@ -106,6 +109,7 @@ impl Machine {
             latency: LATENCY,
             stalled_from: 0,
             stalled_until: 0,
+            slowest: 0..0,
             capacity: CAPACITY,
             has_holes: true,
             interleaves: false,

@@ -46,6 +46,9 @@ use super::{Trace, rng_for, time};
 /// A stall counts as the reason for what happens within this time after it.
 const MOMENT: Duration = Duration::from_secs(1);
 
+/// Syncs of the longest commit, which flushes all rows. With more, the server is to blame for the time and not the disk.
+const COMMIT_SYNCS_MAX: u64 = 16;
+
 /// How often what waits for a stall looks whether it is over.
 const GLANCE: Duration = Duration::from_millis(20);
 
@@ -220,6 +223,14 @@ impl SimDisk {
         let (until, now) = (machine.stalled_until, machine.now());
         let is_recent = until > 0 && until + MOMENT.as_nanos() as u64 > now;
         is_recent.then(|| Duration::from_nanos(until.saturating_sub(now)))
+    }
+
+    /// The time that the disk takes for the slowest commit that is under way, or has ended a moment ago.
+    pub fn slowest_commit(&self) -> Duration {
+        let machine = self.machine();
+        let Range { start, end } = machine.slowest;
+        let is_recent = end + MOMENT.as_nanos() as u64 > machine.now();
+        Duration::from_nanos(if is_recent { end - start } else { 0 })
     }
 
     /// Its process stood still since `paused_at` and goes on now: only now does it see the end of a stall that ended
@@ -494,7 +505,11 @@ impl Disk for SimDisk {
             let (value, syncs) = if interleaves { disk.interleaved(Box::new(work)).await } else { work() };
             let more: Duration = (1..syncs).map(|_| disk.machine().draw_latency()).sum();
             let written = if syncs > 0 { disk.machine().writes.drained_at(began) } else { began };
-            disk.wait_until(written + (first + more).as_nanos() as u64).await;
+            let end = written + (first + more).as_nanos() as u64;
+            if syncs <= COMMIT_SYNCS_MAX && Duration::from_nanos(end - began) > disk.slowest_commit() {
+                disk.machine().slowest = began..end;
+            }
+            disk.wait_until(end).await;
             value
         }
     }
