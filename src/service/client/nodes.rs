@@ -10,6 +10,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -27,8 +28,9 @@ use crate::{
     types::Instant,
 };
 
-/// Unused connections to one node that are kept.
-const IDLE_MAX: usize = 64;
+/// Unused connections to one node that are kept. Hints send all tasks of a program to any node, so each node may need
+/// as many connections as there are tasks.
+const IDLE_MAX: usize = 1024;
 
 /// How long a connection is kept without use: less than a node does. A write on a connection that closes just then
 /// would have an unknown outcome.
@@ -74,8 +76,8 @@ pub(super) struct Node {
 
 #[derive(Default)]
 struct State {
-    /// Unused connections, with when each was used last.
-    idle: Vec<(Instant, Connection)>,
+    /// Unused connections, with when each was used last. The oldest comes first.
+    idle: VecDeque<(Instant, Connection)>,
     /// The node counts as silent from then on, unless it answers.
     silent_from: Option<Instant>,
     /// The time of its last answer, if that says that it cannot serve now.
@@ -246,8 +248,8 @@ impl Node {
     fn begin(&self, now: Instant) -> Option<Connection> {
         let mut state = self.state();
         state.silent_from.get_or_insert(now + SILENCE_MAX);
-        state.idle.retain(|(used, connection)| now.since(*used) < IDLE_TIME_MAX && !connection.is_closed());
-        state.idle.pop().map(|(_, connection)| connection)
+        while state.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIME_MAX).is_some() {}
+        std::iter::from_fn(|| state.idle.pop_back()).map(|(_, connection)| connection).find(|kept| !kept.is_closed())
     }
 
     fn note_answer(&self, now: Instant, status: u16, name: Option<NodeName>, connection: Connection) {
@@ -255,7 +257,7 @@ impl Node {
         state.named = name.map(|name| (name, now)).or(state.named);
         state.silent_from = None;
         state.refused = matches!(status, 503 | 504).then_some(now);
-        state.idle.push((now, connection));
+        state.idle.push_back((now, connection));
         state.idle.truncate(IDLE_MAX);
     }
 
