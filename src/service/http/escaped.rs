@@ -54,6 +54,8 @@ pub(super) struct Escaped<'a> {
     /// The escaped length of the parts.
     length: usize,
     tail: Vec<u8>,
+    /// The likely length of the whole answer, or zero.
+    expected: usize,
 }
 
 impl Escaped<'_> {
@@ -66,7 +68,13 @@ impl Escaped<'_> {
             parts: VecDeque::new(),
             length: 0,
             tail: Vec::with_capacity(256),
+            expected: 0,
         }
+    }
+
+    /// The answer will have about so many bytes. Without this, each part is copied again and again while it grows.
+    pub fn expect(&mut self, bytes: usize) {
+        self.expected = bytes;
     }
 
     /// Adds JSON as it is.
@@ -90,12 +98,15 @@ impl Escaped<'_> {
 
     /// As [`Self::field`] in base64, unless JSON can carry the bytes as text.
     pub fn exact_field(&mut self, json: &str, bytes: &Bytes) -> Result<(), Full> {
-        if str::from_utf8(bytes).is_ok() { Ok(()) } else { self.field(json, Form::Base64, bytes) }
+        let is_text = bytes.is_ascii() || str::from_utf8(bytes).is_ok();
+        if is_text { Ok(()) } else { self.field(json, Form::Base64, bytes) }
     }
 
     /// Adds to a string that is open.
     pub fn add(&mut self, form: Form, bytes: &Bytes) -> Result<(), Full> {
         if bytes.len() <= PIECE_BYTES.get() {
+            let part_bytes = self.expected.saturating_sub(self.length).min(3 * PIECE_BYTES.get());
+            self.tail.reserve(part_bytes.saturating_sub(self.tail.len()));
             form.write(bytes, &mut self.tail);
             return if self.tail.len() > 2 * PIECE_BYTES.get() { self.count_tail() } else { Ok(()) };
         }
@@ -155,19 +166,22 @@ impl Form {
     }
 
     fn write(self, bytes: &[u8], out: &mut Vec<u8>) {
+        // Most values need neither a check of their UTF-8 nor an escape. A fold has no early end, so the compiler looks
+        // at many bytes at once.
+        let is_plain = |byte: u8| (b' '..0x80).contains(&byte) & (byte != b'"') & (byte != b'\\');
+        if matches!(self, Form::Text) && bytes.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
+            // The rest of a short answer fits too.
+            out.reserve(bytes.len() + 64);
+            return out.extend_from_slice(bytes);
+        }
         // `from_utf8` is many times faster than `from_utf8_lossy`.
         let text = match self {
             Form::Text => str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into),
             Form::Base64 => BASE64_STANDARD.encode(bytes).into(),
             Form::Row => rows::escape(bytes).into(),
         };
-        // The rest of a short answer fits too.
         out.reserve(text.len() + 64);
-        // A fold has no early end, so the compiler looks at many bytes at once.
-        if !text
-            .bytes()
-            .fold(false, |needs_escape, byte| needs_escape | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
-        {
+        if matches!(self, Form::Base64) {
             return out.extend_from_slice(text.as_bytes());
         }
         text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("a vector takes all bytes");

@@ -67,6 +67,7 @@ fn page<E: Env>(
 ) -> Result<Response, Full> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
+    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
     json.raw(START);
     for (place, (key, value)) in rows.iter().enumerate() {
         json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
