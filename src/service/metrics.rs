@@ -90,6 +90,7 @@ pub struct Metrics {
     committed_bytes: Counter,
     throttled_writes: Counter,
     driver_busy: Counter<f64, std::sync::atomic::AtomicU64>,
+    driver_cpu: Counter<f64, std::sync::atomic::AtomicU64>,
     applied: Counter,
     elections: Counter,
     resignations: Counter,
@@ -142,6 +143,7 @@ impl Default for Metrics {
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
             driver_busy: Counter::default(),
+            driver_cpu: Counter::default(),
             applied: Counter::default(),
             elections: Counter::default(),
             resignations: Counter::default(),
@@ -196,6 +198,12 @@ impl Metrics {
         all.register("writes_throttled", "Writes that waited for a flush", self.throttled_writes.clone());
         let busy = "Time for which the task that drives all shards has run";
         all.register_with_unit("driver_busy", busy, seconds(), self.driver_busy.clone());
+        all.register_with_unit(
+            "driver_cpu",
+            "CPU time of the task that drives all shards",
+            seconds(),
+            self.driver_cpu.clone(),
+        );
         all.register("entries_applied", "Raft entries applied", self.applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
@@ -278,8 +286,9 @@ impl Metrics {
         self.repaired_values.inc();
     }
 
-    /// The store's driver has run for this time.
-    pub(crate) fn driver_ran(&self, time: Duration) {
+    /// The store's driver has run for this `time`. It has had no `cpu` while it waited for a disk or for a core.
+    pub(crate) fn driver_ran(&self, time: Duration, cpu: Duration) {
+        self.driver_cpu.inc_by(cpu.as_secs_f64());
         self.driver_busy.inc_by(time.as_secs_f64());
     }
 

@@ -30,6 +30,8 @@ fn metrics_show_what_a_node_does() {
         ("matrixkv_commit_duration_seconds_count", 1.0),
         ("matrixkv_committed_bytes_total", 2.0),
         ("matrixkv_entries_applied_total", 1.0),
+        ("matrixkv_driver_busy_seconds_total", 1e-5),
+        ("matrixkv_driver_cpu_seconds_total", 1e-5),
         ("matrixkv_elections_won_total", 1.0),
         ("matrixkv_replicas{state=\"leader\"}", 1.0),
         ("matrixkv_disk_capacity_bytes", 1e9),

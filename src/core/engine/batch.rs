@@ -11,6 +11,7 @@ use super::{
     key::{Key, end_of},
     layers::{self, Layer, Merged, key_of},
     quotes::{Quotes, ROW_BYTES_MIN},
+    read_ahead::ReadAhead,
     record::{AllChanges, Source},
     row_hash,
 };
@@ -39,6 +40,11 @@ impl View {
         let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
         let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
         View(Arc::new(State { tables, layers, may_have_heads }))
+    }
+
+    /// The number of memtable layers into which a read may look.
+    pub(crate) fn layers(&self) -> usize {
+        self.0.layers.len()
     }
 
     fn is_format_raised(&self) -> bool {
@@ -108,7 +114,7 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        self.scan_as(table, start, end)
+        Ok(self.with_heads(table, ReadAhead::new(self.scan_stored(table, start, end)?, self.0.tables.clone(), table)))
     }
 
     /// As [`Self::scan`], without a read of a long value.
@@ -137,12 +143,20 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
+        Ok(self.with_heads(table, self.scan_stored(table, start, end)?))
+    }
+
+    /// Counts the stored `rows` of a scan, and gives each its newer head.
+    fn with_heads<T: Scanned, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
+        &self,
+        table: Table,
+        rows: I,
+    ) -> impl Iterator<Item = I::Item> + use<T, I> {
         let with_heads = self.0.may_have_heads.then(|| self.clone());
-        let rows = self.scan_stored(table, start, end)?.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1));
-        Ok(rows.map(move |row| match (&with_heads, row) {
+        rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&with_heads, row) {
             (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
             (_, row) => row,
-        }))
+        })
     }
 
     fn scan_stored<T: Scanned>(

@@ -149,7 +149,7 @@ impl Tables {
         if self.values.is_some() && table.has_long_values() { Stored::parse(row) } else { Ok(Stored::Value(row)) }
     }
 
-    fn long_values(&self) -> &Values {
+    pub fn long_values(&self) -> &Values {
         self.values.as_ref().expect("only format 12 has places")
     }
 

@@ -1,7 +1,7 @@
 //! The rows that redb does not have yet, in layers. A batch changes the newest layer in place if no view holds it.
 //! Otherwise it begins a new one, until that view is gone.
 
-use std::{iter::Peekable, ops::Bound, sync::Arc};
+use std::{collections::VecDeque, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
@@ -109,18 +109,27 @@ struct Cursor {
     table: Table,
     from: Bound<Vec<u8>>,
     end: Vec<u8>,
+    /// The changes before `from` that are not given on yet.
+    fetched: VecDeque<(Vec<u8>, Option<Bytes>)>,
+    /// The number of changes that the next search fetches.
+    next_rows: usize,
 }
+
+/// A search of a layer costs as much as several rows, so each fetches twice as many as the last one, up to these.
+const FETCHED_MAX: usize = 32;
 
 impl Iterator for Cursor {
     type Item = (Vec<u8>, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let rows: &Changes = self.layer.get(&self.table)?;
-        let from = self.from.as_ref().map(|key| &key[..]);
-        let (key, value) = rows.range((from, end_of(&self.end))).next()?;
-        let (key, value) = (key.to_vec(), value.clone());
-        self.from = Bound::Excluded(key.clone());
-        Some((key, value))
+        if self.fetched.is_empty() {
+            let rows: &Changes = self.layer.get(&self.table)?;
+            let rows = rows.range((self.from.as_ref().map(|key| &key[..]), end_of(&self.end)));
+            self.fetched.extend(rows.take(self.next_rows).map(|(key, value)| (key.to_vec(), value.clone())));
+            self.from = Bound::Excluded(self.fetched.back()?.0.clone());
+            self.next_rows = FETCHED_MAX.min(2 * self.next_rows);
+        }
+        self.fetched.pop_front()
     }
 }
 
@@ -145,7 +154,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
     pub fn new(tables: Arc<Tables>, layers: &[Arc<Layer>], table: Table, start: &[u8], end: &[u8], below: I) -> Self {
         let cursor = |layer: &Arc<Layer>| {
             let (from, end) = (Bound::Included(start.to_vec()), end.to_vec());
-            Cursor { layer: layer.clone(), table, from, end }.peekable()
+            Cursor { layer: layer.clone(), table, from, end, fetched: VecDeque::new(), next_rows: 1 }.peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
         Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), tables }

@@ -36,6 +36,7 @@ mod memory;
 mod place;
 mod progress;
 mod quotes;
+mod read_ahead;
 mod record;
 mod renewal;
 mod rewrite;

@@ -223,7 +223,7 @@ impl Values {
     }
 
     /// False if the disk reports these bytes as damaged.
-    fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
+    pub fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
         let read = self.file.read_cached_at(offset, out).and_then(|is_cached| {
             if is_cached {
                 return Ok(());

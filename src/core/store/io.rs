@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::DetachedScan;
 use crate::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
@@ -127,6 +128,8 @@ pub enum Input {
     Miscounted(ShardId),
     /// A node asks for the store's part of a report on the disk, or with `true` for the hashes of its replicas.
     Examine(Ticket, bool),
+    /// The request of a [`Send::Scan`] whose view gives no plain page.
+    Rescan(Ticket, Box<DataRequest>),
 }
 
 impl Input {
@@ -281,6 +284,8 @@ pub enum Send {
         /// The answer.
         reply: DiskReply,
     },
+    /// Asks the driver to read a scan, and to answer its sender.
+    Scan(Box<DetachedScan>),
 }
 
 /// Keys of a shard that a transaction has held for some time.

@@ -49,6 +49,7 @@ pub use inspect::{
     rescue::{Rescued, rescue, rescue_with},
 };
 pub use io::{Damaged, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
+pub use requests::scans::DetachedScan;
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 
@@ -98,6 +99,8 @@ pub struct Store {
     copying: Copying,
     /// See [`Store::omit_proofs`].
     has_observer: bool,
+    /// See [`Self::let_driver_scan`].
+    detaches_scans: bool,
     waiting: WaitingRequests,
     tokens: Tokens,
     /// The newest version of the cluster that a request has needed.
@@ -148,6 +151,7 @@ impl Store {
             confirmations: confirm::Confirmations::default(),
             copying: Copying::default(),
             has_observer: true,
+            detaches_scans: false,
             waiting: WaitingRequests::default(),
             tokens: Tokens::default(),
             newest_used: ClusterVersion::FIRST,

@@ -58,6 +58,7 @@ impl Store {
             Input::Chunk(chunk) => self.step_chunk(*chunk),
             Input::ChunkAck(ack) => self.chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.request(ticket, request),
+            Input::Rescan(ticket, request) => self.rescan(ticket, *request),
             Input::StoreOrders(orders) => {
                 self.learn_names(&orders.stores);
                 self.learn_version(orders.version);

@@ -123,6 +123,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         0
     }
 
+    /// The CPU time that the calling thread has used; zero if that is not known. Only metrics may depend on it.
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The earliest end of a certificate in this node's chain, as time since 1970. `None` without TLS.
     fn certificate_end(&self) -> Option<Duration> {
         None

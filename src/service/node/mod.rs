@@ -36,6 +36,7 @@ mod prophet;
 mod ranges;
 mod refill;
 mod repair;
+mod scans;
 mod scrub;
 mod start;
 mod store;

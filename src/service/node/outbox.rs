@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, disk_requests, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
+use super::{
+    cold, disk_requests, elections::Elections, heartbeat::Ask, parts::Parts, ranges, scans::Scans, transactions,
+};
 use crate::{
     env::{Channel, Env, Network},
     log,
@@ -28,6 +30,7 @@ pub(super) struct Outbox<E: Env> {
     pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
     pub asks: mpsc::Sender<Ask>,
     pub elections: Elections,
+    pub scans: Scans<E>,
 }
 
 impl<E: Env> Outbox<E> {
@@ -95,6 +98,7 @@ impl<E: Env> Outbox<E> {
             Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.parts, id, range, bytes),
+            Send::Scan(scan) => self.scans.begin(scan),
             Send::Overdue(overdue) => transactions::look_after(&self.parts, *overdue),
             Send::Cut { ticket, reply } => {
                 self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Cut(reply));

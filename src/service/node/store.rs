@@ -14,7 +14,9 @@ use super::{
     heartbeat::HeartbeatClient,
     outbox::Outbox,
     parts::Parts,
-    refill, repair, scrub, users,
+    refill, repair,
+    scans::Scans,
+    scrub, users,
 };
 use crate::{
     engine::{Batch, EngineError, Live},
@@ -35,8 +37,10 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let (cluster, id) = client.register().await?;
     let incarnation = parts.identity.get().incarnation;
     let config = StoreConfig::new(&parts.config, parts.last_settings());
+    let scans = Scans::new(parts.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
     store.let_driver_read_ahead();
+    store.let_driver_scan();
     let errors = DamagedFiles::new(&parts.env, &parts.config).known_damage()?;
     errors.iter().for_each(|errors| store.avoid_damaged_pages(errors));
     if !E::OBSERVES {
@@ -49,7 +53,8 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
     parts.transactions.set_incarnation(incarnation);
     parts.router.set_store(id, cluster);
-    let mut outbox = Outbox { parts: parts.clone(), stats_sender, heartbeats, asks, elections: Elections::default() };
+    let mut outbox =
+        Outbox { parts: parts.clone(), stats_sender, heartbeats, asks, elections: Elections::default(), scans };
     let (sender, inbox) = parts.new_inbox();
     assert!(parts.inboxes.store.set(sender).is_ok(), "the store is started once");
     parts.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
@@ -76,9 +81,9 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let mut driver = pin!(drive(parts.env.clone(), parts.engine.clone(), store, inbox, setup, deliver));
     // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
     poll_fn(|context| {
-        let began = parts.env.now();
+        let (began, cpu_before) = (parts.env.now(), parts.env.thread_cpu_time());
         let polled = driver.as_mut().poll(context);
-        parts.metrics.driver_ran(parts.env.now().since(began));
+        parts.metrics.driver_ran(parts.env.now().since(began), parts.env.thread_cpu_time() - cpu_before);
         polled
     })
     .await?;

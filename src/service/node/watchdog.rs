@@ -39,10 +39,11 @@ impl Watch {
         Underway(&self.0)
     }
 
-    /// The number of the running turn.
+    /// While a turn runs: the number of those that have ended. Scans run side by side, and count as one that hangs
+    /// while none of them ends.
     fn underway(&self) -> Option<u64> {
         let (ended, begun) = (self.0.ended.load(Ordering::Relaxed), self.0.begun.load(Ordering::Relaxed));
-        (begun > ended).then_some(begun)
+        (begun > ended).then_some(ended)
     }
 
     /// Fails when one turn has been running for longer than `limit`. Ends with the driver.

@@ -71,6 +71,20 @@ fn a_collection_passes_a_damaged_value_and_a_newer_change_hides_it() {
 }
 
 #[test]
+fn a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value() {
+    let engine = with_damaged_value(&MemoryDisk::default());
+    let (before, mut batch) = (engine.view(), Batch::new(engine.view()));
+    batch.put(Table::Data, key(5), row(4000).into());
+    engine.commit(batch).unwrap();
+    let is_whole =
+        |(number, found): (u32, Result<_, _>)| found.is_ok_and(|found| found == (key(number), row(4000).into()));
+    assert!((0..).zip(engine.view().scan(Table::Data, &[], &[]).unwrap()).all(is_whole));
+    assert!(engine.damaged_values().is_empty(), "a value that a newer change hides was read");
+    let rows = (0..400).zip(before.scan(Table::Data, &[], &[]).unwrap());
+    assert_eq!(rows.filter(|row| !is_whole(row.clone())).map(|(number, _)| number).collect::<Vec<_>>(), [5]);
+}
+
+#[test]
 fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
     let disk = MemoryDisk::default();
     let engine = Engine::open(&disk, Path::new(FILE)).unwrap();

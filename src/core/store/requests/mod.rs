@@ -8,6 +8,7 @@ mod limits;
 pub mod polls;
 pub mod ranges;
 pub mod read;
+pub mod scans;
 pub mod throttle;
 pub mod waiting;
 
@@ -362,6 +363,12 @@ impl Store {
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.features.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
+        if matches!(op, Op::Scan { .. })
+            && let Some(scan) = self.detach_scan(token, rows, times)?
+        {
+            return Ok(Some(scan));
+        }
+        let op = &self.waiting.get(token).expect("looked at just now").op;
         let held = self.features.exports.next_view(self.id, self.incarnation);
         let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);

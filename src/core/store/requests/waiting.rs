@@ -31,6 +31,8 @@ pub enum Turn {
     After(Bytes),
     /// It is a read that has waited for this transaction. Any other one has taken the key during the read.
     Past(TxnId),
+    /// It has not, but it is a [detached scan](super::scans) that has returned.
+    Returned,
 }
 
 fn bytes_of(op: &Op) -> usize {

@@ -191,6 +191,10 @@ impl Env for RealEnv {
         kilobytes.unwrap_or_default() << 10
     }
 
+    fn thread_cpu_time(&self) -> Duration {
+        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    }
+
     fn certificate_end(&self) -> Option<Duration> {
         self.inner.tls.as_ref()?.end()
     }

@@ -1,0 +1,109 @@
+//! Hands long scans to the node, which reads them beside the store's turns. The read index is confirmed by then, and a
+//! view never changes, so the page is the same on any thread.
+//!
+//! Invariant: only a plain page is answered in this way. A scan that meets a lock, an expired key or damage returns to
+//! the store as a new request, and is then read in a turn.
+
+use std::fmt;
+
+use super::{
+    read::{SCAN_BYTES_MAX, Times},
+    waiting::{Turn, Waiting},
+};
+use crate::{
+    engine::{EngineError, View},
+    probe::probe,
+    shard::{self, Page, ShardView, Since},
+    store::{Send, Store, Ticket, contained::contained},
+    threshold::{Threshold, threshold},
+    types::Fact,
+    wire::{Answer, DataRequest, Op},
+};
+
+/// A page of fewer rows takes less time than another task costs.
+const ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
+/// While any view is held, each commit adds a memtable layer, and every read looks into all of them. With more layers
+/// than these the store reads its scans itself, so that the views end and the layers are joined.
+const LAYERS_MAX: usize = 8;
+
+/// A confirmed scan with its view.
+pub struct DetachedScan {
+    /// The sender.
+    pub ticket: Ticket,
+    /// The request, with the time that is left of its timeout.
+    pub request: DataRequest,
+    view: View,
+    /// See [`Since::overdue`].
+    overdue: u64,
+}
+
+impl DetachedScan {
+    /// Bytes of the longest page, apart from its last row.
+    pub fn bytes_max() -> u64 {
+        SCAN_BYTES_MAX.get() as u64
+    }
+
+    /// The page. `None` if the scan has to return as [`Input::Rescan`](crate::store::Input::Rescan).
+    pub fn read(&self) -> Option<Answer> {
+        let Op::Scan { range, rows_max, bytes_max } = &self.request.op else { unreachable!("only scans are detached") };
+        let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
+        let (rows, since) =
+            (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
+        match contained(|| shard::scan(&rows, range, limits, since)) {
+            Ok(Ok(Ok(Page { rows, next, .. }))) => Some(Answer::Rows { rows, next }),
+            // The store meets the same again, and knows what to do about it.
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Debug for DetachedScan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DetachedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
+    }
+}
+
+impl PartialEq for DetachedScan {
+    fn eq(&self, other: &DetachedScan) -> bool {
+        (self.ticket, &self.request) == (other.ticket, &other.request)
+    }
+}
+
+impl Store {
+    /// The driver answers [`Send::Scan`], so that no turn waits for the rows of a long scan.
+    pub fn let_driver_scan(&mut self) {
+        self.detaches_scans = true;
+    }
+
+    /// Hands the confirmed read under `token` to the node, if it is a long scan.
+    pub(super) fn detach_scan(
+        &mut self,
+        token: u64,
+        rows: &ShardView,
+        times: Times,
+    ) -> Result<Option<Send>, EngineError> {
+        let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= ROWS_MIN.get());
+        let request = self.waiting.get(token).filter(|request| is_long(&request.op) && request.turn == Turn::First);
+        let Some(shard) = request.map(|request| request.shard).filter(|_| self.detaches_scans) else { return Ok(None) };
+        let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layers() <= LAYERS_MAX) else {
+            return Ok(None);
+        };
+        let Some(epoch) = self.replicas.descriptor(shard).map(|here| here.epoch) else { return Ok(None) };
+        if self.has_observer && !rows.is_frozen() {
+            let (replica, applied) = (group.replica(), rows.applied()?);
+            self.out.facts.push(Fact::ReadAnswered { shard, replica, token, applied });
+        }
+        probe!("a scan is read beside the turns of its store");
+        let Waiting { ticket, op, until, .. } = self.waiting.remove(token).expect("looked at just now");
+        let request = DataRequest { shard, epoch, timeout: until.since(self.now), op };
+        let scan = DetachedScan { ticket, request, view: rows.view.clone(), overdue: times.overdue };
+        Ok(Some(Send::Scan(Box::new(scan))))
+    }
+
+    /// Begins a detached scan again, which has found no plain page.
+    pub(in crate::store) fn rescan(&mut self, ticket: Ticket, DataRequest { shard, epoch, timeout, op }: DataRequest) {
+        probe!("a scan returns to its store, since its page needs more than a view");
+        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::Returned };
+        self.begin_or_refuse(request, epoch.version);
+    }
+}
