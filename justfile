@@ -87,6 +87,11 @@ scale:
     cargo build --release
     bash tests/bench/record.sh scale "just scale"
 
+# The same by the simulator's costs, with up to 30 nodes
+scale-simulated:
+    cargo build -p matrixkv-sim --features planted
+    ROUNDS=1 bash tests/bench/record.sh scale-simulated "just scale-simulated"
+
 # p99.9 and the longest stall in an open loop at half the capacity, beside etcd: half an hour for each round
 open-loop:
     cargo build --release

@@ -36,6 +36,8 @@ pub mod replay;
 #[doc(hidden)]
 pub mod run;
 #[doc(hidden)]
+pub mod scale;
+#[doc(hidden)]
 pub mod script;
 #[doc(hidden)]
 pub mod shrink;

@@ -24,6 +24,8 @@ struct State {
     slowdown: u32,
     /// The true time in nanoseconds at which all work is done that has begun.
     busy_until: u64,
+    /// The nanoseconds of all that work.
+    used: u64,
 }
 
 impl Cpu {
@@ -36,11 +38,18 @@ impl Cpu {
         self.state().slowdown = slowdown;
     }
 
+    /// The time of all work so far.
+    pub fn used(&self) -> Duration {
+        Duration::from_nanos(self.state().used)
+    }
+
     /// Queues `work` at `now`. Gives the time until it is done.
     pub(crate) fn enqueue(&self, now: u64, Work { inputs, bytes, rows_scanned }: Work) -> Duration {
         let mut state = self.state();
         let nanos = TURN_NANOS + inputs * INPUT_NANOS + bytes * BYTE_NANOS + rows_scanned * ROW_NANOS;
-        state.busy_until = state.busy_until.max(now) + nanos * u64::from(state.slowdown);
+        let nanos = nanos * u64::from(state.slowdown);
+        state.used += nanos;
+        state.busy_until = state.busy_until.max(now) + nanos;
         Duration::from_nanos(state.busy_until - now)
     }
 }

@@ -9,6 +9,7 @@ mod output;
 mod plans;
 mod prophet;
 mod rate;
+mod scale;
 
 use std::{
     collections::BTreeMap,
@@ -92,6 +93,8 @@ enum Command {
     Prophet(prophet::Prophet),
     /// Measure how many planted bugs are found per CPU minute
     Rate(rate::Rate),
+    /// Measure the throughput of clusters of several sizes, by the simulator's costs; exit status 1 if a request fails
+    Scale(scale::Scale),
 }
 
 #[derive(Args)]
@@ -172,6 +175,7 @@ pub fn main() -> ExitCode {
     }
     let good = match command {
         Command::Run(run) => run_one(run),
+        Command::Scale(arguments) => scale::scale(&arguments),
         Command::Plan(print) => plans::print(&print),
         Command::Replay(replay) => plans::replay(&replay),
         Command::Chaos(options) => chaos::chaos(&options),

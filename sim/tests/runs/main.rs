@@ -29,6 +29,7 @@ mod quarantine;
 mod reference;
 mod regressions;
 mod releases;
+mod scale;
 mod seeds;
 mod snapshots;
 mod splits;

@@ -1,0 +1,118 @@
+//! What a cluster serves by the simulator's [cost model](crate::env::Cpu), for more nodes than one machine can run.
+//!
+//! It counts as `tests/bench/scale.sh` does: requests for one CPU second of the busiest node. The model charges only
+//! the turns of Store and Prophet, so it shows the limits of replication and scheduling, and not those of sockets.
+
+use std::{collections::BTreeSet, sync::mpsc, time::Duration};
+
+use futures_util::future::join_all;
+use matrixkv::{client::http::Connection, types::ShardId};
+
+use crate::{
+    cluster::{Cluster, probe},
+    knobs::{Knobs, LONG_DOWN_TIME, Links, seeded_rng},
+    plan::Plan,
+    run::{End, Options, run_course, start_nodes},
+    world::World,
+};
+
+/// The shards and the connections for each node.
+const SHARDS: usize = 8;
+const CONNECTIONS: usize = 64;
+/// Requests on each connection.
+const REQUESTS: usize = 12;
+const VALUE_BYTES: usize = 1000;
+/// The simulated time for the cluster to form, and after that for its leaders to spread.
+const FORMS_WITHIN: Duration = Duration::from_secs(1200);
+const SPREADS_WITHIN: Duration = Duration::from_secs(20);
+
+/// The figures of one cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Served {
+    /// The number of different sets of nodes that hold a shard.
+    pub replica_sets: usize,
+    /// Sets for one CPU second of the busiest node.
+    pub sets: f64,
+    /// Gets, likewise.
+    pub gets: f64,
+}
+
+/// Measures a calm cluster of so many `nodes`, whose clients spread their connections over all of them.
+pub fn measure(nodes: usize) -> Result<Served, String> {
+    let knobs = knobs(nodes);
+    let (sender, result) = mpsc::channel();
+    let course = move |world: World| {
+        Box::pin(async move {
+            sender.send(serve(&world).await).expect("the caller waits");
+            let end = End { simulated: world.now(), reads_from: None };
+            world.abandon().await;
+            end
+        }) as _
+    };
+    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Some(Box::new(course)));
+    result.try_recv().unwrap_or_else(|_| Err(report.to_string()))
+}
+
+/// A fast local network and SSDs, and the server's defaults where a seed has smaller ones.
+fn knobs(nodes: usize) -> Knobs {
+    let (usual, micros) = (Knobs::usual(), Duration::from_micros);
+    Knobs {
+        nodes,
+        shards: SHARDS * nodes,
+        keys: SHARDS * nodes,
+        cpu_slowdown: 1,
+        compact_threshold: 4096,
+        compacts_replicated: true,
+        journal_bytes_max: 64 << 20,
+        shard_heartbeat: Duration::from_secs(2),
+        store_heartbeat: Duration::from_secs(2),
+        peer_down_time: LONG_DOWN_TIME,
+        store_down_time: LONG_DOWN_TIME,
+        disk_latency: (micros(100), micros(200)),
+        links: Links { latency: (micros(20), micros(40)), ..usual.links },
+        starts: vec![Duration::ZERO; nodes],
+        ..usual
+    }
+}
+
+async fn serve(world: &World) -> Result<Served, String> {
+    start_nodes(world);
+    probe::wait_until_fully_replicated(world, FORMS_WITHIN).await?;
+    world.sleep(SPREADS_WITHIN).await;
+    let mut shards = world.record().observer.descriptors();
+    shards.retain(|shard| shard.id != ShardId::METADATA);
+    let stores = shards.iter().map(|shard| shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>());
+    let replica_sets = stores.collect::<BTreeSet<_>>().len();
+    // The nodes learn their routes and open their connections.
+    rate(world, "PUT").await?;
+    Ok(Served { replica_sets, sets: rate(world, "PUT").await?, gets: rate(world, "GET").await? })
+}
+
+/// Requests with this method for one CPU second of the busiest node.
+async fn rate(world: &World, method: &'static str) -> Result<f64, String> {
+    let nodes = world.knobs().nodes;
+    let used = || (0..nodes).map(|node| world.cpu(node).used()).collect::<Vec<_>>();
+    let before = used();
+    let clients = (0..nodes * CONNECTIONS).map(|client| world.watcher().spawn(ask(world.clone(), method, client)));
+    join_all(clients).await.into_iter().try_for_each(|asked| asked.expect("clients do not die"))?;
+    let busiest = used().into_iter().zip(before).map(|(after, before)| after - before).max().unwrap_or_default();
+    Ok((nodes * CONNECTIONS * REQUESTS) as f64 / busiest.as_secs_f64())
+}
+
+/// One connection, with one request after the other.
+async fn ask(world: World, method: &'static str, client: usize) -> Result<(), String> {
+    let (knobs, mut rng) = (world.knobs(), seeded_rng(client as u64, "scale"));
+    let (address, env) = (world.client_address(client % knobs.nodes), world.watcher_env());
+    let mut connection = Connection::open(&env, &address).await.map_err(|error| error.to_string())?;
+    for _ in 0..REQUESTS {
+        // Each method draws the same keys, so a get finds the value that a set has written.
+        let key = knobs.key(rng.below(knobs.keys as u64) as usize);
+        let value = format!("{key:.<VALUE_BYTES$}");
+        let (body, expected) = if method == "PUT" { (value.as_bytes(), None) } else { (&[][..], Some(&value)) };
+        match connection.request(method, &format!("/kv/{key}"), body).await {
+            Ok(answer) if answer.status == 200 && expected.is_none_or(|value| answer.body == *value) => {}
+            other => return Err(format!("{method} of {key} gets {other:?}")),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! More nodes serve more, by the simulator's costs.
+
+use matrixkv_sim::scale::measure;
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn six_nodes_serve_more_than_three() {
+    let [three, six] = [3, 6].map(|nodes| measure(nodes).unwrap());
+    assert!(six.sets > 1.4 * three.sets && six.gets > 1.4 * three.gets, "{three:?}, {six:?}");
+}
