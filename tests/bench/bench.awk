@@ -12,14 +12,15 @@ NF == 11 && $2 != "case" {
     round = ++rounds[cluster, $4]
     for (column = RATE; column <= 10; column++) figures[cluster, $4, round, column] = $column
 }
-NF == 6 { sizes = sizes sprintf("| %-11s | %-9s | %14s | %7s |\n", $2, $3, $4, $5) }
+NF == 7 { sizes = sizes sprintf("| %-11s | %-9s | %14s | %7s | %14s |\n", $2, $3, $4, $5, $6) }
 END {
     if (plot) draw()
     else {
         if ("txn matrixkv" in rounds) compare_transactions()
         if (!("txn matrixkv" in rounds) || cluster_count > txn_count) compare()
         summarize()
-        print "\n| case        | store     | most memory MB | disk MB |\n| ---         | ---       |           ---: |    ---: |"
+        print "\n| case        | store     | most memory MB | disk MB | driver's share |"
+        print "| ---         | ---       |           ---: |    ---: |           ---: |"
         printf "%s", sizes
     }
 }
@@ -72,6 +73,9 @@ function compare(    at, parts) {
         split(clusters[at], parts, " ")
         compare_one(parts[1] " matrixkv", clusters[at])
     }
+    # etcd has no shards, and the same keys in the case "small".
+    compare_one("shards matrixkv", "small etcd")
+    compare_one("shards matrixkv", "small etcd-grpc")
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")
         if (parts[1] != "slow") compare_one(clusters[at], (parts[1] == "ten-million" ? "million " : "small ") parts[2])

@@ -3,7 +3,7 @@
 # writes, linearizable reads, every answer checked. All clusters are loaded first. Then each test goes through all of them,
 # so that figures which are compared were measured within a minute. Needs the release binary and the Debian packages below.
 #   ROUNDS=N      how often each test runs (default 3)
-#   LASTS=N       seconds of each measurement (default 20)
+#   LASTS=N       seconds of each measurement (default 20); a quarter of it for skewed keys, and for few connections outside "txn"
 #   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
 #   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
 #   TESTS=...     some of the tests that `tests_of` names
@@ -54,6 +54,11 @@ used() {
     for pid in ${pids_of[$cluster]}; do files+=("/proc/$pid/stat" "/proc/$pid/io"); done
     awk 'NF > 15 { cpu += $14 + $15 } $1 == "write_bytes:" { bytes += $2 } END { printf "%d %.0f", cpu, bytes }' "${files[@]}"
 }
+# CPU seconds of the drivers of all nodes. etcd and older builds have no such metric.
+used_by_drivers() {
+    local n
+    for n in 0 1 2; do curl -s "http://$(at $n 0)/metrics"; done | awk '$1 == "matrixkv_driver_cpu_seconds_total" { cpu += $2 } END { print cpu + 0 }'
+}
 # Reads files without reading ahead: Linux would cache them in large units, and count a whole unit for each later write.
 READ='import os, sys
 for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
@@ -61,7 +66,8 @@ for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
     while file.read(8 << 20): pass'
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
-    local op=$1 connections=256 before found writers=
+    local op=$1 connections=256 before found writers= drivers lasts=$lasts
+    [[ $case == txn || $op =~ ^(set|get|mixed|scan)$ ]] || lasts=$(((lasts + 3) / 4))
     # The tests of other clusters may have pushed these files out of the page cache.
     [ "$case" != million ] || find "$work/$cluster" -type f \( -name 'store.*' -o -name db \) -exec python3 -c "$READ" {} +
     await_calm
@@ -73,20 +79,23 @@ measure() {
         txn-hot) connections=64 ;;
         *-1) op=${op%-1} connections=1 ;;
     esac
-    before=$(used)
+    before=$(used) drivers=$(used_by_drivers)
     found=$(ask "$op" "$connections" "$lasts")
     [ -n "$found" ] || fail "no result of $store"
+    [ "$op" != mixed ] || echo "$drivers $(used_by_drivers) $before $(used)" >>"$work/$cluster/drivers"
     echo "$found $before $(used)" | awk -v op="${op#skewed-}" -v beside="$writers" '{
         written = op == "set" ? sprintf("%.1f", ($9 - $7) / 3 / ($1 * 1000)) : "-"
         print $2, $3, $4, $5, beside ? "-" : sprintf("%.0f", ($8 - $6) * 10000 / $1), written
     }'
     [ -z "$writers" ] || wait "$writers"
 }
-# The most memory that a node has had, and the mean size of a node's folder, in MB.
+# The most memory that a node has had and the mean size of a node's folder, in MB, and the drivers' share of the CPU in `mixed`.
 sizes() {
     local pid
     for pid in ${pids_of[$cluster]}; do awk '$1 == "VmHWM:" { printf "%.0f\n", $2 / 1024 }' "/proc/$pid/status"; done | sort -n | tail -n 1
     du -smc --exclude=ballast "$work/$cluster"/node? | awk 'END { printf "%.0f\n", $1 / 3 }'
+    touch "$work/$cluster/drivers"
+    awk '{ own += $2 - $1; all += ($5 - $3) / 100 } END { print own ? sprintf("%.2f", own / all) : "-" }' "$work/$cluster/drivers"
 }
 
 for tool in cc curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done

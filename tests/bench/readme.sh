@@ -11,15 +11,14 @@ awk -F ' *[|] *' '
         if (!((one, "set") in rate)) return
         ours = one " matrixkv"; etcd = peer " etcd"; grpc = peer " etcd-grpc"
         printf "| %s | %d", name, rate[one, "set"]
-        if (peer) printf " (%.1f, %.1f)", sets[ours, grpc], sets[ours, etcd]
+        printf " (%.1f, %.1f)", sets[ours, grpc], sets[ours, etcd]
         printf " | %d", rate[one, "get"]
-        if (peer) printf " (%.1f, %.1f)", gets[ours, grpc], gets[ours, etcd]
+        printf " (%.1f, %.1f)", gets[ours, grpc], gets[ours, etcd]
         print " |"
     }
     END {
         print "| requests per second (ratio to etcd over gRPC, over HTTP) | writes | linearizable reads |\n|---|---|---|"
-        row("20,000 keys", "small", "small")
-        row("the same in 1,000 shards", "shards", "")
-        row("1,000,000 keys", "million", "million")
+        row("1,000,000 keys, sharded", "million", "million")
+        row("20,000 keys in 1,000 shards", "shards", "small")
         printf "\nFailover, from `kill -9` of a leader to the next write: median %s, maximum %s.\n", failover, longest
     }' docs/reference/benchmarks.md | bash tests/bench/insert.sh figures README.md

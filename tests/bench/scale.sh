@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # One round for record.sh: what three, six and nine nodes would serve if each had a core, which is the number of requests for one
 # CPU second of the busiest node. There are 20 shards and 64 connections for each node. Needs the release binary.
-#   LASTS=N       seconds of each measurement (default 20)
+#   LASTS=N       seconds of each measurement (default 20), in four turns with those of the other clusters
 #   NODES=...     the sizes of the clusters (default "3 6 9"); the first one is the base of the ratios
 # shellcheck disable=SC2034,SC2154 # stores.sh shares these variables
 set -euo pipefail
@@ -11,12 +11,17 @@ read -ra sizes <<<"${NODES:-3 6 9}"
 # shellcheck source=/dev/null
 . tests/bench/stores.sh
 case=scale store=matrixkv keys=20000
-SHARDS_PER_NODE=20 CONNECTIONS_PER_NODE=64
+SHARDS_PER_NODE=20 CONNECTIONS_PER_NODE=64 TURNS=4
 
 rust_client=${RUST_CLIENT:-$(cargo build --release --bench rust-client --message-format=json |
     sed -n 's/.*"executable":"\([^"]*rust_client[^"]*\)".*/\1/p')}
 build_client matrixkv http
 
+# The prefix of the command of node N. A node with a core of its own has one worker thread, and is not preempted whenever it sends
+# a message to another node. Without this, a larger cluster pays for more switches between its processes on the shared cores.
+as_with_own_core() {
+    echo chrt --batch 0 taskset --cpu-list "$(python3 -c "import os; cores = sorted(os.sched_getaffinity(0)); print(cores[$1 % len(cores)])")"
+}
 # The CPU time of each node so far, in hundredths of a second.
 cpu() {
     local pid
@@ -51,27 +56,35 @@ done
 
 for client in plain Rust; do
     for test in set get; do
-        for nodes in "${sizes[@]}"; do
-            cluster=nodes$nodes
-            await_calm
-            before=$(cpu)
-            if [ $client = plain ]; then asking=ask; else asking=ask_in_rust; fi
-            found=$($asking $test $((CONNECTIONS_PER_NODE * nodes)) "$lasts")
-            echo "$client $test $nodes $(replica_sets) $found $before $(cpu)"
+        # The speed of a shared machine drifts by a third within a minute.
+        for _ in $(seq $TURNS); do
+            for nodes in "${sizes[@]}"; do
+                cluster=nodes$nodes
+                await_calm
+                before=$(cpu)
+                if [ $client = plain ]; then asking=ask; else asking=ask_in_rust; fi
+                found=$($asking $test $((CONNECTIONS_PER_NODE * nodes)) $(((lasts + TURNS - 1) / TURNS)))
+                echo "$client $test $nodes $(replica_sets) $found $before $(cpu)"
+            done
         done
     done
-done | awk '
+done | awk -v turns=$TURNS '
     BEGIN {
         print "| client | test | nodes | sets of replicas | wrong | CPU µs of all nodes | requests for a CPU second of the busiest node | over the first |"
         print "|---|---|---:|---:|---:|---:|---:|---:|"
     }
     {
+        row = $1 " " $2 " " $3
+        requests[row] += $5
+        wrong[row] += $9
         all = busiest = 0
         for (node = 0; node < $3; node++) {
-            used = ($(10 + $3 + node) - $(10 + node)) / 100
-            all += used
-            if (used > busiest) busiest = used
+            used[row, node] += ($(10 + $3 + node) - $(10 + node)) / 100
+            all += used[row, node]
+            if (used[row, node] > busiest) busiest = used[row, node]
         }
-        if (!(($1, $2) in base)) base[$1, $2] = $5 / busiest
-        printf "| %s | %s | %d | %d | %d | %.0f | %.0f | %.2f |\n", $1, $2, $3, $4, $9, all * 1e6 / $5, $5 / busiest, $5 / busiest / base[$1, $2]
+        if (++taken[row] < turns) next
+        rate = requests[row] / busiest
+        if (!(($1, $2) in base)) base[$1, $2] = rate
+        printf "| %s | %s | %d | %d | %d | %.0f | %.0f | %.2f |\n", $1, $2, $3, $4, wrong[row], all * 1e6 / requests[row], rate, rate / base[$1, $2]
     }' | tee -a "${FIGURES:-/dev/null}"

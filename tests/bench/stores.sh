@@ -25,9 +25,10 @@ start() {
 }
 # start_node N COMMAND...
 start_node() {
-    local slow=()
-    [ "$case" != slow ] || slow=("$work/slow" 10)
-    ${slow[@]+"${slow[@]}"} "${@:2}" >"$work/$cluster/node$1.log" 2>&1 </dev/null &
+    local prefix=()
+    [ "$case" != slow ] || prefix=("$work/slow" 10)
+    [ "$case" != scale ] || read -ra prefix <<<"$(as_with_own_core "$1")"
+    ${prefix[@]+"${prefix[@]}"} "${@:2}" >"$work/$cluster/node$1.log" 2>&1 </dev/null &
     pids_of[$cluster]+=" $!"
 }
 start_matrixkv() {
