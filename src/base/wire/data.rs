@@ -127,9 +127,9 @@ impl Op {
         }
     }
 
-    /// Whether a follower may be asked. Scans and exports go to the leader.
+    /// Whether a follower may be asked. Exports, transactions and the lists of watches need the leader's state.
     pub fn may_follower_answer(&self) -> bool {
-        matches!(self, Op::Read(_))
+        matches!(self, Op::Read(_) | Op::Scan { .. })
     }
 
     /// Whether it removes its keys, so that it frees space.
