@@ -123,6 +123,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         0
     }
 
+    /// The number of tasks that can run at the same moment.
+    fn workers(&self) -> usize {
+        usize::MAX
+    }
+
     /// The CPU time that the calling thread has used; zero if that is not known. Only metrics may depend on it.
     fn thread_cpu_time(&self) -> Duration {
         Duration::ZERO

@@ -30,7 +30,9 @@ impl<E: Env> Scans<E> {
     /// At most `waiting_max` scans are under way.
     pub fn new(parts: Arc<Parts<E>>, waiting_max: usize) -> Self {
         let pages = parts.config.limits.turn_answers_bytes_max() / DetachedScan::bytes_max();
-        let running = Arc::new(Semaphore::new(pages.clamp(1, RUNNING_MAX) as usize));
+        // One worker stays free for the driver and for short requests.
+        let running = (pages.min(RUNNING_MAX) as usize).min(parts.env.workers() - 1);
+        let running = Arc::new(Semaphore::new(running.max(1)));
         let places = Arc::new(Semaphore::new(waiting_max.min(Semaphore::MAX_PERMITS)));
         Scans { watch: parts.watched("the disk of scans"), parts, places, running }
     }

@@ -191,6 +191,10 @@ impl Env for RealEnv {
         kilobytes.unwrap_or_default() << 10
     }
 
+    fn workers(&self) -> usize {
+        self.inner.runtime.metrics().num_workers()
+    }
+
     fn thread_cpu_time(&self) -> Duration {
         rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
     }
