@@ -33,6 +33,9 @@ fn a_busy_client_asks_the_leader_and_follows_it_to_another_node() {
     within("the shard has three voters", || crate::support::ctl(&nodes[0], &["settled", "--wait", "0"]).0 == 0);
     within("the leader is the last node", || leader(&nodes).map(|place| nodes.swap(place, 2)).is_some());
     assert!(!nodes[0].request("GET", "/kv/key", b"").head.contains("route-hint"), "no client has asked for it");
+    let mut line = Line::open(&nodes[0].plan.address());
+    line.send(b"GET /kv/key HTTP/1.1\r\nhost: x\r\nwant-route-hint: 0\r\n\r\n");
+    assert!(!line.answer().head.contains("route-hint"), "the client has declined it");
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let _inside = runtime.enter();

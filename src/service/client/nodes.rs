@@ -257,8 +257,10 @@ impl Node {
         state.named = name.map(|name| (name, now)).or(state.named);
         state.silent_from = None;
         state.refused = matches!(status, 503 | 504).then_some(now);
+        if state.idle.len() == IDLE_MAX {
+            state.idle.pop_front();
+        }
         state.idle.push_back((now, connection));
-        state.idle.truncate(IDLE_MAX);
     }
 
     /// The other connections are dropped too: if they are just as dead, each would leave a write unknown.

@@ -49,7 +49,7 @@ pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> R
 
 /// Whether a request with these headers asks for a [`RouteHint`].
 pub(super) fn wants_hint(headers: &HeaderMap) -> bool {
-    headers.contains_key(WANT_ROUTE_HINT)
+    headers.get(WANT_ROUTE_HINT).is_some_and(|wish| wish != "0")
 }
 
 /// Adds the header, if the node has a hint.
