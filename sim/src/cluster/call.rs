@@ -57,7 +57,16 @@ impl Call {
 
     /// Sends it to `node`, with the administrator's token.
     pub async fn to(&self, world: &World, node: usize) -> Called {
-        self.at(world, world.client_address(node), PATIENCE).await
+        let began = world.now();
+        let called = self.at(world, world.client_address(node), PATIENCE).await;
+        // Only a fault of that node or of its links can keep a body from its head for so long.
+        let was_held_up = || {
+            world.now() - began >= world.knobs().request_deadline && !world.record().observer.is_unharmed(node, began)
+        };
+        if called.status() == Some(408) && !was_held_up() {
+            world.misleads(format!("node{node} answers {self} with {called}, although nothing has delayed it"));
+        }
+        called
     }
 
     /// Sends it to one of the nodes that run, which `number` picks.
@@ -99,9 +108,9 @@ impl Called {
         serde_json::from_str(&self.text()).unwrap_or_default()
     }
 
-    /// Whether the node has said neither yes nor no, as it may during faults.
+    /// Whether the node has said neither yes nor no, as it may during faults. With 408 it has not seen the body.
     pub fn is_undecided(&self) -> bool {
-        matches!(self.status(), None | Some(503 | 504))
+        matches!(self.status(), None | Some(408 | 503 | 504))
     }
 
     /// The outcome of a write that was answered like this, `now`.
