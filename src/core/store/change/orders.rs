@@ -21,7 +21,12 @@ impl Store {
     }
 
     /// An order has no answer: the next heartbeat shows its effect.
-    pub(in crate::store) fn follow_order(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
+    pub(in crate::store) fn follow_order(&mut self, order: ShardOrder) {
+        // A new entry or leader would cost the shard its part in the cut, and a rebalance would fail try after try.
+        if self.features.cuts.pause_order(order) {
+            return;
+        }
+        let ShardOrder { shard, conf_ver, step } = order;
         let Some(group) = self.replicas.group(shard) else { return };
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
         let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };

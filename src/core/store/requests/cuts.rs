@@ -30,7 +30,7 @@ use crate::{
         pinned_view::PinnedView,
     },
     types::{Fact, Instant, KeyRange, ShardId},
-    wire::{CutId, CutPage, CutReply, CutRow, CutStep},
+    wire::{CutId, CutPage, CutReply, CutRow, CutStep, ShardOrder},
 };
 
 /// A cut ends if it is not asked for during this time.
@@ -53,6 +53,8 @@ struct Pause {
     since: Instant,
     until: Instant,
     writes: Vec<Waiting>,
+    /// Prophet's last order for each shard since the pause began.
+    orders: BTreeMap<ShardId, ShardOrder>,
 }
 
 /// A shard in a cut.
@@ -130,6 +132,20 @@ impl Cuts {
         self.pause.is_some()
     }
 
+    /// Keeps an order until the pause is over. False if there is no pause.
+    pub fn pause_order(&mut self, order: ShardOrder) -> bool {
+        let Some(pause) = &mut self.pause else { return false };
+        probe!("an order of Prophet waits for a cut");
+        pause.orders.insert(order.shard, order);
+        true
+    }
+
+    /// The orders that have waited during the pause for `cut`.
+    pub fn take_orders(&mut self, cut: CutId) -> BTreeMap<ShardId, ShardOrder> {
+        let pause = self.pause.as_mut().filter(|pause| pause.cut == cut);
+        pause.map(|pause| std::mem::take(&mut pause.orders)).unwrap_or_default()
+    }
+
     /// Keeps a write until the pause is over.
     pub fn pause_write(&mut self, write: Waiting, waiting: &mut WaitingRequests) {
         probe!("a write waits for a cut");
@@ -170,8 +186,8 @@ impl Cuts {
     /// Pauses writes for a cut that is admitted.
     pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, now: Instant) {
         assert!(!self.is_paused(), "cut {cut} pauses during another pause");
-        let (since, until) = (now, now + length);
-        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes: Vec::new() });
+        let (since, until, writes, orders) = (now, now + length, Vec::new(), BTreeMap::new());
+        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes, orders });
     }
 
     /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.

@@ -86,8 +86,13 @@ impl Store {
     }
 
     pub(in crate::store) fn end_pause(&mut self, cut: CutId) {
+        let orders = self.features.cuts.take_orders(cut);
         for write in self.features.cuts.end_pause(cut, self.now, &mut self.out) {
             self.take_up(write);
+        }
+        // After the writes, which a leader that hands over would refuse.
+        for order in orders.into_values() {
+            self.follow_order(order);
         }
     }
 
