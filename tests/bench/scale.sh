@@ -19,8 +19,9 @@ build_client matrixkv http
 
 # The prefix of the command of node N. A node with a core of its own has one worker thread, and is not preempted whenever it sends
 # a message to another node. Without this, a larger cluster pays for more switches between its processes on the shared cores.
+# The client goes before all nodes, or nine of them would starve it, and then wake for single requests.
 as_with_own_core() {
-    echo chrt --batch 0 taskset --cpu-list "$(python3 -c "import os; cores = sorted(os.sched_getaffinity(0)); print(cores[$1 % len(cores)])")"
+    echo nice -n 15 chrt --batch 0 taskset --cpu-list "$(python3 -c "import os; cores = sorted(os.sched_getaffinity(0)); print(cores[$1 % len(cores)])")"
 }
 # The CPU time of each node so far, in hundredths of a second.
 cpu() {
