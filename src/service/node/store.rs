@@ -81,7 +81,8 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let mut driver = pin!(drive(parts.env.clone(), parts.engine.clone(), store, inbox, setup, deliver));
     // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
     poll_fn(|context| {
-        let (began, cpu_before) = (parts.env.now(), parts.env.thread_cpu_time());
+        // The CPU time comes first: the kernel may preempt a thread in that call, and the wait would count as busy.
+        let (cpu_before, began) = (parts.env.thread_cpu_time(), parts.env.now());
         let polled = driver.as_mut().poll(context);
         parts.metrics.driver_ran(parts.env.now().since(began), parts.env.thread_cpu_time() - cpu_before);
         polled
