@@ -414,8 +414,15 @@ mod tests {
     fn only_its_own_cut_ends_a_pause_and_a_rest_follows() {
         let at = |millis| Instant(0) + Duration::from_millis(millis);
         let (cut, other) = (CutId(1), CutId(2));
-        let pause =
-            Pause { cut, ticket: Some(Ticket(7)), is_impatient: false, since: at(0), until: at(10), writes: vec![] };
+        let pause = Pause {
+            cut,
+            ticket: Some(Ticket(7)),
+            is_impatient: false,
+            since: at(0),
+            until: at(10),
+            writes: vec![],
+            orders: BTreeMap::new(),
+        };
         let mut cuts = Cuts { pause: Some(pause), ..Cuts::default() };
         let mut out = StoreReady::default();
 
