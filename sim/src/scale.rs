@@ -1,4 +1,4 @@
-//! What a cluster serves by the simulator's [cost model](crate::env::Cpu), for more nodes than one machine can run.
+//! The throughput by the simulator's [cost model](crate::env::Cpu), for more nodes than one machine can run.
 //!
 //! It counts as `tests/bench/scale.sh` does: requests for one CPU second of the busiest node. The model charges only
 //! the turns of Store and Prophet, so it shows the limits of replication and scheduling, and not those of sockets.

@@ -124,6 +124,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "nemesis",
             "orders",
             "run",
+            "scale",
             "shrink",
             "sweep",
             "steer",

@@ -1,12 +1,12 @@
 //! Input and output of a store.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 
-use super::DetachedScan;
 use crate::{
     config::{ClusterSettings, Config},
+    engine::View,
     raft::GroupConfig,
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
@@ -286,6 +286,29 @@ pub enum Send {
     },
     /// Asks the driver to read a scan, and to answer its sender.
     Scan(Box<DetachedScan>),
+}
+
+/// A confirmed scan with its view.
+pub struct DetachedScan {
+    /// The sender.
+    pub ticket: Ticket,
+    /// The request, with the time that is left of its timeout.
+    pub request: DataRequest,
+    pub(super) view: View,
+    /// The page must have no value that expires before this time of the shard.
+    pub(super) overdue: u64,
+}
+
+impl fmt::Debug for DetachedScan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DetachedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
+    }
+}
+
+impl PartialEq for DetachedScan {
+    fn eq(&self, other: &DetachedScan) -> bool {
+        (self.ticket, &self.request) == (other.ticket, &other.request)
+    }
 }
 
 /// Keys of a shard that a transaction has held for some time.

@@ -48,8 +48,9 @@ pub use inspect::{
     rehearse::rehearse,
     rescue::{Rescued, rescue, rescue_with},
 };
-pub use io::{Damaged, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
-pub use requests::scans::DetachedScan;
+pub use io::{
+    Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket,
+};
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 

@@ -46,7 +46,7 @@ use super::{Trace, rng_for, time};
 /// A stall counts as the reason for what happens within this time after it.
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// Syncs of the longest commit, which flushes all rows. With more, the server is to blame for the time and not the disk.
+/// Syncs of the longest commit, which flushes all rows. With more, the server is to blame, and not the disk.
 const COMMIT_SYNCS_MAX: u64 = 16;
 
 /// How often what waits for a stall looks whether it is over.

@@ -4,17 +4,15 @@
 //! Invariant: only a plain page is answered in this way. A scan that meets a lock, an expired key or damage returns to
 //! the store as a new request, and is then read in a turn.
 
-use std::fmt;
-
 use super::{
     read::{SCAN_BYTES_MAX, Times},
     waiting::{Turn, Waiting},
 };
 use crate::{
-    engine::{EngineError, View},
+    engine::EngineError,
     probe::probe,
     shard::{self, Page, ShardView, Since},
-    store::{Send, Store, Ticket, contained::contained},
+    store::{DetachedScan, Send, Store, Ticket, contained::contained},
     threshold::{Threshold, threshold},
     types::Fact,
     wire::{Answer, DataRequest, Op},
@@ -25,17 +23,6 @@ const ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
 /// While any view is held, each commit adds a memtable layer, and every read looks into all of them. With more layers
 /// than these the store reads its scans itself, so that the views end and the layers are joined.
 const LAYERS_MAX: usize = 8;
-
-/// A confirmed scan with its view.
-pub struct DetachedScan {
-    /// The sender.
-    pub ticket: Ticket,
-    /// The request, with the time that is left of its timeout.
-    pub request: DataRequest,
-    view: View,
-    /// See [`Since::overdue`].
-    overdue: u64,
-}
 
 impl DetachedScan {
     /// Bytes of the longest page, apart from its last row.
@@ -54,18 +41,6 @@ impl DetachedScan {
             // The store meets the same again, and knows what to do about it.
             _ => None,
         }
-    }
-}
-
-impl fmt::Debug for DetachedScan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DetachedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
-    }
-}
-
-impl PartialEq for DetachedScan {
-    fn eq(&self, other: &DetachedScan) -> bool {
-        (self.ticket, &self.request) == (other.ticket, &other.request)
     }
 }
 
