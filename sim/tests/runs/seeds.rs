@@ -1,4 +1,4 @@
-//! Fixed seeds of each profile, 68 in all, of which 12 run with every `cargo test`, and a seed that runs twice. A
+//! Fixed seeds of each profile, 69 in all, of which 12 run with every `cargo test`, and a seed that runs twice. A
 //! change of the core makes other runs of them; new ones are looked for by `matrixkv-sim hunt`. Seeds that failed once
 //! are plans under `sim/tests/regressions/`.
 
@@ -23,10 +23,10 @@ const MORE_SEEDS: Range<u64> = 4..42;
 /// Ordinary seeds with an old copy of a folder and with an empty one, which few have.
 const FOLDER_SEEDS: [u64; 2] = [45, 57];
 
-/// Ordinary seeds with rare situations of splits, snapshots, recoveries and damage.
-const RARE_SEEDS: [u64; 25] = [
+/// Ordinary seeds with rare situations of splits, snapshots, recoveries, upgrades and damage.
+const RARE_SEEDS: [u64; 26] = [
     42, 44, 50, 53, 58, 68, 72, 18097, 18098, 18106, 18117, 18139, 18215, 18224, 18263, 18278, 18751, 21424, 21428,
-    21447, 21449, 21453, 24612, 24621, 24646,
+    21447, 21449, 21453, 24612, 24621, 24646, 26530,
 ];
 
 /// The situations that these seeds may miss. A sweep of 500 must reach them all.
