@@ -69,7 +69,8 @@ impl Store {
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),
             Input::SplitIds { shard, ids } => {
-                if let Some(command) = self.features.splits.take_ids(shard, ids, &mut context!(self)) {
+                let is_paused = self.features.cuts.is_paused();
+                if let Some(command) = self.features.splits.take_ids(shard, ids, is_paused, &mut context!(self)) {
                     self.propose_split(shard, &command);
                 }
             }
@@ -189,8 +190,8 @@ impl Store {
         self.work_on_cuts(&view)?;
         if !self.features.cuts.is_paused() {
             self.work_on_holds(&view)?;
+            self.work_on_splits(&view)?;
         }
-        self.work_on_splits(&view)?;
         self.work_on_merges(&view)?;
         for order in self.features.last_copies.work(&view, &context!(self))? {
             self.follow_order(order);

@@ -48,6 +48,8 @@ enum Stage {
     Searching(Option<Scan>),
     /// Waits for Prophet's ids.
     Asking,
+    /// Has the ids, and waits until writes are not paused.
+    Paused(Ids),
     /// Waits for `PrepareSplit`.
     Preparing(Ids),
     /// Counts the rows left of the key. `Sums` are the changes between the preparation and the view, to be subtracted.
@@ -65,6 +67,21 @@ struct Job {
     ticket: Option<Ticket>,
     /// The token of the proposal that the job waits for.
     proposal: Option<u64>,
+}
+
+impl Job {
+    /// Whether it goes on in a turn, and waits for no answer.
+    fn is_due(&self) -> bool {
+        matches!(self.stage, Stage::Searching(_) | Stage::Paused(_) | Stage::Counting(..))
+    }
+
+    /// Gives the preparation to propose.
+    fn prepare(&mut self, ids: Ids) -> Command {
+        let key = self.key.clone().expect("ids are asked for once the key is known");
+        let command = Command::PrepareSplit { epoch_version: self.epoch.version, key, shard: ids.0 };
+        self.stage = Stage::Preparing(ids);
+        command
+    }
 }
 
 /// Rows of a view, read in slices.
@@ -146,10 +163,7 @@ impl Splits {
     pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, cx: &mut Context) {
         let now = cx.now;
         self.not_before.retain(|_, until| *until > now);
-        let late = |job: &Job| {
-            let waits = !matches!(job.stage, Stage::Searching(_) | Stage::Counting(..));
-            waits && now.since(job.since) > PATIENCE
-        };
+        let late = |job: &Job| !job.is_due() && now.since(job.since) > PATIENCE;
         let late: Vec<_> = self.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
         for shard in late {
             self.end(shard, Refusal::Unavailable("the split was not done in time".into()), cx);
@@ -207,18 +221,20 @@ impl Splits {
         Ok(())
     }
 
-    /// Prophet's answer to [`Send::AskSplitIds`]. Gives the preparation to propose.
-    pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, cx: &mut Context) -> Option<Command> {
+    /// Prophet's answer to [`Send::AskSplitIds`]. Gives the preparation to propose, unless it has to wait for the pause
+    /// of a cut: a new entry would cost the shard its part in that cut.
+    pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, is_paused: bool, cx: &mut Context) -> Option<Command> {
         let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking))?;
         // A new shard has no replica here yet.
         let Some(ids) = ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) else {
             self.end(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()), cx);
             return None;
         };
-        let key = job.key.clone().expect("ids are asked for once the key is known");
-        let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
-        job.stage = Stage::Preparing(ids);
-        Some(command)
+        if is_paused {
+            job.stage = Stage::Paused(ids);
+            return None;
+        }
+        Some(job.prepare(ids))
     }
 
     /// The job's command was proposed under `token`, or refused.
@@ -269,13 +285,13 @@ impl Splits {
         cx.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
-    /// The shards whose jobs have rows to read.
+    /// The shards whose jobs have rows to read, or a command to propose.
     pub fn scanning(&self) -> Vec<ShardId> {
-        let busy = self.jobs.iter().filter(|(_, job)| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)));
-        busy.map(|(shard, _)| *shard).collect()
+        self.jobs.iter().filter(|(_, job)| job.is_due()).map(|(shard, _)| *shard).collect()
     }
 
-    /// Reads rows for the job of `shard`. Gives the split to propose once all rows left of its key are counted.
+    /// Reads rows for the job of `shard`. Gives the split to propose once all rows left of its key are counted, or the
+    /// preparation that has waited for a pause.
     pub fn scan(
         &mut self,
         shard: ShardId,
@@ -288,6 +304,10 @@ impl Splits {
         if led.is_none_or(|machine| machine.shard().epoch != self.jobs[&shard].epoch) {
             self.end(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")), cx);
             return Ok(None);
+        }
+        let job = self.jobs.get_mut(&shard).expect("listed by the caller");
+        if let Stage::Paused(ids) = &job.stage {
+            return Ok(Some(job.prepare(ids.clone())));
         }
         self.search(shard, view, budget, cx)?;
         self.count(shard, view, budget, can_pin, cx)
@@ -360,8 +380,8 @@ impl Splits {
 
 impl Feature for Splits {
     #[inline]
-    fn has_work(&self, _: &Conditions) -> bool {
-        self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
+    fn has_work(&self, when: &Conditions) -> bool {
+        !when.are_writes_paused && self.jobs.values().any(Job::is_due)
     }
 
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
