@@ -50,6 +50,11 @@ pub struct Reader<'a> {
     pub waited: Option<TxnId>,
 }
 
+/// The rows and bytes that a page may have, if its request asks for these.
+pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
+    (rows_max as usize, (bytes_max as usize).min(SCAN_BYTES_MAX.get()))
+}
+
 /// Reads the rows of `op`, if the shard owns them in this view.
 pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
     let Reader { held, times, waited, .. } = *reader;
@@ -57,7 +62,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
         Op::Scan { range, rows_max, bytes_max } => {
-            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
+            let limits = page_limits(*rows_max, *bytes_max);
             let page = shard::scan(shard, range, limits, since)?;
             page.map(|Page { rows, next, .. }| DataReply::Done(Answer::Rows { rows, next }))
         }
@@ -76,7 +81,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
         }
         Op::Range(op) => {
             let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };
-            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
+            let limits = page_limits(*rows_max, *bytes_max);
             shard::list(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?.map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),

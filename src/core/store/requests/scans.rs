@@ -5,7 +5,7 @@
 //! the store as a new request, and is then read in a turn.
 
 use super::{
-    read::{SCAN_BYTES_MAX, Times},
+    read::{SCAN_BYTES_MAX, Times, page_limits},
     waiting::{Turn, Waiting},
 };
 use crate::{
@@ -33,7 +33,7 @@ impl DetachedScan {
     /// The page. `None` if the scan has to return as [`Input::Rescan`](crate::store::Input::Rescan).
     pub fn read(&self) -> Option<Answer> {
         let Op::Scan { range, rows_max, bytes_max } = &self.request.op else { unreachable!("only scans are detached") };
-        let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
+        let limits = page_limits(*rows_max, *bytes_max);
         let (rows, since) =
             (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
         match contained(|| shard::scan(&rows, range, limits, since)) {
