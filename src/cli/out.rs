@@ -2,7 +2,7 @@
 
 use std::{
     fmt::{Arguments, Display},
-    io::{ErrorKind, Write, stdout},
+    io::{self, ErrorKind, Write, stdout},
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -32,25 +32,37 @@ pub fn line(message: Arguments) {
 
 /// Prints a line. Callers escape the TABs and line ends within keys and values.
 pub fn print(line: impl Display) {
+    try_print(line).unwrap_or_else(|error| exit(&error));
+}
+
+/// As [`print()`], for a command that has to clean up before it calls [`exit`].
+pub(super) fn try_print(line: impl Display) -> io::Result<()> {
     // JSON leaves DEL and the controls from U+0080 on in its strings.
     let escaped = replace_controls(&format!("{line}\n"), |control| match control {
         '\t' | '\n' => control.into(),
         _ if is_json() => format!("\\u{:04x}", u32::from(control)),
         _ => control.escape_debug().to_string(),
     });
-    bytes(escaped.as_bytes());
+    try_bytes(escaped.as_bytes())
 }
 
 /// Prints exactly these bytes. If the reader is gone, as in `matrixkv ctl operators | head`, the command ends quietly.
 pub fn bytes(bytes: &[u8]) {
-    match stdout().write_all(bytes).and_then(|()| stdout().flush()) {
-        Ok(()) => {}
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
-        Err(error) => {
-            let _ = writeln!(std::io::stderr(), "matrixkv: standard output: {error}");
-            std::process::exit(1);
-        }
+    try_bytes(bytes).unwrap_or_else(|error| exit(&error));
+}
+
+/// As [`bytes`], for a command that has to clean up before it calls [`exit`].
+pub(super) fn try_bytes(bytes: &[u8]) -> io::Result<()> {
+    stdout().write_all(bytes).and_then(|()| stdout().flush())
+}
+
+/// Ends the process, since its output has failed with this error.
+pub(super) fn exit(error: &io::Error) -> ! {
+    if error.kind() == ErrorKind::BrokenPipe {
+        std::process::exit(0);
     }
+    let _ = writeln!(io::stderr(), "matrixkv: standard output: {error}");
+    std::process::exit(1)
 }
 
 /// The text of a key or a value, if it needs no escapes.

@@ -113,6 +113,22 @@ fn scans_that_are_not_finished_leave_a_place_for_a_backup() {
     assert!(code == 0 && !error.contains("cuts already"), "{error}");
 }
 
+/// As in `matrixkv ctl scan --consistent | head -n 0`. The store keeps three cuts, each for longer than a request waits.
+#[test]
+fn a_scan_releases_its_cut_when_its_reader_has_gone() {
+    let folder = Folder::new();
+    let node = single(&folder, "limits.memory-max = \"256MB\"");
+    write_both(&node, "1");
+    for options in [&[][..], &["-o", "json"]].repeat(4) {
+        let (reader, writer) = io::pipe().unwrap();
+        drop(reader);
+        let mut matrixkv = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+        matrixkv.args(["ctl", "--node", &node.plan.address()]).args(options);
+        let output = matrixkv.args(["scan", "--consistent", "--limit", "1"]).stdout(writer).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
 #[test]
 fn only_its_user_or_an_administrator_ends_a_cut() {
     let folder = Folder::new();

@@ -108,6 +108,13 @@ impl Pages {
         self.next.clone_from(&page.next);
         Ok((page, body))
     }
+
+    /// Releases the cut of a consistent scan. If that fails, the cut expires by itself.
+    async fn release<E: Env>(&self, client: &Client<E>) {
+        if let Some(cut) = &self.cut {
+            let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
+        }
+    }
 }
 
 /// The first text behind all that begin with `prefix`; empty if there is none. `/scan` takes only text for its end, so
@@ -139,20 +146,23 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, 
             Err(end) => return end,
         };
         left = left.saturating_sub(page.rows.len() as u64);
-        if !out::is_json() {
-            out::bytes(rows_text(&page.rows).as_bytes());
-            continue;
+        let printed = match out::is_json() {
+            true => out::try_print(String::from_utf8_lossy(&body)),
+            false => out::try_bytes(rows_text(&page.rows).as_bytes()),
+        };
+        if let Err(error) = printed {
+            // A store keeps few cuts, so a few runs of `ctl scan --consistent | head` would fail all further ones.
+            pages.release(client).await;
+            out::exit(&error);
         }
-        out::print(String::from_utf8_lossy(&body));
         // A program expects one object, which has the start of the next page.
-        if !all {
+        if out::is_json() && !all {
             break;
         }
     }
     // A program may go on with the cut that it has got in the JSON.
-    if let Some(cut) = pages.cut.as_ref().filter(|_| pages.is_done() || !out::is_json()) {
-        // The cut also ends by itself.
-        let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
+    if pages.is_done() || !out::is_json() {
+        pages.release(client).await;
     }
     if let Some(next) = pages.next {
         eprintln!("matrixkv: there may be more, from {:?} on; --all prints all", String::from_utf8_lossy(&next));
