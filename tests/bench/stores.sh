@@ -27,7 +27,7 @@ start() {
 start_node() {
     local prefix=()
     [ "$case" != slow ] || prefix=("$work/slow" 10)
-    [ "$case" != scale ] || read -ra prefix <<<"$(as_with_own_core "$1")"
+    [ "$case" != scale ] || read -ra prefix <<<"$(as_with_own_core)"
     ${prefix[@]+"${prefix[@]}"} "${@:2}" >"$work/$cluster/node$1.log" 2>&1 </dev/null &
     pids_of[$cluster]+=" $!"
 }
