@@ -33,10 +33,12 @@ async fn ask(env: RealEnv, client: Arc<Client>, writes: bool, keys: u64, end: In
         let (number, began) = (rng.below(keys), env.now());
         let key = format!("bench-{number:09}");
         let is_right = if writes {
-            client.set(key, value(number, env.unix_time().as_micros() as u64)).await.is_ok()
+            client.set(key, value(number, env.unix_time().as_micros() as u64)).await.map(|_| true)
         } else {
-            matches!(client.get(key).await, Ok(Some(found)) if is_value_of(number, &found.value))
+            client.get(key).await.map(|found| found.is_some_and(|found| is_value_of(number, &found.value)))
         };
+        // The table only counts it, and could not tell an election from a wrong value.
+        let is_right = is_right.inspect_err(|error| eprintln!("a request failed: {error}")).unwrap_or(false);
         requests.push((env.now().since(began), is_right));
     }
     requests
