@@ -113,7 +113,7 @@ fn scans_that_are_not_finished_leave_a_place_for_a_backup() {
     assert!(code == 0 && !error.contains("cuts already"), "{error}");
 }
 
-/// As in `matrixkv ctl scan --consistent | head -n 0`. The store keeps three cuts, each for longer than a request waits.
+/// As in `ctl scan --consistent | head -n 0`. The store keeps three cuts, each for longer than a request waits.
 #[test]
 fn a_scan_releases_its_cut_when_its_reader_has_gone() {
     let folder = Folder::new();
