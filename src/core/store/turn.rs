@@ -68,12 +68,7 @@ impl Store {
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),
-            Input::SplitIds { shard, ids } => {
-                let is_paused = self.features.cuts.is_paused();
-                if let Some(command) = self.features.splits.take_ids(shard, ids, is_paused, &mut context!(self)) {
-                    self.propose_split(shard, &command);
-                }
-            }
+            Input::SplitIds { shard, ids } => self.features.splits.take_ids(shard, ids, &mut context!(self)),
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Fullness(store, fullness) => self.full_peers.hear(store, fullness, self.peers.ticks),

@@ -24,15 +24,18 @@ use crate::{
 };
 
 impl Store {
-    /// Reads rows for all splits that need some.
+    /// Reads the rows and proposes the commands of the splits that are due.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(split::SLICE_BYTES.get());
-        for shard in self.features.splits.scanning() {
+        for shard in self.features.splits.due() {
             if budget.is_over() {
                 break;
             }
-            match self.features.splits.scan(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
-                Ok(Some(command)) => self.propose_split(shard, &command),
+            match self.features.splits.advance(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
+                Ok(Some(command)) => {
+                    let token = self.propose(shard, &command, Proposer::Split);
+                    self.features.splits.proposed(shard, token, &mut context!(self));
+                }
                 Ok(None) => {}
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 Err(EngineError::DamagedValue(key)) => {
@@ -42,11 +45,6 @@ impl Store {
             }
         }
         Ok(())
-    }
-
-    pub(in crate::store) fn propose_split(&mut self, shard: ShardId, command: &Command) {
-        let token = self.propose(shard, command, Proposer::Split);
-        self.features.splits.proposed(shard, token, &mut context!(self));
     }
 
     /// A replica has applied a split: the right half becomes a shard of its own.

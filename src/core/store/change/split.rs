@@ -48,8 +48,8 @@ enum Stage {
     Searching(Option<Scan>),
     /// Waits for Prophet's ids.
     Asking,
-    /// Has the ids, and waits until writes are not paused.
-    Paused(Ids),
+    /// Has the ids. A turn proposes the preparation, unless writes are paused for a cut.
+    Named(Ids),
     /// Waits for `PrepareSplit`.
     Preparing(Ids),
     /// Counts the rows left of the key. `Sums` are the changes between the preparation and the view, to be subtracted.
@@ -72,15 +72,7 @@ struct Job {
 impl Job {
     /// Whether it goes on in a turn, and waits for no answer.
     fn is_due(&self) -> bool {
-        matches!(self.stage, Stage::Searching(_) | Stage::Paused(_) | Stage::Counting(..))
-    }
-
-    /// Gives the preparation to propose.
-    fn prepare(&mut self, ids: Ids) -> Command {
-        let key = self.key.clone().expect("ids are asked for once the key is known");
-        let command = Command::PrepareSplit { epoch_version: self.epoch.version, key, shard: ids.0 };
-        self.stage = Stage::Preparing(ids);
-        command
+        matches!(self.stage, Stage::Searching(_) | Stage::Named(_) | Stage::Counting(..))
     }
 }
 
@@ -221,20 +213,14 @@ impl Splits {
         Ok(())
     }
 
-    /// Prophet's answer to [`Send::AskSplitIds`]. Gives the preparation to propose, unless it has to wait for the pause
-    /// of a cut: a new entry would cost the shard its part in that cut.
-    pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, is_paused: bool, cx: &mut Context) -> Option<Command> {
-        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking))?;
+    /// Prophet's answer to [`Send::AskSplitIds`].
+    pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, cx: &mut Context) {
+        let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking)) else { return };
         // A new shard has no replica here yet.
-        let Some(ids) = ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) else {
-            self.end(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()), cx);
-            return None;
-        };
-        if is_paused {
-            job.stage = Stage::Paused(ids);
-            return None;
+        match ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) {
+            Some(ids) => job.stage = Stage::Named(ids),
+            None => self.end(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()), cx),
         }
-        Some(job.prepare(ids))
     }
 
     /// The job's command was proposed under `token`, or refused.
@@ -279,20 +265,22 @@ impl Splits {
         self.not_before.insert(shard, cx.now + PAUSE);
         // The proposed split may still be applied.
         let reply = match job.stage {
-            Stage::Splitting(_) => DataReply::Unknown("the split was not decided in time".into()),
+            Stage::Splitting(_) if job.proposal.is_some() => {
+                DataReply::Unknown("the split was not decided in time".into())
+            }
             _ => DataReply::Refused(refusal),
         };
         cx.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
     /// The shards whose jobs have rows to read, or a command to propose.
-    pub fn scanning(&self) -> Vec<ShardId> {
+    pub fn due(&self) -> Vec<ShardId> {
         self.jobs.iter().filter(|(_, job)| job.is_due()).map(|(shard, _)| *shard).collect()
     }
 
-    /// Reads rows for the job of `shard`. Gives the split to propose once all rows left of its key are counted, or the
-    /// preparation that has waited for a pause.
-    pub fn scan(
+    /// Goes on with the job of a shard that is due. Gives the command to propose: the preparation once the job has its
+    /// ids, and the split once all rows left of its key are counted.
+    pub fn advance(
         &mut self,
         shard: ShardId,
         view: &View,
@@ -306,8 +294,11 @@ impl Splits {
             return Ok(None);
         }
         let job = self.jobs.get_mut(&shard).expect("listed by the caller");
-        if let Stage::Paused(ids) = &job.stage {
-            return Ok(Some(job.prepare(ids.clone())));
+        if let Stage::Named(ids) = &job.stage {
+            let key = job.key.clone().expect("ids are asked for once the key is known");
+            let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
+            job.stage = Stage::Preparing(ids.clone());
+            return Ok(Some(command));
         }
         self.search(shard, view, budget, cx)?;
         self.count(shard, view, budget, can_pin, cx)
