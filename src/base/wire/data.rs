@@ -258,6 +258,16 @@ impl Refusal {
         ))
     }
 
+    /// The store has more inputs waiting than it may keep.
+    pub fn inbox_full() -> Refusal {
+        Refusal::Overloaded("the store's inbox is full".into())
+    }
+
+    /// The store came to the request after its deadline.
+    pub fn too_late() -> Refusal {
+        Refusal::Unavailable("the request waited in this store until its sender gave up".into())
+    }
+
     /// Whether it is one of [`Self::disk_full`] or [`Self::follower_disk_full`].
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Refusal::Overloaded(why) if why.starts_with(DISK_FULL))

@@ -341,7 +341,7 @@ impl<E: Env> Dispatcher<E> {
             let store::Input::Request { ticket, .. } = input else { unreachable!("it was made so") };
             if !parts.inboxes.to_store(input) {
                 let refusal = if parts.inboxes.store.get().is_some() {
-                    Refusal::Overloaded("the store's inbox is full".into())
+                    Refusal::inbox_full()
                 } else {
                     Refusal::Unavailable("the store is not registered with Prophet yet".into())
                 };

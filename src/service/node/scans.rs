@@ -60,8 +60,7 @@ async fn run<E: Env>(
 ) {
     let ticket = scan.ticket;
     if parts.env.now() >= until {
-        let why = "the request waited in this store until its sender gave up";
-        return refuse(parts, ticket, Refusal::Unavailable(why.into()));
+        return refuse(parts, ticket, Refusal::too_late());
     }
     let (underway, scanned_before) = (watch.begin(), rows_scanned());
     let (page, rows_scanned) = (scan.read(), rows_scanned() - scanned_before);
@@ -76,7 +75,7 @@ async fn run<E: Env>(
     let Some(page) = page else {
         request.timeout = until.since(parts.env.now());
         if !parts.inboxes.to_store(Input::Rescan(ticket, Box::new(request))) {
-            refuse(parts, ticket, Refusal::Overloaded("the store's inbox is full".into()));
+            refuse(parts, ticket, Refusal::inbox_full());
         }
         return;
     };

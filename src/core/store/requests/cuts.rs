@@ -178,7 +178,9 @@ impl Cuts {
         }
         let most = cx.config.snapshots_max.max(2) - usize::from(!is_admin);
         if self.held.len() >= most {
-            return Some(CutReply::Later(format!("{} has {most} cuts already (limits.memory-max)", cx.id)));
+            let why = format!("{} has {most} cuts already (limits.memory-max)", cx.id);
+            let remedy = format!("release one, or wait until it has been unused for {} s", SILENCE_MAX.as_secs());
+            return Some(CutReply::Later(format!("{why}; {remedy}")));
         }
         None
     }

@@ -65,7 +65,7 @@ impl Store {
         if is_late {
             probe!("a request waits in a store until its sender has given up");
             self.note_stale(shard, Stale::Late);
-            return Err(Refusal::Unavailable("the request waited in this store until its sender gave up".into()));
+            return Err(Refusal::too_late());
         }
         check_limits(&op, &self.config)?;
         let op = if planted(Bug::ResumeLostExport) {
