@@ -11,6 +11,7 @@ use crate::{
     check::{Invariant, converge::RECONNECT},
     cluster::{Cluster, probe, views::elements},
     show,
+    workload::Watchers,
     world::World,
 };
 
@@ -20,12 +21,18 @@ const GLANCE: Duration = Duration::from_millis(200);
 /// No run waits for a longer `merge-after`.
 const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
 
+/// Up to this `split-load`, a few watchers that resume their watches keep a shard busy, and a busy shard is not merged.
+const LOAD_OF_WATCHERS: u64 = 100;
+
 /// Waits for that rest, in a run that has had merges or is to have them.
-pub(super) async fn demand_settled_borders(world: &World) {
+pub(super) async fn demand_settled_borders(world: &World, watchers: &Watchers) {
     let (knobs, observer) = (world.knobs(), &world.record().observer);
     let merge_after = merge_after(world);
     if merge_after.is_none() && observer.tally().merge_steps == 0 {
         return;
+    }
+    if may_watchers_be_load(world) {
+        watchers.stay();
     }
     // A shard is reported as idle, and Prophet decides.
     let round = merge_after.unwrap_or_default() + (knobs.shard_heartbeat + knobs.store_heartbeat) * 2;
@@ -56,6 +63,10 @@ fn merge_after(world: &World) -> Option<Duration> {
     let possible = truth.settings.register("merge-after")?.since(world.now()).map(|value| parse_duration(value));
     let soon = possible.map(|time| time.filter(|time| !time.is_zero() && *time <= MERGE_AFTER_MAX));
     soon.collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+fn may_watchers_be_load(world: &World) -> bool {
+    world.truth().settings.numbers("split-load", world.now()).any(|load| (1..=LOAD_OF_WATCHERS).contains(&load))
 }
 
 async fn judge(world: &World, merges: bool) -> Result<(), String> {

@@ -85,7 +85,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
             world.watcher().spawn(tenancy.audit()).await.expect("clients do not die");
         }
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
-        demand_settled_borders(world).await;
+        demand_settled_borders(world, &watchers).await;
         demand_everything_everywhere(world).await;
         watchers.catch_up(world.now()).await;
         demand_nothing_under_way(world).await;

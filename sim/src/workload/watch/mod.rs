@@ -10,7 +10,10 @@ mod subject;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -65,6 +68,8 @@ pub struct Watchers {
     tasks: Vec<JoinHandle<()>>,
     /// The time by which all changes must be heard, once it has come.
     due: Arc<OnceLock<Duration>>,
+    /// See [`Self::stay`].
+    stays: Arc<AtomicBool>,
 }
 
 struct Watcher {
@@ -72,6 +77,7 @@ struct Watcher {
     env: SimEnv,
     rng: Rng,
     due: Arc<OnceLock<Duration>>,
+    stays: Arc<AtomicBool>,
     is_slow: bool,
     /// The bytes of events that a node keeps for one watcher.
     queue_bytes: u64,
@@ -93,17 +99,22 @@ struct Watch {
 impl Watchers {
     /// Starts those of the knobs. None begins a watch after `end_at`.
     pub fn start(world: &World, end_at: Duration) -> Watchers {
-        let due = Arc::new(OnceLock::new());
+        let (due, stays) = (Arc::new(OnceLock::new()), Arc::new(AtomicBool::new(false)));
         let start = |number| {
-            let (own, due) = (world.clone(), due.clone());
+            let (own, due, stays) = (world.clone(), due.clone(), stays.clone());
             let mut rng = seeded_rng(world.knobs().seed, &format!("watcher {number}"));
             let is_slow = number == 1 || rng.chance(0.2);
             world.watcher().spawn(async move {
                 let queue_bytes = own.knobs().history_bytes_max() / QUEUE_PART;
-                Watcher { env: own.watcher_env(), world: own, rng, due, is_slow, queue_bytes }.work(end_at).await
+                Watcher { env: own.watcher_env(), world: own, rng, due, stays, is_slow, queue_bytes }.work(end_at).await
             })
         };
-        Watchers { tasks: (0..world.knobs().watches).map(start).collect(), due }
+        Watchers { tasks: (0..world.knobs().watches).map(start).collect(), due, stays }
+    }
+
+    /// Each keeps its connection until it is to catch up. A watch that is resumed reads its shards, which is load.
+    pub fn stay(&self) {
+        self.stays.store(true, Ordering::Relaxed);
     }
 
     /// Waits until each has heard all changes up to `now`, and ends it.
@@ -197,7 +208,7 @@ impl Watcher {
         // Messages take no time, so the watcher would never leave between two that have come together.
         let mut messages_left = if self.rng.chance(0.3) { self.rng.between(1, 12) } else { u64::MAX };
         let mut leaves_at = leaves_at.max(world.now() + if has_stalled { GLANCE } else { Duration::ZERO });
-        while messages_left > 0 && world.now() < leaves_at {
+        while self.must_stay() || messages_left > 0 && world.now() < leaves_at {
             if self.due.get().is_some() {
                 leaves_at = leaves_at.min(heard_at + GLANCE);
             }
@@ -209,7 +220,7 @@ impl Watcher {
             };
             // The node closes the connection of a watcher that does not even take its last event.
             let Some(message) = next? else { return Ok((!has_stalled).then(|| "a broken connection".into())) };
-            (heard_at, messages_left) = (world.now(), messages_left - 1);
+            (heard_at, messages_left) = (world.now(), messages_left.saturating_sub(1));
             watch.advance(&message)?;
             self.hear(watch, message.event.clone())?;
             let may_be_slow = world.record().excuse(Excuse::SlowWatch, has_stalled || self.may_overflow(watch));
@@ -224,6 +235,10 @@ impl Watcher {
             }
         }
         Ok(None)
+    }
+
+    fn must_stay(&self) -> bool {
+        self.stays.load(Ordering::Relaxed) && self.due.get().is_none()
     }
 
     fn hear(&self, watch: &mut Watch, event: Event) -> Result<(), String> {
