@@ -1,6 +1,7 @@
 //! M and A, on the facts of every replica.
 //!
-//! - M: the committed entry at an index of a group has the same term on all replicas.
+//! - M: the committed entry at an index of a group has the same term on all replicas. The one from which a shard is
+//!   recovered also applies entries that were never committed.
 //! - A: replicas with the same applied index have the same hash of data and descriptor, and the same rolling hash of
 //!   all entries. The rolling hash shows an entry that was applied twice, or not at all, even if the data agree.
 //! - A replica that is opened again stands where some replica stood at that index. It never applies an entry that its
@@ -39,8 +40,13 @@ pub struct Logs {
     applied: BTreeMap<ReplicaKey, u64>,
     /// The snapshot by which each replica's data are being replaced, as recorded on its disk. It survives a restart.
     installing: BTreeMap<ReplicaKey, u64>,
-    /// Replicas that were open when their shard was lost. A removed one may still apply entries of the old log.
+    /// Replicas that were open when their shard was lost: a removed one may still apply entries of the old log. Also
+    /// those of `recovering` that have left the committed log.
     of_lost_logs: BTreeSet<ReplicaKey>,
+    /// The first key of each replica, which never changes.
+    starts: BTreeMap<ReplicaKey, Vec<u8>>,
+    /// Replicas that go on without their majority. They apply their whole log, also what another leader has replaced.
+    recovering: BTreeSet<ReplicaKey>,
 }
 
 impl Logs {
@@ -92,6 +98,16 @@ impl Logs {
             }
             Fact::Destroyed { shard, replica } => {
                 self.installing.remove(&(node, shard, replica));
+                self.starts.remove(&(node, shard, replica));
+                None
+            }
+            Fact::Described { replica, ref shard, .. } => {
+                self.starts.entry((node, shard.id, replica)).or_insert_with(|| shard.range.start.clone());
+                None
+            }
+            Fact::Recovers { ref range, .. } => {
+                let sources = self.starts.iter().filter(|((on, ..), start)| *on == node && **start == range.start);
+                self.recovering.extend(sources.map(|(key, _)| *key));
                 None
             }
             _ => None,
@@ -141,6 +157,10 @@ impl Logs {
 
     /// All replicas have the same state at the same index.
     fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
+        let committed_term = || self.steps.get(&(key.1, index)).and_then(|(known, _)| known.term);
+        if now.term.is_some() && self.recovering.contains(&key) && now.term != committed_term() {
+            self.of_lost_logs.insert(key);
+        }
         if self.of_lost_logs.contains(&key) {
             return None;
         }
@@ -216,7 +236,7 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::ReplicaId;
+    use matrixkv::types::{Epoch, KeyRange, ReplicaId};
 
     use super::*;
 
@@ -251,6 +271,21 @@ mod tests {
         assert_eq!(invariant(logs.fact(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
         assert_eq!(invariant(logs.fact(2, &applied(3, 6, 1, 61, 600))), Some(Invariant::Applied));
         assert_eq!(invariant(logs.fact(3, &applied(4, 6, 1, 60, 601))), Some(Invariant::Applied));
+    }
+
+    #[test]
+    fn only_the_source_of_a_recovery_may_apply_an_entry_that_was_replaced() {
+        let after_recovery_on = |node, entry: Fact| {
+            let (mut logs, range, epoch) = (Logs::default(), KeyRange::all(), Epoch::FIRST);
+            let shard = Shard { id: SHARD, range: range.clone(), epoch, peers: Vec::new() };
+            logs.fact(0, &applied(1, 6, 2, 60, 600));
+            logs.fact(1, &Fact::Described { replica: ReplicaId(2), shard, voters: None });
+            logs.fact(node, &Fact::Recovers { range, epoch });
+            invariant(logs.fact(1, &entry))
+        };
+        assert_eq!(after_recovery_on(1, applied(2, 6, 1, 61, 601)), None);
+        assert_eq!(after_recovery_on(2, applied(2, 6, 1, 61, 601)), Some(Invariant::LogMatching));
+        assert_eq!(after_recovery_on(1, applied(2, 6, 2, 60, 601)), Some(Invariant::Applied));
     }
 
     #[test]
