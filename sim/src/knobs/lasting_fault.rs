@@ -78,6 +78,11 @@ pub enum LastingFault {
         /// How many nodes.
         nodes: usize,
     },
+    /// Bits flip in the same values on all nodes, so that no copy is left.
+    LostValues {
+        /// Whether a write needs one of them before any node knows of it, which stops its shard.
+        stalls: bool,
+    },
 }
 
 impl LastingFault {
@@ -107,6 +112,9 @@ impl LastingFault {
     /// One of those that concern a disk's size or damage.
     pub(crate) fn draw_of_disk(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting disk fault");
+        if seeded_rng(seed, "has lost values").chance(0.25) {
+            return LastingFault::LostValues { stalls: rng.chance(0.5) };
+        }
         match rng.below(3) {
             0 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
             1 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
@@ -219,6 +227,9 @@ impl fmt::Display for LastingFault {
             }
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
             LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
+            LastingFault::LostValues { stalls } => {
+                write!(f, "values are damaged on all nodes{}", if stalls { ", and a write needs one" } else { "" })
+            }
         }
     }
 }

@@ -28,6 +28,12 @@ pub fn files_are_damaged_on_two_nodes() {
     at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
 }
 
+/// No copy is left, and a committed write needs the value. Aims at recovery.
+#[test]
+fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
+    at_least(&endure(LastingFault::LostValues { stalls: true }, 1), "lost values that were given up", 1);
+}
+
 /// The power is cut at most operations with which a node sets its files aside. Aims at recovery.
 #[test]
 #[ignore = "long: run by `just soak`"]

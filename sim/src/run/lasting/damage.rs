@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Values among which some are damaged. They fill the journal several times, so the first ones are flushed.
-const COLD_VALUES: u64 = 256;
+pub(super) const COLD_VALUES: u64 = 256;
 /// The interval at which a disk is looked at for the moment of a power cut.
 const GLANCE: Duration = Duration::from_millis(1);
 /// A start that sets files aside and creates new ones has about so many operations.
@@ -155,7 +155,7 @@ async fn end_power_cuts(world: &World, node: usize, supervisor: JoinHandle<()>) 
 }
 
 /// Reads each of these values through each node. A wrong one is a violation at once.
-async fn read_everywhere(load: &Load, numbers: impl Iterator<Item = u64>) -> Result<(), Broken> {
+pub(super) async fn read_everywhere(load: &Load, numbers: impl Iterator<Item = u64>) -> Result<(), Broken> {
     let world = &load.world;
     for (number, node) in numbers.flat_map(|number| (0..world.knobs().nodes).map(move |node| (number, node))) {
         let call = load.get(number);

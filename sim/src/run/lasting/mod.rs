@@ -6,6 +6,7 @@ mod administrator;
 mod damage;
 mod greed;
 mod load;
+mod loss;
 mod recovery;
 mod service;
 
@@ -61,6 +62,7 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::SmallDisk { holes, majority } => recovery::free_space(&load, node, holes, majority).await,
         LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
         LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
+        LastingFault::LostValues { stalls } => loss::give_up(&load, node, stalls).await,
     };
     // Damage needs the nodes one after the other to be killed.
     let harms_others =

@@ -153,6 +153,11 @@ impl Keys {
         }
     }
 
+    /// No replica can read the row of `key`, so its next change may find none.
+    pub(super) fn lost_value(&mut self, key: &[u8]) {
+        self.chains.get_mut(key).into_iter().for_each(|chain| chain.links.clear());
+    }
+
     /// Whether no key of `range` has a row.
     pub(super) fn is_empty(&self, range: &KeyRange) -> bool {
         !self.last.iter().any(|(key, last)| last.has_row && range.contains(key))

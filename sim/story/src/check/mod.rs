@@ -537,6 +537,11 @@ impl Observer {
         inner.users.lost_folder(node);
     }
 
+    /// The value of `key` is damaged on all its replicas, and may be given up from now on.
+    pub fn lost_value(&self, key: &[u8]) {
+        self.lock().keys.lost_value(key);
+    }
+
     /// All voters of `shard` have lost their folders, so it begins as a new raft group.
     pub fn lost_shard(&self, shard: ShardId) {
         let mut inner = self.lock();
