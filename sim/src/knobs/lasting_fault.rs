@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
+use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
 use crate::{show, span};
 
 /// Limits that keep a run short, and its times within the simulated clock.
@@ -127,6 +127,9 @@ impl LastingFault {
         match *self {
             _ if knobs.replicas != knobs.nodes => Err("each node needs every shard: set replicas to nodes".into()),
             _ if knobs.old_builds => Err("it cannot be combined with old-builds".into()),
+            _ if knobs.key_shape == KeyShape::Longest => {
+                Err("its keys are longer than the clients': choose another key-shape".into())
+            }
             LastingFault::StarvedNode { waits } if !(millis(1)..=SPAN_MAX).contains(&waits) => {
                 Err("waits: must be 1ms to 1m".into())
             }

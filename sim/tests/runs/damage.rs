@@ -28,10 +28,14 @@ pub fn files_are_damaged_on_two_nodes() {
     at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
 }
 
-/// No copy is left, and a committed write needs the value. Aims at recovery.
+/// No copy is left, and a committed write needs the value. The shard has a second such value, which keeps the followers
+/// from their snapshot. With small logs they also have a backlog. Aims at recovery.
 #[test]
 fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
-    at_least(&endure(LastingFault::LostValues { stalls: true }, 1), "lost values that were given up", 1);
+    let usual = Knobs { lasting_fault: Some(LastingFault::LostValues { stalls: true }), ..Knobs::draw_lasting(1) };
+    for knobs in [usual.clone(), Knobs { compact_bytes: 64 << 10, ..usual }] {
+        at_least(&must_hold(knobs, Plan::empty(secs(8))), "shards that stopped at a lost value", 1);
+    }
 }
 
 /// The power is cut at most operations with which a node sets its files aside. Aims at recovery.

@@ -1,7 +1,10 @@
 //! The damaged values of a store. Its node fetches them from other replicas, and tells the store their fates. Until a
 //! value is repaired, the requests that need it are refused, and a replica that needs it for an entry stalls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use bytes::Bytes;
 
@@ -43,6 +46,13 @@ impl Damage {
     /// Whether no replica can read the value of `key`.
     pub fn is_lost(&self, key: &[u8]) -> bool {
         self.values.get(key).is_some_and(|damaged| damaged.fate >= Fate::Lost)
+    }
+
+    /// The values in `range` that no replica can read.
+    pub fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
+        let from = self.values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        let within = from.take_while(|(key, _)| range.contains(key));
+        within.map(|(key, damaged)| (key, damaged.fate)).filter(|(_, fate)| *fate >= Fate::Lost)
     }
 
     /// A write of `key` is done. The node finds out later that the damaged value is gone.
@@ -121,8 +131,12 @@ impl Store {
             let Some(key) = self.replicas.active(shard).and_then(Group::stalled_at) else { continue };
             let fate = self.damage.values.get(key).map(|damaged| damaged.fate);
             self.damage.stalled.insert(shard);
+            let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
+            let worst = range.and_then(|range| self.damage.lost_in(range).map(|(_, fate)| fate).max());
+            self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(Fate::Discarded)));
             self.with_group(shard, |group| match fate {
                 None => group.retry_stalled(),
+                Some(Fate::Superseded) if worst.is_some() && !group.leads() => group.forgo_snapshot(),
                 Some(Fate::Superseded) if may_ask => group.catch_up_by_snapshot(),
                 Some(Fate::Discarded) => group.discard(),
                 Some(Fate::Sought | Fate::Superseded | Fate::Lost) => {}

@@ -4,14 +4,14 @@
 use std::{ops::Range, time::Duration};
 
 use madsim::time::sleep;
-use matrixkv::wire::Refusal;
-use serde_json::json;
+use matrixkv::{types::brief, wire::Refusal};
+use serde_json::{Value, json};
 
 use super::{
     Broken,
     damage::{COLD_VALUES, read_everywhere},
     load::{Load, VALUE_BYTES},
-    recovery::{GRACE, HEALS_WITHIN, write},
+    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
 };
 use crate::{
     check::{Invariant, register::Fate, sums::VALUES},
@@ -31,41 +31,46 @@ const GLANCE: Duration = Duration::from_millis(250);
 const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
 /// The text that is appended to a lost value.
 const SUFFIX: &str = "!";
+/// Values that are written to a shard whose followers are stalled.
+const BACKLOG_VALUES: usize = 16;
 
 /// Four values are lost: one is read and overwritten, one is deleted, and one is met only by a verification. With
 /// `stalls` the last one is needed by a committed write. `first` loses power while the damage is known.
 pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Broken> {
     let world = &load.world;
-    write(load, 0..COLD_VALUES).await?;
-    // The older half is flushed.
+    write(load, 0..COLD_VALUES + world.knobs().keys as u64).await?;
+    // The older ones are flushed.
     let from = seeded_rng(world.knobs().seed, "lost values").below(COLD_VALUES / 4);
-    let lost @ [read, deleted, unread, needed] = [0, 1, 2, 3].map(|offset| from + offset);
-    let others = || (from + lost.len() as u64..COLD_VALUES).step_by(31);
+    // The last two are in one shard.
+    let lost @ [read, deleted, needed, unread] = [0, 1, 2, 2 + world.knobs().keys as u64].map(|offset| from + offset);
+    let others = || (from..COLD_VALUES).step_by(31).filter(|number| !lost.contains(number));
     lost.into_iter().try_for_each(|number| destroy(world, number))?;
 
     demand_named(load, read).await?;
     read_everywhere(load, others()).await?;
+    // Otherwise a shard may begin at that key already.
+    if !world.knobs().splits() {
+        demand_no_split(load, read).await?;
+    }
     world.kill(first, KillKind::Power).await;
     world.restart(first);
     demand_named(load, read).await?;
     load.insist(load.put(read, VALUE_BYTES)).await?;
     load.insist(load.delete(deleted)).await?;
+    demand_deleted(load, deleted, None).await?;
 
-    let may_be_appended = stalls && append(load, needed).await?;
+    let is_appended = stalls && append(load, needed).await?;
     // Until here each replica has to find the row that its last change has left.
     [unread, needed].iter().for_each(|number| world.record().observer.lost_value(load.key(*number).as_bytes()));
+    if is_appended {
+        resume_stopped_shard(load, needed).await?;
+    }
     follow_status(load, [unread, needed]).await?;
     verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
     read_everywhere(load, others().chain([read])).await?;
-    for (number, node) in
-        [deleted, unread, needed].into_iter().flat_map(|number| nodes(world).map(move |node| (number, node)))
-    {
-        let called = load.get(number).to(world, node).await;
-        let is_appended = number == needed && may_be_appended && called.text() == SUFFIX;
-        if called.status() != Some(404) && !is_appended {
-            return Err((Invariant::Recovery, format!("node{node} answers {} with {called}", load.get(number))));
-        }
-    }
+    demand_deleted(load, unread, None).await?;
+    demand_deleted(load, needed, is_appended.then_some(SUFFIX)).await?;
+    load.insist(load.put(unread, VALUE_BYTES)).await?;
     world.record().count("lost values that were given up", 1);
     Ok(())
 }
@@ -92,7 +97,8 @@ fn destroy(world: &World, number: u64) -> Result<(), Broken> {
 /// Each node soon refuses a read of the value with the name of its key, and none has another answer meanwhile.
 async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
     let (world, call, key) = (&load.world, load.get(number), load.key(number));
-    let is_named = |called: &Called| called.text().contains(Refusal::LOST) && called.text().contains(&key);
+    let words = format!("\"{}\" {}", brief(key.as_bytes()), Refusal::LOST);
+    let is_named = |called: &Called| called.json()["error"].as_str().is_some_and(|error| error.contains(&words));
     let until = world.now() + GRACE * 2;
     for node in nodes(world) {
         loop {
@@ -110,7 +116,32 @@ async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Appends to a value of whose damage no node knows. Says whether the write may be committed.
+/// A split at the key of a value that is known to be lost is refused.
+async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
+    let sample = load.send(Call::post("/split", json!({ "key": load.key(number) })), 0).await;
+    match sample.is_done() {
+        true => Err((Invariant::Recovery, format!("{} is done beside a lost value", sample.call))),
+        false => Ok(()),
+    }
+}
+
+/// Each node answers that the key is missing, or has the value that was `written` after its deletion.
+async fn demand_deleted(load: &Load, number: u64, written: Option<&str>) -> Result<(), Broken> {
+    let (world, call) = (&load.world, load.get(number));
+    for node in nodes(world) {
+        let called = call.to(world, node).await;
+        let is_right = match written {
+            Some(value) => called.status() == Some(200) && called.text() == value,
+            None => called.status() == Some(404),
+        };
+        if !is_right {
+            return Err((Invariant::Recovery, format!("after its deletion node{node} answers {call} with {called}")));
+        }
+    }
+    Ok(())
+}
+
+/// Appends to a value of whose damage no node knows. False if it is refused: a scrub may have found it.
 async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
     let step = json!({ "op": "append", "key": load.key(number), "value": SUFFIX });
     let sample = load.send(Call::post("/txn", json!({ "then": [step] })), 0).await;
@@ -120,6 +151,37 @@ async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
     }
 }
 
+/// The status names the shard that has stopped at a value, and that value alone is given up. The leader goes on, and
+/// its followers need a snapshot, which meets the shard's other lost value. Clients write meanwhile.
+async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
+    let (world, until) = (&load.world, load.world.now() + GRACE);
+    let has_stopped = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
+    while !problems(load).await.iter().any(|problem| has_stopped(problem) && advises_deletion(problem)) {
+        if world.now() > until {
+            return Err((Invariant::Recovery, "the status names no shard that has stopped".into()));
+        }
+        sleep(GLANCE).await;
+    }
+    world.record().count("shards that stopped at a lost value", 1);
+    load.insist(delete_lost()).await?;
+    let keys = world.knobs().keys;
+    let neighbours = (number + COLD_VALUES * keys as u64..).step_by(keys).take(BACKLOG_VALUES);
+    load.steady(neighbours.map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN * 10).await;
+    Ok(())
+}
+
+async fn problems(load: &Load) -> Vec<Value> {
+    elements(&load.send(Call::get("/status"), 0).await.called.json()["problems"]).to_vec()
+}
+
+fn advises_deletion(problem: &Value) -> bool {
+    problem["remedy"].as_str().is_some_and(|remedy| remedy.contains(DELETE_LOST))
+}
+
+fn delete_lost() -> Call {
+    Call::post("/verify", json!({ "delete-lost": true }))
+}
+
 /// Begins a verification, and deletes the lost keys whenever the status advises it, until these are served again.
 async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
     let (world, until) = (&load.world, load.world.now() + HEALS_WITHIN);
@@ -127,17 +189,16 @@ async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
     for number in numbers {
         loop {
             sleep(GLANCE).await;
-            let status = load.send(Call::get("/status"), 0).await.called.json();
-            let mut remedies = elements(&status["problems"]).iter().filter_map(|problem| problem["remedy"].as_str());
-            if remedies.any(|remedy| remedy.contains(DELETE_LOST)) {
-                load.insist(Call::post("/verify", json!({ "delete-lost": true }))).await?;
+            let problems = problems(load).await;
+            if problems.iter().any(advises_deletion) {
+                load.insist(delete_lost()).await?;
             }
             let sample = load.send(load.get(number), 0).await;
             if !sample.called.is_undecided() {
                 break;
             }
             if world.now() > until {
-                let (limit, problems) = (show::time(HEALS_WITHIN), &status["problems"]);
+                let (limit, problems) = (show::time(HEALS_WITHIN), Value::from(problems));
                 return Err((Invariant::Recovery, format!("after {limit} {}, beside {problems}", sample.failure())));
             }
         }

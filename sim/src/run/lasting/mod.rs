@@ -67,6 +67,7 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
     // Damage needs the nodes one after the other to be killed.
     let harms_others =
         matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
+    let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. });
     let is_sound = |other| other != node && !harms_others;
     let lost = world.truth().tapped.wire.lost_leaders();
     let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {

@@ -40,8 +40,7 @@ impl<M: Machine> Group<M> {
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
-            if self.has_backlog || self.stall.as_ref().is_some_and(|stall| stall.needs_snapshot) {
-                // Entries stay in memory until they are applied. The leader sends these again.
+            if self.drops_entries() {
                 inner.entries.clear();
             }
         }

@@ -2,7 +2,8 @@
 //! than that of its peers must never come of it. It still votes and appends, and tries again when its store says so.
 //!
 //! If no peer has that value any more, the replica asks its leader for a snapshot. So does a follower whose disk is too
-//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way.
+//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way. No snapshot gets
+//! past a lost value, so beside one the replica goes on appending: the deletion of that key may need it for a majority.
 //!
 //! Invariant: a snapshot that the log does not need is installed only if it covers the whole log. So the replica
 //! forgets no entry that it has acknowledged.
@@ -17,6 +18,8 @@ pub(super) struct Stall {
     pub may_retry: bool,
     /// Whether it waits for a snapshot instead of the value. Its log must not grow, or no snapshot would cover it.
     pub needs_snapshot: bool,
+    /// Whether it appends despite a backlog, since the deletion of a lost value is behind that in the leader's log.
+    pub awaits_deletion: bool,
     /// Whether the next try removes the row first.
     pub must_discard: bool,
 }
@@ -37,7 +40,13 @@ impl<M: Machine> Group<M> {
     pub(super) fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
         probe!("a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
-        self.stall = Some(Box::new(Stall { key, may_retry: false, needs_snapshot, must_discard: false }));
+        self.stall = Some(Box::new(Stall {
+            key,
+            may_retry: false,
+            needs_snapshot,
+            awaits_deletion: false,
+            must_discard: false,
+        }));
     }
 
     /// The value may be repaired by now.
@@ -56,6 +65,26 @@ impl<M: Machine> Group<M> {
             self.hand_over();
         } else {
             self.ask_for_snapshot();
+        }
+    }
+
+    /// The shard has a lost value, so its leader can send no snapshot.
+    pub(crate) fn forgo_snapshot(&mut self) {
+        probe!("a stalled replica waits for the removal of another lost value");
+        self.stall.iter_mut().for_each(|stall| stall.needs_snapshot = false);
+    }
+
+    /// Whether an administrator has given up a value of the shard that is not deleted yet.
+    pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
+        self.stall.iter_mut().for_each(|stall| stall.awaits_deletion = awaits_deletion);
+    }
+
+    /// Whether a follower drops the entries of its leader, which sends them again.
+    pub(super) fn drops_entries(&self) -> bool {
+        // Entries stay in memory until they are applied.
+        match &self.stall {
+            Some(stall) => stall.needs_snapshot || self.has_backlog && !stall.awaits_deletion,
+            None => self.has_backlog,
         }
     }
 

@@ -31,6 +31,14 @@ impl Store {
             if budget.is_over() {
                 break;
             }
+            // A replica that misses the split needs a snapshot of the new shard, and none gets past a lost value.
+            let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
+            if let Some(refusal) =
+                range.and_then(|range| self.damage.lost_in(range).next()).map(|(key, _)| self.damage.refusal(key))
+            {
+                self.features.splits.end(shard, refusal, &mut context!(self));
+                continue;
+            }
             match self.features.splits.advance(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
