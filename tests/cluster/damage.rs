@@ -125,6 +125,7 @@ fn a_shard_that_stops_at_a_lost_value_goes_on_after_the_advice_of_status() {
     within("the cluster is healthy", || is_healthy(&nodes[0]));
     fill(&nodes[0], 200);
     nodes.iter().for_each(|node| damage_value(node, 0));
+    nodes.iter().for_each(|node| damage_value(node, 2));
     damage_value(&nodes[1], 1);
     assert!(nodes[1].reads(&key(1), &value(1)), "another replica has this one");
     assert_eq!(append(&nodes[0], 0), 504);
@@ -133,6 +134,10 @@ fn a_shard_that_stops_at_a_lost_value_goes_on_after_the_advice_of_status() {
         said.contains("has stopped") && said.contains("ctl verify --delete-lost")
     });
     ctl(&nodes[0], &["verify", "--delete-lost"]);
+    within("the snapshot for the followers has met the other lost value, and it is deleted", || {
+        ctl(&nodes[0], &["verify", "--delete-lost"]);
+        nodes[0].has_nothing_at(&key(2))
+    });
     within("the cluster is healthy", || is_healthy(&nodes[0]));
     assert!(nodes.iter().all(|node| node.reads(&key(0), "!") && node.reads(&key(1), &value(1))));
     done(&nodes[0], &["verify"]);
