@@ -2,8 +2,8 @@
 //! than that of its peers must never come of it. It still votes and appends, and tries again when its store says so.
 //!
 //! If no peer has that value any more, the replica asks its leader for a snapshot. So does a follower whose disk is too
-//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way. No snapshot gets
-//! past a lost value, so beside one the replica goes on appending: the deletion of that key may need it for a majority.
+//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way. No snapshot
+//! gets past a lost value, so beside one the replica goes on appending: that key's deletion may need it for a majority.
 //!
 //! Invariant: a snapshot that the log does not need is installed only if it covers the whole log. So the replica
 //! forgets no entry that it has acknowledged.
