@@ -24,6 +24,9 @@ const FLUSHING: f64 = 0.3;
 /// The pages in a few passes over the keys of all workloads, where each has a row or two.
 const TINY_PAGES_MAX: u32 = 500;
 
+/// The thresholds that make the pages of a store, of `/scan` and of Redis tiny.
+const PAGE_THRESHOLDS: [&str; 3] = ["store-page-bytes", "scan-page-bytes", "redis-page-rows"];
+
 /// Judges these commands as client `number`, trying again until `until`. Fails with the one that is not served.
 pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
@@ -32,8 +35,9 @@ pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Durati
         rng.chance(FLUSHING).then(|| pick(&mut rng, &["FLUSHDB", "FLUSHALL", "FLUSHDB ASYNC", "FLUSHALL SYNC"]));
     loop {
         let node = pick(&mut rng, &cluster.nodes_up());
-        // A store that answers with a row or two takes a round trip for each of them.
-        let trips = if cluster.knobs().thresholds.contains_key("store-page-bytes") { TINY_PAGES_MAX } else { 0 };
+        // Pages with a row or two take a round trip each.
+        let has_tiny_pages = PAGE_THRESHOLDS.iter().any(|name| cluster.knobs().thresholds.contains_key(*name));
+        let trips = if has_tiny_pages { TINY_PAGES_MAX } else { 0 };
         let judged = {
             let mut judging = std::pin::pin!(judge(&client, node, flush, &mut rng));
             match client.in_time_for_all_shards(&mut judging).await {
