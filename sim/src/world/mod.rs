@@ -144,6 +144,9 @@ impl World {
         let nodes = (0..knobs.nodes).map(|node| Node::new(&knobs, node, &trace)).collect();
         let watcher = client_machine(knobs.clients + READERS);
         record.observer.want_voters(knobs.replicas.min(knobs.nodes));
+        if let Some(count) = knobs.thresholds.get("remembered-removals") {
+            record.observer.remember_removals(*count as usize);
+        }
         record.observer.bound_pauses(knobs.longest_pause());
         for key in knobs.split_keys() {
             record.observer.border_changed(record.observer.may_split(&key, Duration::ZERO), Duration::ZERO);

@@ -32,6 +32,7 @@ pub mod progress;
 pub mod quarantine;
 pub mod ranges;
 pub mod register;
+mod removals;
 pub mod rivals;
 pub mod serving;
 pub mod set;
@@ -177,6 +178,7 @@ struct Inner {
     /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
     /// Prophet's group has none.
     leader_changes: Vec<(Duration, Option<KeyRange>)>,
+    removals: removals::Removals,
     /// The time and node of each commit that has written all rows to redb at once.
     checkpoints: Vec<(Duration, usize)>,
     /// Faults that wait for a moment.
@@ -214,6 +216,7 @@ impl Observer {
             _ => {}
         }
         inner.histories.fact(node, at, fact);
+        inner.removals.fact(node, at, fact);
         inner.disturbances.fact(at, fact);
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
@@ -453,6 +456,11 @@ impl Observer {
     /// Each store keeps so many bytes of changes for watches.
     pub fn keep_history(&self, bytes_max: u64) {
         self.lock().histories.bytes_max = bytes_max;
+    }
+
+    /// Each replica remembers only so many removals of keys, in place of the usual number.
+    pub fn remember_removals(&self, count: usize) {
+        self.lock().removals.remembered = count;
     }
 
     /// Whether a replica of one of these keys may have lost or trimmed a change after `since`.
@@ -697,7 +705,10 @@ impl Inner {
     /// The bounds of lifetimes, with the changes of leaders whose keys count.
     fn timing(&self, clocks: model::FastClocks, counts: impl Fn(Option<&KeyRange>) -> bool) -> model::Timing {
         let changes = self.leader_changes.iter().filter(|(_, keys)| self.calm_since.is_some() && counts(keys.as_ref()));
-        model::Timing { clocks, calm_since: self.calm_since, leader_changes: changes.map(|(at, _)| *at).collect() }
+        let leader_changes = changes.map(|(at, _)| *at).collect();
+        let forgotten_removal =
+            self.removals.forgotten(|shard| counts(self.ranges.newest(shard).map(|shard| &shard.range)));
+        model::Timing { clocks, calm_since: self.calm_since, leader_changes, forgotten_removal }
     }
 
     fn report_moment(&mut self, node: usize, fact: &Fact) {

@@ -103,7 +103,8 @@ impl State {
         }
         let watch = |number| self.watches.iter().find(|watch| watch.number == number).expect("it came before");
         // A missing key has no version. Only the memory of a replica shows that it was not there in between.
-        let may_abort = |watch: &Watch| watch.is_written || watch.was_missing && !timing.is_steady_since(watch.asked);
+        let may_abort =
+            |watch: &Watch| watch.is_written || watch.was_missing && !timing.knows_removals_since(watch.asked);
         match call.guard {
             Guard::Watch(number) => {
                 let mut state = self.clone();

@@ -110,6 +110,8 @@ fn a_transaction_runs_if_and_only_if_its_watched_key_was_not_written() {
     assert!(passes(&[&[watch.clone(), exec(Guard::Exec(Some(1)))]]));
     let calm = Timing { calm_since: Some(Duration::ZERO), ..Timing::default() };
     assert!(!passes_with(&calm, &[&[watch.clone(), exec(Guard::Aborted(1))]]));
+    let forgetful = Timing { forgotten_removal: Some(Duration::from_millis(3)), ..calm };
+    assert!(passes_with(&forgetful, &[&[watch.clone(), exec(Guard::Aborted(1))]]));
     let later_watch = Call { guard: Guard::Watch(1), ..call(6, 7, Action::Read, &[]) };
     assert!(!passes(&[&[other.clone(), later_watch, exec(Guard::Aborted(1))]]));
     let gone_again = call(6, 7, Action::Remove(When::Always), &[]);

@@ -31,6 +31,8 @@ pub struct Timing {
     pub calm_since: Option<Duration>,
     /// The moments at which any shard got a new leader, began to split or took a step of a merge, ascending.
     pub leader_changes: Vec<Duration>,
+    /// The time of the latest removal of a key that a replica may have forgotten.
+    pub forgotten_removal: Option<Duration>,
 }
 
 /// A lifetime, which began during the call that set it.
@@ -69,6 +71,11 @@ impl Timing {
     pub fn is_steady_since(&self, at: Duration) -> bool {
         self.calm_since.is_some_and(|calm| calm <= at)
             && self.leader_changes.last().is_none_or(|last| *last + CHANGE_MAX <= at)
+    }
+
+    /// Whether the replicas know all removals of keys since `at`.
+    pub(super) fn knows_removals_since(&self, at: Duration) -> bool {
+        self.is_steady_since(at) && self.forgotten_removal.is_none_or(|forgotten| forgotten < at)
     }
 
     fn surely_counted(&self, expiry: Expiry, from: Duration) -> Duration {
