@@ -89,9 +89,12 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
     let node = single(&folder, "[limits]\njournal-bytes-max = \"512KB\"\n");
     fill(&node, 0);
     let (count, value) = (3000, |number| format!("<short {number}>{}", ".".repeat(150)));
-    let rows: String = (0..count).map(|number| format!("{}\t{}\n", key(number), value(number))).collect();
-    fs::write(folder.0.join("rows"), rows).unwrap();
-    done(&node, &["load", folder.0.join("rows").to_str().unwrap()]);
+    // One load sends its rows side by side, so chance would decide which of them the flush gets.
+    for first in (0..count).step_by(50) {
+        let rows: String = (first..first + 50).map(|number| format!("{}\t{}\n", key(number), value(number))).collect();
+        fs::write(folder.0.join("rows"), rows).unwrap();
+        done(&node, &["load", folder.0.join("rows").to_str().unwrap()]);
+    }
     assert!(node.writes("last", "<the last value>") && node.writes("later", "v"));
     let data = node.stop().data();
     let inspect = |arguments: &[&str]| {
