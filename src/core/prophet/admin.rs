@@ -263,7 +263,13 @@ impl Prophet {
         let may_hold_more = self.may_run(store) && !KeyRange::all().without(ranges).is_empty();
         match known.max(heard) {
             0 if may_hold_more => Err(format!("a new shard has not reported yet, and may have a replica on {store}")),
-            0 => Ok(()),
+            // An earlier leader may have added a voter there, and not have saved the shard's new members.
+            0 => match meta.shards().keys().find(|shard| !self.view.shards.contains_key(shard)) {
+                Some(shard) => {
+                    Err(format!("{shard} has no leader that Prophet knows of, and may have a replica on {store}"))
+                }
+                None => Ok(()),
+            },
             held => Err(format!("{store} holds {held} replicas; drain it first")),
         }
     }
