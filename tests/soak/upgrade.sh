@@ -6,7 +6,7 @@
 #   RELEASE=COMMIT   an earlier release than the last
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-c0d92ee7}
+release=${RELEASE:-bce6fbf1}
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}

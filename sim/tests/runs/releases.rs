@@ -7,8 +7,12 @@
 mod checker_28b82ad;
 #[path = "../../../tests/releases/abd7be7/checker.rs"]
 mod checker_abd7be7;
+#[path = "../../../tests/releases/bce6fbf1/checker.rs"]
+mod checker_bce6fbf1;
 #[path = "../../../tests/releases/c0d92ee7/checker.rs"]
 mod checker_c0d92ee7;
+#[path = "../../../tests/releases/bce6fbf1/testing.rs"]
+mod testing_bce6fbf1;
 #[path = "../../../tests/support/transcript.rs"]
 mod transcript;
 
@@ -64,6 +68,16 @@ fn commands_and_a_program_of_28b82ad_work() {
 #[test]
 fn commands_and_a_program_of_c0d92ee7_work() {
     replay("c0d92ee7", checker_c0d92ee7::main);
+}
+
+#[test]
+fn commands_and_a_program_of_bce6fbf1_work() {
+    replay("bce6fbf1", checker_bce6fbf1::main);
+}
+
+#[test]
+fn a_test_of_a_program_of_bce6fbf1_works() {
+    testing_bce6fbf1::main();
 }
 
 #[test]

@@ -5,6 +5,8 @@
 mod client_28b82ad;
 #[path = "../../releases/abd7be7/client.rs"]
 mod client_abd7be7;
+#[path = "../../releases/bce6fbf1/client.rs"]
+mod client_bce6fbf1;
 #[path = "../../releases/c0d92ee7/client.rs"]
 mod client_c0d92ee7;
 mod session;
@@ -81,6 +83,13 @@ fn requests_commands_and_programs_of_c0d92ee7_work() {
 }
 
 #[test]
+fn requests_commands_and_a_program_of_bce6fbf1_work() {
+    let folder = Folder::new();
+    let node = serve("bce6fbf1", &folder);
+    runtime().block_on(client_bce6fbf1::main(&node.plan.address()));
+}
+
+#[test]
 fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
@@ -99,11 +108,16 @@ fn unpack(archive: &str, folder: &Folder) {
     assert!(Command::new("tar").arg("-xzf").arg(file(archive)).arg("-C").arg(&folder.0).status().unwrap().success());
 }
 
+/// The addresses of a cluster are in its data, so two runs on one machine take turns.
+fn take_turn(cluster: &str) -> fs::File {
+    let lock = fs::File::create(env::temp_dir().join(format!("matrixkv-{cluster}.lock"))).unwrap();
+    lock.lock().unwrap();
+    lock
+}
+
 /// Starts the three nodes in the format's `killed.tar.gz`, and replays its `killed.txt`.
 fn open_killed_cluster(format: u8) {
-    // The addresses are in the data, so two runs on one machine take turns.
-    let lock = fs::File::create(env::temp_dir().join(format!("matrixkv-format{format}.lock"))).unwrap();
-    lock.lock().unwrap();
+    let _turn = take_turn(&format!("format{format}"));
     let folder = Folder::new();
     unpack(&format!("format{format}/killed.tar.gz"), &folder);
     let mut nodes = [1, 2, 3].map(|number| {
@@ -142,4 +156,32 @@ fn a_killed_cluster_of_format_12_opens_whole() {
 #[test]
 fn a_backup_of_format_12_is_restored_whole() {
     restore_backup(12);
+}
+
+#[test]
+fn a_killed_cluster_of_format_13_opens_whole() {
+    open_killed_cluster(13);
+}
+
+#[test]
+fn a_chain_of_backups_of_format_13_is_restored_whole() {
+    restore_backup(13);
+}
+
+/// Each node starts by the script in its folder, with the flags or variables with which the release was started.
+#[test]
+fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
+    let _turn = take_turn("format13-peers");
+    let folder = Folder::new();
+    unpack("format13/peers.tar.gz", &folder);
+    let mut nodes = [1, 2, 3, 4].map(|number| {
+        let host = format!("127.13.8.{number}");
+        // A plan writes a `cube.toml`, which the node would read in its own folder.
+        let plan = Plan::new(&folder.0.join("logs"), &host, "", "");
+        let words = ["sh".into(), folder.0.join(host).join("start").display().to_string()];
+        let launcher = words.into_iter().chain(transcript::recorded_program()).map(|word| &*word.leak());
+        Plan { launcher: launcher.collect(), ..plan }.start()
+    });
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    replay(&file("format13/peers.txt"), &nodes, &folder.0);
 }
