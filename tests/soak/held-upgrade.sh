@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# An upgrade from the last release is held open, used, rolled back node by node, done again and finished, while a client
+# An upgrade from release 0.1.2 is held open, used, rolled back node by node, done again and finished, while a client
 # writes. The release refuses an incremental backup of this build.
 #   tests/soak/held-upgrade.sh [OLD_SERVER]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 release=c0d92ee7
-git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the last release, $release"; exit 77; }
+git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the release $release"; exit 77; }
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
 # shellcheck source=tests/support/writer.sh
