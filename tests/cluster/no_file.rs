@@ -1,8 +1,8 @@
-//! Nodes that start from variables alone, with a list of peers.
+//! Nodes that start from variables alone, with a list of peers, and variables that override a file.
 
-use std::{fs, net::TcpStream, process::Command};
+use std::{fs, net::TcpStream, path::Path, process::Command};
 
-use crate::support::{Folder, Node, Plan, asked, ctl, done, next_host, within};
+use crate::support::{Folder, Node, Plan, asked, ctl, done, next_host, single, within};
 
 /// A node without a file and without `--addr`.
 fn plan(folder: &Folder, host: &str, peers: &[String], more: &[&'static str]) -> Plan {
@@ -109,4 +109,70 @@ fn the_check_lists_the_source_of_each_value() {
         let is_listed = |line: &str| line.starts_with(&format!("{key} = ")) && line.ends_with(&format!("# {source}"));
         assert!(printed.lines().any(is_listed), "{key}: {printed}");
     }
+}
+
+/// The warnings of a `config check` that passes, which name both `parts`.
+fn warnings(file: &Path, variables: &[(&str, &str)], flags: &[&str], parts: [&str; 2]) -> usize {
+    let mut check = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+    let output =
+        check.args(["config", "check"]).arg(file).args(flags).envs(variables.iter().copied()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let is_wanted = |line: &&str| line.starts_with("warning: ") && parts.iter().all(|part| line.contains(part));
+    String::from_utf8(output.stderr).unwrap().lines().filter(is_wanted).count()
+}
+
+#[test]
+fn a_variable_that_hides_a_folder_with_data_wins_with_a_warning() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    assert!(node.writes("k", "v"));
+    let plan = node.stop();
+    let [old, new] = [plan.data(), folder.0.join("other")].map(|path| path.display().to_string());
+    let launcher = vec!["env", format!("MATRIXKV_DATA={new}").leak()];
+    // At the second start the other folder has data too.
+    for _ in 0..2 {
+        let mut node = Plan { launcher: launcher.clone(), ..plan.clone() }.start();
+        node.wait_until_ready();
+        assert!(node.has_nothing_at("k"));
+        let names_both = |line: &str| ["WARN", "MATRIXKV_DATA", &old, &new].iter().all(|part| line.contains(part));
+        assert!(node.log().lines().any(names_both), "{}", node.log());
+        node.stop();
+    }
+
+    let file = plan.folder.join("cube.toml");
+    assert_eq!(warnings(&file, &[("MATRIXKV_DIR_DATA", &new)], &[], [&old, &new]), 1);
+    assert_eq!(warnings(&file, &[], &["--data", &new], [&old, &new]), 1);
+    // The flag hides the variable's folder.
+    assert_eq!(warnings(&file, &[("MATRIXKV_DATA", &new)], &["--data", &old], [&old, &new]), 1);
+
+    // Nothing is hidden by another name of the same folder, or in a folder without data.
+    let link = folder.0.join("link").display().to_string();
+    std::os::unix::fs::symlink(&old, &link).unwrap();
+    assert_eq!(warnings(&file, &[("MATRIXKV_DATA", &link)], &[], [&old, "MATRIXKV_DATA"]), 0);
+    fs::remove_dir_all(&old).unwrap();
+    fs::create_dir(&old).unwrap();
+    assert_eq!(warnings(&file, &[("MATRIXKV_DATA", &new)], &[], [&old, "MATRIXKV_DATA"]), 0);
+}
+
+#[test]
+fn a_variable_that_changes_the_identity_in_a_file_gets_a_warning() {
+    let (folder, host, other) = (Folder::new(), next_host(), next_host());
+    let file = folder.0.join("cube.toml");
+    fs::write(&file, Plan::member(&folder.0, &host, "", "").config).unwrap();
+    let address = format!("{other}:20001");
+    for (variable, value, count) in [
+        ("MATRIXKV_PROPHET_NAME", "other", 1),
+        ("MATRIXKV_PROPHET_NAME", &host, 0),
+        ("MATRIXKV_ADDR_RAFT", &address, 1),
+        // The file lacks this key, but the advertised addresses would follow from it.
+        ("MATRIXKV_HOST", &other, 1),
+        ("MATRIXKV_CAPACITY", "2GB", 0),
+    ] {
+        assert_eq!(warnings(&file, &[(variable, value)], &[], [variable, value]), count, "{variable}={value}");
+    }
+
+    // A file for all nodes leaves the host to each of them.
+    fs::write(&file, format!("peers = ['{host}']\ndir-data = {:?}", folder.0.join("data"))).unwrap();
+    assert_eq!(warnings(&file, &[], &["--host", &host], ["--host", &host]), 0);
+    assert_eq!(warnings(&file, &[], &["--host", &host, "--peers", &other], [&host, &other]), 1);
 }

@@ -72,6 +72,15 @@ pub enum Warning {
         /// The meaning that counts, and how to write each one.
         why: String,
     },
+    /// A variable or a flag gives the node another data folder or identity than it would have without.
+    Overridden {
+        /// The file.
+        file: String,
+        /// The key with its section.
+        key: String,
+        /// Both values, and the source of the one that counts.
+        why: String,
+    },
 }
 
 impl Warning {
@@ -127,7 +136,9 @@ impl fmt::Display for Warning {
                 let meant = likely_meant(key).map_or_else(String::new, |meant| format!("; did you mean {meant}?"));
                 write!(f, "{file}: {key}: unknown key, ignored (`matrixkv config default` lists all keys){meant}")
             }
-            Self::Ambiguous { file, key, why } => write!(f, "{file}: {key}: {why}"),
+            Self::Ambiguous { file, key, why } | Self::Overridden { file, key, why } => {
+                write!(f, "{file}: {key}: {why}")
+            }
             Self::Ignored { file, key, why } => write!(f, "{file}: {key}: ignored, because {why}"),
         }
     }

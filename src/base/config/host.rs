@@ -22,7 +22,7 @@ const PORTS: [(&str, &str, u16, &str); 5] = [
 ];
 
 /// The volume of the image.
-const IMAGE_DATA: &str = "/data/matrixkv";
+pub(super) const IMAGE_DATA: &str = "/data/matrixkv";
 const ALL_INTERFACES: &str = "0.0.0.0";
 
 /// The circumstances of a start.
@@ -74,7 +74,7 @@ pub(super) fn imply(settings: &mut Settings, start: Start) {
 }
 
 /// Writes equal hosts alike, so that every node sorts the list of peers into one order.
-fn normalize(settings: &mut Settings) {
+pub(super) fn normalize(settings: &mut Settings) {
     let plain = |host: &str| match host.parse::<std::net::Ipv6Addr>() {
         Ok(address) => format!("[{address}]"),
         Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),

@@ -23,6 +23,7 @@ mod keys;
 mod kind;
 mod memory;
 mod model;
+mod overrides;
 mod overruled;
 mod settings;
 mod sources;

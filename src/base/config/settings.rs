@@ -36,7 +36,7 @@ impl fmt::Display for Origin {
 ///
 /// A getter panics if the list of keys disagrees with the caller on a key's name or kind. No file can cause that, and
 /// `Config::default()` calls every getter.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     given: BTreeMap<&'static str, (Setting, Origin)>,
     /// See [`super::Config::http_address`].

@@ -9,6 +9,7 @@ use super::{
     keys::{Fallback, KEYS, KeyInfo},
     kind::{Kind, Setting},
     model::Config,
+    overrides,
     settings::{Origin, Settings},
     variables::{self, DATA, IN_IMAGE},
 };
@@ -62,14 +63,18 @@ impl Sources {
         let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
         let text = file.as_deref().map(super::read_file).transpose()?.unwrap_or_default();
         let (mut settings, mut warnings) = Settings::read(&text, &name)?;
+        let of_file = settings.clone();
         self.apply(&mut settings, &mut warnings)?;
         let is_meant = ["host", "peers", "dir-data"].iter().any(|key| settings.is_given(key));
         if file.is_none() && !is_in_image && !is_meant && !host::has_role(&settings) {
             return Err(ConfigError::Missing { file: USUAL_FILE.into() });
         }
-        host::imply(&mut settings, Start { lacks_file: file.is_none(), is_in_image });
+        let start = Start { lacks_file: file.is_none(), is_in_image };
+        host::imply(&mut settings, start);
         let (mut config, mut warnings) = Config::of(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
+        warnings.extend(overrides::hidden_folders(&name, &of_file, &self.variables, start, &settings));
+        warnings.extend(overrides::changed_identity(&name, of_file, &settings));
         if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
             // A port that is published leads to the container's address, and a file cannot say `--addr`.
             config.http_address.get_or_insert_with(|| "0.0.0.0:8080".into());

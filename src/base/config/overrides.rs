@@ -1,0 +1,118 @@
+//! Warnings for variables and flags that turn the node of a file into another node. They still override the file, but
+//! builds before 0.1.3 ignored the variables, so an environment may have one for another purpose.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
+};
+
+use super::{
+    error::Warning,
+    host::{self, Start},
+    keys::KeyInfo,
+    settings::{Origin, Settings},
+    variables,
+};
+use crate::text::expand_home;
+
+/// The keys by which a cluster knows a node, and a node finds its cluster.
+const IDENTITY: [&str; 17] = [
+    "host",
+    "peers",
+    "addr-raft",
+    "addr-advertise-raft",
+    "addr-client",
+    "addr-advertise-client",
+    "prophet.name",
+    "prophet.rpc-addr",
+    "prophet.rpc-advertise-addr",
+    "prophet.prophet-node",
+    "prophet.external-etcd",
+    "prophet.embed-etcd.join",
+    "prophet.embed-etcd.initial-cluster-state",
+    "prophet.embed-etcd.client-urls",
+    "prophet.embed-etcd.advertise-client-urls",
+    "prophet.embed-etcd.peer-urls",
+    "prophet.embed-etcd.advertise-peer-urls",
+];
+
+/// Names each folder with data that the node would use without its variable or flag for `dir-data`.
+pub(super) fn hidden_folders(
+    file: &str,
+    of_file: &Settings,
+    variables: &BTreeMap<String, String>,
+    start: Start,
+    settings: &Settings,
+) -> Vec<Warning> {
+    let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
+    let mut folders = BTreeSet::new();
+    if !start.lacks_file {
+        folders.insert(of_file.text("dir-data"));
+    } else if start.is_in_image {
+        folders.insert(host::IMAGE_DATA.into());
+    }
+    for (name, text) in variables {
+        if variables::key_of(name).is_some_and(|key| key.path == "dir-data") {
+            folders.insert(text.trim().into());
+        }
+    }
+    let used = expand_home(settings.text("dir-data").as_ref());
+    let mut warnings = Vec::new();
+    for folder in folders.iter().map(|folder| expand_home(folder.as_ref())).filter(|folder| !is_same(folder, &used)) {
+        // A path with `{n}` stands for numbered folders, of which the first is taken first.
+        let first = folder.to_string_lossy().replace("{n}", "1");
+        let state = match has_data(first.as_ref()) {
+            Ok(true) => "holds a node's data",
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                "cannot be read and may hold a node's data"
+            }
+            Ok(false) | Err(_) => continue,
+        };
+        let why = format!(
+            "{source} makes this node use {used:?} instead of {folder:?}, which {state}. With an empty folder a node \
+             begins anew, and may found an empty cluster. To use those data, start it without {source}"
+        );
+        warnings.push(Warning::Overridden { file: file.into(), key: "dir-data".into(), why });
+    }
+    warnings
+}
+
+/// Names each key of the node's identity that a variable or a flag changes.
+pub(super) fn changed_identity(file: &str, mut of_file: Settings, settings: &Settings) -> Vec<Warning> {
+    host::normalize(&mut of_file);
+    // Such a file describes a whole node, whose name, addresses and peers would then follow from `host` and `peers`.
+    let is_complete = host::has_role(&of_file) && !of_file.is_given("host") && !of_file.is_given("peers");
+    let mut warnings = Vec::new();
+    for key in IDENTITY {
+        let Some(source) = overriding_source(file, settings, key) else { continue };
+        let value = |settings: &Settings| KeyInfo::find(key).expect("it is a key").kind.write(&settings.get(key));
+        let effect = if of_file.is_given(key) && of_file.get(key) != settings.get(key) {
+            format!("instead of the file's {}", value(&of_file))
+        } else if is_complete && matches!(key, "host" | "peers") {
+            "and so the name, addresses and peers that the file leaves out".into()
+        } else {
+            continue;
+        };
+        let why = format!("{source} sets {} {effect}; start without {source} if that is not meant", value(settings));
+        warnings.push(Warning::Overridden { file: file.into(), key: key.into(), why });
+    }
+    warnings
+}
+
+/// The variable or the flag that has set `key`.
+fn overriding_source<'a>(file: &str, settings: &'a Settings, key: &str) -> Option<&'a str> {
+    match settings.origin(key)? {
+        Origin::Given(source) if source != file => Some(source),
+        _ => None,
+    }
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
+/// Whether the folder has a data file of a store or of Prophet, also one that was set aside.
+fn has_data(folder: &Path) -> io::Result<bool> {
+    Ok(folder.read_dir()?.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "redb")))
+}
