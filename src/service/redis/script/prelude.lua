@@ -12,15 +12,18 @@ local spend, search = host.spend, host.search
 coroutine, dofile, getfenv, load, loadfile, loadstring, newproxy, print, setfenv = nil
 string.dump = nil
 
--- A script for Redis does not expect that these are missing, so their use ends its transaction and leaves no half of it.
+-- A script for Redis does not expect that these are missing, so an error about one ends its transaction and leaves no half
+-- of it. A script that catches the error has probed for the library, and goes on.
 local missing_globals = { bit = 1, cmsgpack = 1, coroutine = 1, load = 1, loadstring = 1, os = 1, struct = 1 }
 
--- A missing function of a library is nil, since scripts test for those of newer versions. Only its call ends the transaction.
-local missing_function
+-- The missing libraries and functions that the script has asked for, by the pattern of the error that their use raises.
+local lacked = {}
+
+-- A missing function of a library is nil, since scripts test for those of newer versions. Only its call is an error.
 local function lacks(library, prefix, names)
     setmetatable(library, {
         __index = function(_, name)
-            if names[name] then missing_function = prefix .. name end
+            if names[name] then lacked["attempt to call .*a nil value"] = prefix .. name end
         end,
     })
 end
@@ -30,9 +33,6 @@ local function caught(is_done, ...)
     if is_done then return true, ... end
     local why = ...
     host.check(why == "not enough memory" or type(why) == "userdata" and why ~= host.null)
-    if missing_function and type(why) == "string" and select(2, search(why, "attempt to call .*a nil value", 0, "first")) then
-        host.lack(missing_function)
-    end
     return false, why
 end
 
@@ -322,7 +322,7 @@ lacks(cjson, "cjson.", {
 KEYS, ARGV = host.keys, host.args
 setmetatable(_G, {
     __index = function(_, name)
-        if missing_globals[name] then host.lack(name) end
+        if missing_globals[name] then lacked["nonexistent global variable '" .. name .. "'"] = name end
         error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
     end,
     __newindex = function() error("Attempt to modify a readonly table", 2) end,
@@ -332,5 +332,9 @@ setmetatable(_G, {
 return function(script)
     local is_done, result = try(script)
     if is_done or type(result) == "table" then return is_done, result end
-    return false, { err = "ERR " .. tostring(result) }
+    local why = tostring(result)
+    for pattern, name in next, lacked do
+        if raised(search(why, pattern, 0, "first")) then host.lack(name) end
+    end
+    return false, { err = "ERR " .. why }
 end
