@@ -59,9 +59,10 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     load.insist(load.delete(deleted)).await?;
     demand_deleted(load, deleted, None).await?;
 
-    let is_appended = stalls && append(load, needed).await?;
+    let may_be_appended = stalls && append(load, needed).await?;
     // Until here each replica has to find the row that its last change has left.
     [unread, needed].iter().for_each(|number| world.record().observer.lost_value(load.key(*number).as_bytes()));
+    let is_appended = may_be_appended && has_stopped(load, needed).await?;
     if is_appended {
         resume_stopped_shard(load, needed).await?;
     }
@@ -151,22 +152,40 @@ async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
     }
 }
 
-/// The status names the shard that has stopped at a value, and that value alone is given up. The leader goes on, and
-/// its followers need a snapshot, which meets the shard's other lost value. Clients write meanwhile.
-async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
+/// Whether an append to this value, whose outcome is unknown, has stopped its shard. The status has to say so then.
+async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
     let (world, until) = (&load.world, load.world.now() + GRACE);
-    let has_stopped = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
-    while !problems(load).await.iter().any(|problem| has_stopped(problem) && advises_deletion(problem)) {
+    let is_stop = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
+    while !problems(load).await.iter().any(|problem| is_stop(problem) && advises_deletion(problem)) {
         if world.now() > until {
-            return Err((Invariant::Recovery, "the status names no shard that has stopped".into()));
+            // The append may never have reached a log: a connection from before the power cut breaks only when it is
+            // used. A shard that applies a later write has not stopped, and the key must then end up missing.
+            let later = load.put(neighbours(world, number).next().expect("they have no end"), VALUE_BYTES);
+            return match load.insist(later).await {
+                Ok(()) => Ok(false),
+                Err((_, why)) => {
+                    Err((Invariant::Recovery, format!("the status names no shard that has stopped: {why}")))
+                }
+            };
         }
         sleep(GLANCE).await;
     }
     world.record().count("shards that stopped at a lost value", 1);
-    load.insist(delete_lost()).await?;
+    Ok(true)
+}
+
+/// The numbers of unused keys in the shard of this one.
+fn neighbours(world: &World, number: u64) -> impl Iterator<Item = u64> + use<> {
     let keys = world.knobs().keys;
-    let neighbours = (number + COLD_VALUES * keys as u64..).step_by(keys).take(BACKLOG_VALUES);
-    load.steady(neighbours.map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN * 10).await;
+    (number + COLD_VALUES * keys as u64..).step_by(keys)
+}
+
+/// The value at which a shard has stopped is given up, and no other. The leader goes on, and its followers need a
+/// snapshot, which meets the shard's other lost value. Clients write meanwhile.
+async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
+    load.insist(delete_lost()).await?;
+    let backlog = neighbours(&load.world, number).take(BACKLOG_VALUES);
+    load.steady(backlog.map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN * 10).await;
     Ok(())
 }
 
@@ -204,4 +223,43 @@ async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::{
+        cluster::probe,
+        knobs::Knobs,
+        plan::Plan,
+        run::{End, Options, run_course, start_nodes},
+    };
+
+    /// No append has arrived, and the status names no stop. That is right only while the shard applies writes.
+    #[test]
+    fn a_shard_need_not_stop_at_a_write_that_never_arrived() {
+        let (sender, verdicts) = mpsc::channel();
+        let course = move |world: World| {
+            Box::pin(async move {
+                start_nodes(&world);
+                probe::wait_until_fully_replicated(&world, HEALS_WITHIN).await.unwrap();
+                let load = Load::new(&world, 1);
+                let serving = has_stopped(&load, 0).await;
+                for node in [1, 2] {
+                    world.kill(node, KillKind::Process).await;
+                }
+                sender.send((serving, has_stopped(&load, 0).await)).unwrap();
+                let end = End { simulated: world.now(), reads_from: None };
+                world.abandon().await;
+                end
+            }) as _
+        };
+        let knobs = Knobs { shards: 1, ..Knobs::draw_lasting(1) };
+        let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Some(Box::new(course)));
+        let (serving, stuck) = verdicts.try_recv().unwrap_or_else(|_| panic!("{report}"));
+        assert_eq!(serving, Ok(false));
+        assert!(stuck.unwrap_err().1.starts_with("the status names no shard that has stopped"));
+    }
 }
