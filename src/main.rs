@@ -19,6 +19,10 @@ fn main() -> ExitCode {
         // `matrixkv inspect ... | head` ends quietly, as other tools do. Sockets report their errors as before.
         sigpipe::reset();
     }
+    if let Err(error) = matrixkv::planted::plant_from_environment() {
+        eprintln!("matrixkv: {error}");
+        return ExitCode::from(2);
+    }
     let filter = tracing_subscriber::EnvFilter::try_from_env("MATRIXKV_LOG")
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
     let ansi = std::io::IsTerminal::is_terminal(&std::io::stderr());

@@ -411,6 +411,30 @@ bugs! {
     AdmitAll = "admit-all",
     /// Appends leave as raft-rs makes them, without a window or an order.
     SendAllAppends = "send-all-appends",
+    /// A tool repeats its writes through other nodes without a client session.
+    RestoreWithoutSession = "restore-without-session",
+    /// Prophet removes a voter without which the shard has no live majority.
+    RemoveNeededVoter = "remove-needed-voter",
+    /// Prophet removes a store without which a shard has no live majority.
+    RemoveNeededStore = "remove-needed-store",
+    /// The successor of a drained store takes replicas again.
+    RefillEndsDrain = "refill-ends-drain",
+    /// A witness asks for a read index, and so applies entries.
+    WitnessServesReads = "witness-serves-reads",
+    /// A node believes a copy of its cluster that calls its folder an old copy.
+    TrustAnyAccuser = "trust-any-accuser",
+    /// The nodes of a cluster and of its copy take each other for peers.
+    TalkToCopies = "talk-to-copies",
+    /// A node deletes the files that it set aside, although a recovery may have lost their writes.
+    RemoveFilesAfterRecovery = "remove-files-after-recovery",
+    /// A node gives its files up at the first read error of a start.
+    ReadErrorIsDamage = "read-error-is-damage",
+    /// A node never checks its mark of a damaged file again.
+    KeepDamageMark = "keep-damage-mark",
+    /// A scrub counts a damaged block as repaired although the file was not rewritten.
+    VerifyPassesDamage = "verify-passes-damage",
+    /// Files that were set aside are taken back although their store has a successor.
+    TakeBackUnchecked = "take-back-unchecked",
 }
 
 /// Whether this build can plant bugs.

@@ -86,10 +86,6 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);
     }
-    if let Err(error) = crate::planted::plant_from_environment() {
-        eprintln!("matrixkv: {error}");
-        return ExitCode::from(2);
-    }
     raise_descriptors(&mut config);
     config.limits.memory_max = config.limits.memory_max.or_else(memory::found);
     if let Some(bytes) = config.limits.memory_max {

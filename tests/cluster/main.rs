@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
+mod aside;
 mod backups;
 mod bad_input;
 mod bodies;
@@ -13,6 +14,8 @@ mod cuts;
 mod damage;
 mod demo;
 mod disasters;
+mod drains;
+mod drills;
 mod failover;
 mod files;
 mod format6;
@@ -20,6 +23,7 @@ mod full_disk;
 mod headers;
 mod hints;
 mod increments;
+mod late_writes;
 mod limits;
 mod logs;
 mod long_values;
@@ -38,6 +42,7 @@ mod program_failures;
 mod programs;
 mod protected;
 mod ranges;
+mod read_errors;
 mod redis;
 mod redis_failover;
 mod redis_limits;
@@ -62,3 +67,4 @@ mod transport;
 mod users;
 mod watch_http;
 mod watches;
+mod witnesses;

@@ -14,6 +14,8 @@ pub enum Finder {
     Story(&'static str),
     /// This test of `tests/core/prophet/borders.rs` fails.
     Prophet(&'static str),
+    /// This test of `tests/cluster` fails with the bug in `MATRIXKV_PLANT`, see `tests/soak/planted.sh`.
+    Processes(&'static str),
     /// The schedule explorer finds the bug and shrinks the schedule to a story.
     Explorer,
     /// A seed of `sim/tests/runs/engine_crash` fails, which has many more crashes than a cluster's run.
@@ -347,6 +349,19 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::SpanGoesBack => (ANY, &[Scenario("watches::watchers_are_ahead_of_their_nodes")]),
         Bug::TakeAnyAnswer | Bug::SkipForgotten => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
         Bug::KeepStreamWithoutRights => (ANY, &[Scenario("watches::a_watch_ends_with_the_rights_of_its_user")]),
+
+        Bug::RestoreWithoutSession => (ANY, &[Seeds]),
+        Bug::RemoveNeededVoter => (ANY, &[Seeds]),
+        Bug::RemoveNeededStore => (ANY, &[Seeds]),
+        Bug::RefillEndsDrain => (ANY, &[Seeds]),
+        Bug::WitnessServesReads => (ANY, &[Seeds]),
+        Bug::TrustAnyAccuser => (ANY, &[Seeds]),
+        Bug::TalkToCopies => (ANY, &[Seeds]),
+        Bug::RemoveFilesAfterRecovery => (ANY, &[Seeds]),
+        Bug::ReadErrorIsDamage => (ANY, &[Seeds]),
+        Bug::KeepDamageMark => (ANY, &[Seeds]),
+        Bug::VerifyPassesDamage => (ANY, &[Seeds]),
+        Bug::TakeBackUnchecked => (ANY, &[Seeds]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync
