@@ -41,16 +41,21 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// A request that any node can take.
 #[derive(Clone, Copy)]
-pub(super) struct Request<'a> {
+pub struct Request<'a> {
+    /// The HTTP method.
     pub method: &'a str,
+    /// The path with its query.
     pub path: &'a str,
+    /// Names and values.
     pub headers: &'a [(&'a str, &'a str)],
+    /// The body.
     pub body: &'a [u8],
     /// The key whose leader takes it best.
     pub key: Option<&'a [u8]>,
 }
 
 impl Request<'_> {
+    /// A `GET` without a key.
     pub fn get(path: &str) -> Request<'_> {
         Request { method: "GET", path, headers: &[], body: &[], key: None }
     }
@@ -195,7 +200,7 @@ impl Node {
     }
 
     /// Asks once, and notes how the node has behaved.
-    async fn ask<E: Env>(
+    pub async fn ask<E: Env>(
         &self,
         env: &E,
         timeout: Duration,

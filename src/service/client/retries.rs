@@ -4,9 +4,10 @@
 //! Invariants:
 //! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`];
 //! - a write gets a new number only while none of its tries may have happened;
-//! - no copy is sent later than [`PERIOD_MAX`] after the first one.
+//! - no copy is sent later than [`PERIOD_MAX`] after the first one, unless a [tool](super::tool) has a longer period.
 
 use std::{
+    ops::RangeInclusive,
     sync::{Mutex, MutexGuard},
     time::Duration,
 };
@@ -21,7 +22,7 @@ use crate::{
     api::Outcome,
     env::{Backoff, Env, within},
     probe::probe,
-    types::Rng,
+    types::{ClusterVersion, Rng},
     wire::StaleNumber,
 };
 
@@ -38,22 +39,43 @@ const RENUMBERINGS_MAX: u32 = 2;
 /// The retries of a client.
 pub(super) struct Retries {
     /// No try begins later than this after the first one.
-    period: Duration,
+    pub period: Duration,
+    /// The shortest and the longest pause between two tries.
+    pub pauses: RangeInclusive<Duration>,
+    /// Writes have an `Idempotency-Key` from this version of the cluster on.
+    pub keys_since: ClusterVersion,
     rng: Mutex<Rng>,
     sessions: Sessions,
+    retried: Mutex<Retried>,
+}
+
+/// Counts of retries.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Retried {
+    /// Retries after a try that did not happen.
+    pub after_refusal: u64,
+    /// Retries after a try with an unknown outcome.
+    pub after_unknown: u64,
+    /// Writes that had no session, and were answered after a try with an unknown outcome. That try may still take
+    /// effect: at any time, or once the key has forgotten its `Idempotency-Key`.
+    pub without_session: u64,
 }
 
 /// The state that the tries of one write share.
 #[derive(Default)]
 struct OpenWrite<'a> {
     lease: Option<Lease<'a>>,
+    has_key: bool,
     may_be_done: bool,
 }
 
 impl OpenWrite<'_> {
     async fn send<E: Env>(&self, nodes: &Nodes<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+        let mut headers = request.headers.to_vec();
         // The key goes along with a session too, in case an older cluster has taken over these addresses.
-        let mut headers = [request.headers, &[("idempotency-key", key)]].concat();
+        if self.has_key {
+            headers.push(("idempotency-key", key));
+        }
         if let Some(lease) = &self.lease {
             headers.push(("client-session", &lease.header));
         }
@@ -64,7 +86,19 @@ impl OpenWrite<'_> {
 impl Retries {
     pub fn new(period: Duration, mut rng: Rng) -> Retries {
         let sessions = Sessions::new(random_name(&mut rng));
-        Retries { period: period.min(PERIOD_MAX), rng: Mutex::new(rng), sessions }
+        Retries {
+            period: period.min(PERIOD_MAX),
+            pauses: PAUSE_MIN..=PAUSE_MAX,
+            keys_since: ClusterVersion::FIRST,
+            rng: Mutex::new(rng),
+            sessions,
+            retried: Mutex::default(),
+        }
+    }
+
+    /// The retries since the last call.
+    pub fn take_retried(&self) -> Retried {
+        std::mem::take(&mut self.retried())
     }
 
     /// Sends a write until its outcome is known. `judge` reads the end of each try.
@@ -72,14 +106,18 @@ impl Retries {
         &self,
         nodes: &Nodes<E>,
         request: Request<'_>,
-        judge: fn(Result<Answer, RequestError>) -> Result<T, Failure>,
+        judge: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let key = random_name(&mut self.rng());
         let open = tokio::sync::Mutex::new(OpenWrite::default());
         let try_once = || async {
             let mut open = open.lock().await;
-            if open.lease.is_none() && !open.may_be_done && self.sessions.are_supported(nodes).await? {
-                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
+            if open.lease.is_none() && !open.may_be_done {
+                let version = self.sessions.cluster_version(nodes).await?;
+                open.has_key = version >= self.keys_since;
+                if version >= ClusterVersion::SESSIONS {
+                    open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
+                }
             }
             let mut answer = open.send(nodes, request, &key).await;
             let mut renumbered = 0;
@@ -94,6 +132,9 @@ impl Retries {
                 answer = open.send(nodes, request, &key).await;
             }
             let result = judge(answer);
+            if result.is_ok() && open.may_be_done && open.lease.is_none() {
+                self.retried().without_session += 1;
+            }
             open.may_be_done |= matches!(result, Err(Failure::Unknown(_)));
             result
         };
@@ -110,12 +151,13 @@ impl Retries {
         // The monotonic clock stands still while this machine is suspended, and the cluster forgets meanwhile.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
         let mut may_be_done = false;
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut backoff = Backoff::new(*self.pauses.start(), *self.pauses.end());
         let mut result = try_once().await;
         loop {
             probe!(may_be_done && result.is_ok(), "the Rust client learns the outcome of a write from a copy");
             let Err(failure) = result else { return result };
-            let may_pass = matches!(failure, Failure::NotNow(_) | Failure::Unknown(_));
+            let is_unknown = matches!(failure, Failure::Unknown(_));
+            let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));
             let failure = if may_be_done { unknown(failure) } else { failure };
             may_be_done = matches!(failure, Failure::Unknown(_));
             if !may_pass {
@@ -127,12 +169,21 @@ impl Retries {
             if spent >= self.period {
                 return Err(failure);
             }
+            if is_unknown {
+                self.retried().after_unknown += 1;
+            } else {
+                self.retried().after_refusal += 1;
+            }
             // With a long time-out a copy could wait for its connection until the first try is forgotten.
             result = match may_be_done {
-                true => within(env, PERIOD_MAX - spent, try_once()).await.unwrap_or(Err(failure)),
+                true => within(env, PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure)),
                 false => try_once().await,
             };
         }
+    }
+
+    fn retried(&self) -> MutexGuard<'_, Retried> {
+        self.retried.lock().expect("no holder panics")
     }
 
     fn rng(&self) -> MutexGuard<'_, Rng> {

@@ -8,6 +8,7 @@ use std::{
 
 use super::{
     Failure,
+    http::{Answer, reason},
     nodes::{Nodes, Request},
 };
 use crate::{
@@ -27,8 +28,8 @@ pub(super) struct Sessions {
 
 #[derive(Default)]
 struct State {
-    /// The version of a cluster never falls, so this stays true.
-    is_supported: bool,
+    /// The highest version that a node has named. That of a cluster never falls.
+    version: ClusterVersion,
     next_question: Instant,
     slots: usize,
     /// The last one is leased first, so that the others expire when fewer writes run at once.
@@ -51,18 +52,27 @@ impl Sessions {
         Sessions { client, state: Mutex::default() }
     }
 
-    /// Whether all nodes know sessions. An older build would ignore the header.
-    pub async fn are_supported<E: Env>(&self, nodes: &Nodes<E>) -> Result<bool, Failure> {
-        let State { is_supported, next_question, .. } = *self.state();
-        if is_supported || nodes.env.now() < next_question {
-            return Ok(is_supported);
+    /// The version of the cluster, as far as it decides how retries are recognized. A build without sessions would
+    /// ignore their header.
+    pub async fn cluster_version<E: Env>(&self, nodes: &Nodes<E>) -> Result<ClusterVersion, Failure> {
+        let State { version, next_question, .. } = *self.state();
+        if version >= ClusterVersion::SESSIONS || nodes.env.now() < next_question {
+            return Ok(version);
         }
-        let answer = nodes.ask(Request::get("/version")).await.map_err(|error| Failure::NotNow(error.to_string()))?;
-        let build: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let mut state = self.state();
-        state.is_supported |= build["cluster-version"].as_u64() >= Some(ClusterVersion::SESSIONS.0.into());
-        state.next_question = nodes.env.now() + ASK_AGAIN_AFTER;
-        Ok(state.is_supported)
+        let mut last = "no node is given".to_owned();
+        for node in nodes.in_order() {
+            let answer = node.ask(&nodes.env, nodes.timeout, Request::get("/version")).await;
+            match answer.map_err(|error| error.to_string()).and_then(|(answer, _)| version_in(&answer)) {
+                Ok(version) => {
+                    let mut state = self.state();
+                    state.version = state.version.max(version);
+                    state.next_question = nodes.env.now() + ASK_AGAIN_AFTER;
+                    return Ok(state.version);
+                }
+                Err(why) => last = why,
+            }
+        }
+        Err(Failure::NotNow(last))
     }
 
     /// Opens a write with a number of `at_least` or more.
@@ -80,6 +90,20 @@ impl Sessions {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
+    }
+}
+
+/// The version in an answer to `GET /version`. A node that is starting or overloaded must not pass for an old cluster,
+/// or writes through the other nodes would go without a session.
+fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
+    let build: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    match (answer.status, build["cluster-version"].as_u64()) {
+        (408 | 429 | 500.., _) => Err(reason(answer.status, &answer.body)),
+        // Some builds without sessions show their version only to viewers.
+        (401 | 403, _) => Ok(ClusterVersion::WRITE_IDS),
+        (_, Some(0)) => Err("the node is not registered with Prophet yet".into()),
+        (_, Some(version)) => Ok(ClusterVersion(version.try_into().unwrap_or(u16::MAX))),
+        (_, None) => Ok(ClusterVersion::FIRST),
     }
 }
 
