@@ -1,9 +1,10 @@
 //! `ctl bench`: writes and reads random keys for some time, and reports how long requests took, also writes during a
 //! split.
 //!
-//! A refused request is tried again at once, and so is one with an unknown outcome. The time of a request runs from the
-//! moment when it was due to its success, so a shard without a leader shows as one long write, and with a fixed rate as
-//! many. `/shards` shows a split a little late, so a write counts for it if it was under way in the second before.
+//! A refused request is tried again at once, and so is one with an unknown outcome, in its client session. The time of
+//! a request runs from the moment when it was due to its success, so a shard without a leader shows as one long write,
+//! and with a fixed rate as many. `/shards` shows a split a little late, so a write counts for it if it was under way
+//! in the second before.
 
 use std::{
     sync::{
@@ -15,11 +16,15 @@ use std::{
 
 use serde::de::IgnoredAny;
 
-use super::{End, ask, decode, show::json};
+use super::{End, ask, decode, load::warn_of_late_writes, show::json};
 use crate::{
     api::{cluster::Shards, keys::Pair},
     cli::out::print_line,
-    client::http::{Answer, Connection, ask_one, reason},
+    client::{
+        Failure,
+        http::{Answer, reason},
+        tool::{self, Tool},
+    },
     env::Env,
     types::{Instant, Rng},
 };
@@ -28,8 +33,8 @@ use crate::{
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// A split may have happened this long before it shows.
 const SEEN_LATE: Duration = Duration::from_secs(1);
-/// The pause before a write is tried again.
-const PAUSE: Duration = Duration::from_millis(2);
+/// The bench fails if a request is not served for this long.
+const GIVE_UP: Duration = Duration::from_secs(5 * 60);
 
 /// The options of a run.
 #[derive(Clone, Copy, Debug)]
@@ -62,8 +67,7 @@ struct Request {
 struct Found {
     writes: Mutex<Vec<Request>>,
     reads: Mutex<Vec<Request>>,
-    tried_again: Mutex<u64>,
-    refused: Mutex<Option<String>>,
+    failures: Mutex<Vec<Failure>>,
     is_over: AtomicBool,
 }
 
@@ -75,12 +79,12 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End 
             return End::NotDone;
         }
     };
+    let tool = Arc::new(Tool::for_bench(env, nodes, GIVE_UP));
     let (found, began) = (Arc::new(Found::default()), env.now());
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for client in 0..load.clients {
         let (found, done) = (found.clone(), done.clone());
-        let connections = nodes.iter().map(|_| None).collect();
-        let writer = Writer { env: env.clone(), nodes: nodes.to_vec(), connections, turn: client, rng: env.rng() };
+        let writer = Writer { env: env.clone(), tool: tool.clone(), number: client, rng: env.rng() };
         env.spawn("bench", async move {
             writer.run(load, began + load.duration, &found).await;
             drop(done);
@@ -88,7 +92,10 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End 
     }
     drop(done);
     let (splits, after) = watch(env, nodes, before, began + load.duration, &mut finished).await;
-    report(&found, load, &splits, [before, after], env.now().since(began))
+    let retried = tool.take_retried();
+    warn_of_late_writes(retried.without_session);
+    let tried_again = retried.after_refusal + retried.after_unknown;
+    report(&found, load, tried_again, &splits, [before, after], env.now().since(began))
 }
 
 /// Looks for splits until all writers are done. Gives them, and the shards in the end, of which some may have merged.
@@ -124,39 +131,27 @@ async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
 
 struct Writer<E: Env> {
     env: E,
-    nodes: Vec<String>,
-    connections: Vec<Option<Connection>>,
-    turn: usize,
+    tool: Arc<Tool<E>>,
+    /// Its place among the clients.
+    number: usize,
     rng: Rng,
 }
 
 impl<E: Env> Writer<E> {
     async fn run(mut self, load: Load, end: Instant, found: &Found) {
         let value = "v".repeat(load.value_bytes);
-        let (mut writes, mut reads, mut tried_again) = (Vec::new(), Vec::new(), 0);
+        let (mut writes, mut reads) = (Vec::new(), Vec::new());
         // The clients' requests are spread over the interval.
-        let mut due = self.env.now() + load.interval().mul_f64(self.turn as f64 / load.clients as f64);
+        let mut due = self.env.now() + load.interval().mul_f64(self.number as f64 / load.clients as f64);
         while self.env.now() < end && !found.is_over.load(Ordering::Relaxed) {
             due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
             self.env.sleep(due.since(self.env.now())).await;
             let key = format!("bench{:09}", self.rng.below(load.keys));
             let is_read = self.rng.below(100) < load.reads;
-            let (method, path, body) = if is_read {
-                ("GET", format!("/get?key={key}"), String::new())
-            } else {
-                ("POST", "/set".into(), json(Pair { key: &key, value: &value }))
-            };
-            loop {
-                match self.try_once(method, &path, body.as_bytes()).await {
-                    Ok(true) => break,
-                    Ok(false) => tried_again += 1,
-                    Err(why) => {
-                        found.is_over.store(true, Ordering::Relaxed);
-                        *found.refused.lock().expect("no holder panics") = Some(why);
-                        return;
-                    }
-                }
-                self.env.sleep(PAUSE).await;
+            if let Err(failure) = self.ask(&key, (!is_read).then_some(&value)).await {
+                found.is_over.store(true, Ordering::Relaxed);
+                found.failures.lock().expect("no holder panics").push(failure);
+                return;
             }
             let end = self.env.now();
             let requests = if is_read { &mut reads } else { &mut writes };
@@ -164,24 +159,34 @@ impl<E: Env> Writer<E> {
         }
         found.writes.lock().expect("no holder panics").extend(writes);
         found.reads.lock().expect("no holder panics").extend(reads);
-        *found.tried_again.lock().expect("no holder panics") += tried_again;
     }
 
-    /// Whether the request succeeded; an error if it never can.
-    async fn try_once(&mut self, method: &str, path: &str, body: &[u8]) -> Result<bool, String> {
-        self.turn = (self.turn + 1) % self.nodes.len();
-        let (node, connection) = (&self.nodes[self.turn], &mut self.connections[self.turn]);
-        match ask_one(&self.env, connection, node, method, path, None, body).await {
-            Ok(Answer { status: 200, .. }) => Ok(true),
-            Ok(Answer { status: 503 | 504, .. }) | Err(_) => Ok(false),
-            Ok(Answer { status, body, .. }) => Err(reason(status, &body)),
-        }
+    /// Writes `value`, or without one reads the key.
+    async fn ask(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
+        let set = tool::Request { method: "POST", path: "/set", headers: &[], body: &[], key: Some(key.as_bytes()) };
+        let answer = match value {
+            Some(value) => self.tool.write(tool::Request { body: json(Pair { key, value }).as_bytes(), ..set }).await?,
+            None => self.tool.read(tool::Request { method: "GET", path: &format!("/get?key={key}"), ..set }).await?,
+        };
+        if answer.status == 200 { Ok(()) } else { Err(Failure::Invalid(reason(answer.status, &answer.body))) }
     }
 }
 
-fn report(found: &Found, load: Load, splits: &[(Instant, usize)], [before, after]: [usize; 2], took: Duration) -> End {
-    if let Some(why) = found.refused.lock().expect("no holder panics").take() {
-        eprintln!("matrixkv: {why}");
+fn report(
+    found: &Found,
+    load: Load,
+    tried_again: u64,
+    splits: &[(Instant, usize)],
+    [before, after]: [usize; 2],
+    took: Duration,
+) -> End {
+    let failures = found.failures.lock().expect("no holder panics");
+    if let Some(unknown) = failures.iter().find(|failure| matches!(failure, Failure::Unknown(_))) {
+        eprintln!("matrixkv: a write has an unknown outcome, and may still take effect: {unknown}");
+        return End::Unknown;
+    }
+    if let Some(failure) = failures.first() {
+        eprintln!("matrixkv: {failure}");
         return End::NotDone;
     }
     let writes = found.writes.lock().expect("no holder panics");
@@ -202,7 +207,7 @@ fn report(found: &Found, load: Load, splits: &[(Instant, usize)], [before, after
         load.clients,
         load.keys,
         load.value_bytes,
-        found.tried_again.lock().expect("no holder panics"),
+        tried_again,
         after,
     );
     if !reads.is_empty() {

@@ -32,5 +32,20 @@ pub(super) fn report(sums: &Sums, total: usize, took: Duration) -> End {
         sums.repeated
     );
     sums.refused.iter().take(SHOWN).for_each(|why| eprintln!("  {why}"));
+    if sums.unknown > 0 {
+        eprintln!("matrixkv: the writes of {} keys have an unknown outcome, and may still take effect", sums.unknown);
+    }
+    warn_of_late_writes(sums.without_session);
     if sums.done == total as u64 { End::Done } else { End::NotDone }
+}
+
+/// Warns if any writes were repeated `without_session`.
+pub(super) fn warn_of_late_writes(without_session: u64) {
+    if without_session > 0 {
+        eprintln!(
+            "matrixkv: warning: {without_session} writes were repeated after an unknown outcome, and the cluster is \
+             too old for client sessions. Their first tries may still take effect, and undo later writes: restart a \
+             node that is paused or cut off, instead of letting it resume"
+        );
+    }
 }

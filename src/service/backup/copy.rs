@@ -9,8 +9,8 @@
 use std::{io, path::Path, time::Duration};
 
 use super::{
+    PATH_BYTES_MAX,
     changes::{Changes, all_rows},
-    nodes::{Nodes, parse},
     parts::{self, Backup, Exported, Link, Writer},
 };
 use crate::{
@@ -19,7 +19,11 @@ use crate::{
         export::{ExportedMetadata, Next, Page},
         keys::Cut,
     },
-    client::http::{RequestError, reason},
+    client::{
+        Client,
+        http::{Answer, RequestError, host_of, reason},
+        tool::parse,
+    },
     env::{Disk, Env},
     http::{export, rows::unescape},
     probe::probe,
@@ -120,22 +124,41 @@ pub async fn back_up_since<E: Env>(
         Moments::One => backup.cut.clone().map_or(Source::NextCut, Source::Cut),
         Moments::PerShard => Source::Shards,
     };
-    let nodes = Nodes::new(env, nodes, 0);
+    let client = Client::with_env(env.clone(), [&nodes[0]]);
     let (changes, due) = (base.map(|base| Changes::new(env.disk(), base)), env.now());
-    let mut copier = Copier { nodes, base, changes, pace, due, bytes: 0, backup, source, cuts: 0, on_progress };
+    let mut copier = Copier {
+        env,
+        nodes,
+        turn: 0,
+        client,
+        base,
+        changes,
+        pace,
+        due,
+        bytes: 0,
+        backup,
+        source,
+        cuts: 0,
+        on_progress,
+    };
     while !copier.backup.is_complete() {
         copier.copy_shard().await?;
         (copier.on_progress)(Progress::File(&copier.backup));
     }
     if let Some(cut) = copier.source.cut() {
         // The cut also ends by itself.
-        let _ = copier.nodes.ask("DELETE", &format!("/cuts?{}", export::cut_parameter(cut)), &[]).await;
+        let _ = copier.ask("DELETE", &format!("/cuts?{}", export::cut_parameter(cut))).await;
     }
     Ok(Copied { backup: copier.backup, bytes: copier.bytes })
 }
 
 struct Copier<'a, E: Env, P> {
-    nodes: Nodes<E>,
+    env: &'a E,
+    nodes: &'a [String],
+    /// The place among `nodes` of the node that is asked.
+    turn: usize,
+    /// A client of that node alone. With failover, the pages of a shard could come from a node of an unchecked cluster.
+    client: Client<E>,
     /// The backup on which an increment builds, and the comparison with it.
     base: Option<&'a Backup>,
     changes: Option<Changes<'a, E::Disk>>,
@@ -188,6 +211,14 @@ impl From<RequestError> for Trouble {
 }
 
 impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
+    async fn ask(&self, method: &str, path: &str) -> Result<Answer, RequestError> {
+        self.client.request(method, path, None, &[]).await
+    }
+
+    fn host(&self) -> &str {
+        host_of(&self.nodes[self.turn])
+    }
+
     /// Copies the shard that has the first key behind the files.
     async fn copy_shard(&mut self) -> Result<(), String> {
         let mut tries = 0;
@@ -198,7 +229,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             }
         };
         let last = if writer.end.is_empty() { Some(self.metadata().await?) } else { None };
-        let finished = writer.finish(self.nodes.env.disk(), &mut self.backup, last);
+        let finished = writer.finish(self.env.disk(), &mut self.backup, last);
         finished.map_err(|error| self.words(Trouble::Disk(error)))
     }
 
@@ -228,8 +259,9 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if let (Trouble::Nodes(why), Source::NextCut, 1) = (&trouble, &self.source, *tries) {
             (self.on_progress)(Progress::Note(&format!("the backup waits for a cut: {why}")));
         }
-        self.nodes.rotate();
-        self.nodes.env.sleep(PAUSE).await;
+        self.turn = (self.turn + 1) % self.nodes.len();
+        self.client = Client::with_env(self.env.clone(), [&self.nodes[self.turn]]);
+        self.env.sleep(PAUSE).await;
         Ok(())
     }
 
@@ -248,13 +280,13 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             Trouble::ForeignBase(other, base, cluster) => format!(
                 "{base} is a backup of {}, and {} belongs to another cluster, {}; make a full backup of that one",
                 ClusterId(cluster),
-                self.nodes.host(),
+                self.host(),
                 ClusterId(other)
             ),
             Trouble::Cluster(other) => format!(
                 "{folder} has the beginning of a backup of {}, and {} belongs to another cluster, {}; name another folder",
                 ClusterId(self.backup.cluster.unwrap_or_default()),
-                self.nodes.host(),
+                self.host(),
                 ClusterId(other)
             ),
         }
@@ -268,7 +300,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
         let mut page = self.page(&from, None).await?;
         let cluster = self.check_cluster(page.cluster_id).await?;
-        let disk = self.nodes.env.disk();
+        let disk = self.env.disk();
         if is_other_moment && self.backup.shards() > 0 {
             let note = "the moment of the files so far is over, so the backup begins again in a new cut";
             (self.on_progress)(Progress::Note(note));
@@ -292,7 +324,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     async fn begin_cut(&mut self) -> Result<Source, Trouble> {
-        let answer = self.nodes.ask("POST", "/cuts", &[]).await?;
+        let answer = self.ask("POST", "/cuts").await?;
         if answer.status == 404 {
             (self.on_progress)(Progress::Note("the cluster has no cuts until all its nodes run a newer build"));
             return Ok(Source::Shards);
@@ -303,10 +335,11 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     async fn try_metadata(&mut self, must_be_fresh: bool) -> Result<Exported, Trouble> {
-        let answer = self.nodes.ask("GET", "/export/metadata", &[]).await?;
+        let answer = self.ask("GET", "/export/metadata").await?;
         if answer.status == 404 {
-            let stranger = self.nodes.with_token(None).ask("GET", "/version", &[]).await?;
-            return Ok(Exported::Nothing { has_users: stranger.status == 401 });
+            let stranger = Client::with_env(self.env.clone(), [self.host()]);
+            let has_users = stranger.request("GET", "/version", None, &[]).await?.status == 401;
+            return Ok(Exported::Nothing { has_users });
         }
         let ExportedMetadata { metadata, .. } = parse(&answer).map_err(Trouble::Nodes)?;
         self.check_cluster(Some(metadata.cluster_id)).await?;
@@ -320,10 +353,10 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     async fn check_cluster(&mut self, named: Option<u64>) -> Result<u64, Trouble> {
         let cluster = match named {
             Some(cluster) => cluster,
-            None => self.nodes.get::<Prophet>("/prophet", Duration::ZERO).await.map_err(Trouble::Nodes)?.cluster_id,
+            None => parse::<Prophet>(&self.ask("GET", "/prophet").await?).map_err(Trouble::Nodes)?.cluster_id,
         };
         if ClusterId(cluster).is_none() {
-            return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.nodes.host())));
+            return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.host())));
         }
         if let Some(Backup { cluster: Some(of_base), folder, .. }) = self.base
             && *of_base != cluster
@@ -337,14 +370,25 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         }
     }
 
+    /// Asks for a page. `cut` is empty, or the parameter that names a cut.
+    async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
+        let bytes_max = self.pace.page_bytes;
+        let path = export::path(from, view, bytes_max) + cut;
+        if path.len() > PATH_BYTES_MAX {
+            let path = export::path_without_key(view, bytes_max) + cut;
+            let answer = self.client.request("POST", &path, None, &unescape(from).unwrap_or_default()).await?;
+            if !matches!(answer.status, 404 | 405) {
+                return Ok(answer);
+            }
+        }
+        self.ask("GET", &path).await
+    }
+
     /// Reads a page, and waits as long as the rate demands.
     async fn page(&mut self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
-        let bytes_max = self.pace.page_bytes;
         let cut = self.source.cut().map_or_else(String::new, |cut| format!("&{}", export::cut_parameter(cut)));
         let view = view.filter(|_| cut.is_empty());
-        let path = export::path(from, view, bytes_max) + &cut;
-        let in_body = || (export::path_without_key(view, bytes_max) + &cut, unescape(from).unwrap_or_default());
-        let answer = self.nodes.ask_with_key(("GET", &path, &[]), in_body).await?;
+        let answer = self.export(from, view, &cut).await?;
         if answer.status == 400 && !cut.is_empty() {
             return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
         }
@@ -352,9 +396,9 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         let page: Page = parse(&answer).map_err(trouble)?;
         self.bytes += page.rows.len() as u64;
         if let Some(rate) = self.pace.rate {
-            let now = self.nodes.env.now();
+            let now = self.env.now();
             self.due = self.due.max(now) + Duration::from_secs_f64(page.rows.len() as f64 / (rate * MB) as f64);
-            self.nodes.env.sleep(self.due.since(now).min(REST_MAX)).await;
+            self.env.sleep(self.due.since(now).min(REST_MAX)).await;
         }
         Ok(page)
     }

@@ -1,6 +1,7 @@
 //! Writes pairs through all nodes, many at once: `ctl load` those of a file, a restore those of a backup.
 //!
-//! No other client writes these keys, so a write with an unknown outcome may be repeated: the value is the same.
+//! Each write has a number in a client session. Repeating it with the same value is not enough: its first try may wait
+//! in a paused node, and undo what clients write after the load.
 
 use std::{
     sync::{Arc, Mutex},
@@ -8,19 +9,19 @@ use std::{
 };
 
 use super::{
-    nodes::Nodes,
+    PATH_BYTES_MAX,
     pairs::{Entry, Pairs},
 };
 use crate::{
-    client::http::{Answer, RequestError, reason},
-    env::{Backoff, Env},
+    client::{
+        Failure,
+        http::{Answer, reason},
+        tool::{Request, Tool},
+    },
+    env::Env,
     http::kv,
     planted::{Bug, planted},
 };
-
-/// The first pause before a key is tried again. It doubles up to a second.
-const PAUSE: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// How hard a load tries.
 #[derive(Clone, Copy)]
@@ -42,6 +43,10 @@ pub struct Sums {
     pub tried_again: u64,
     /// Writes with an unknown outcome, which were repeated.
     pub repeated: u64,
+    /// Writes that were repeated on a cluster without client sessions. Their first tries may still take effect.
+    pub without_session: u64,
+    /// The keys among `refused` whose writes have an unknown outcome, and may still take effect.
+    pub unknown: u64,
     /// The keys that are not written, each with the reason.
     pub refused: Vec<String>,
     /// Whether a key was given up because the cluster did not serve it.
@@ -57,16 +62,23 @@ pub async fn load<E: Env>(
     sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
-    load_unless_present(env, nodes, pairs, false, tries, sums, on_key).await
+    let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
+    write_pairs(&tool, pairs, Present::Replace, tries.in_flight, sums, on_key).await
 }
 
-/// As [`load`]. If it `keeps_present` keys, it writes only those that are missing.
-pub(super) async fn load_unless_present<E: Env>(
-    env: &E,
-    nodes: &[String],
+/// The treatment of a key that the cluster has already.
+#[derive(Clone, Copy)]
+pub(super) enum Present {
+    Replace,
+    Keep,
+}
+
+/// As [`load`]. All batches of a restore share one `tool`, and so its sessions and its knowledge of silent nodes.
+pub(super) async fn write_pairs<E: Env>(
+    tool: &Arc<Tool<E>>,
     pairs: Pairs,
-    keeps_present: bool,
-    Tries { in_flight, give_up }: Tries,
+    present: Present,
+    in_flight: usize,
     sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
@@ -74,15 +86,15 @@ pub(super) async fn load_unless_present<E: Env>(
     let work = Arc::new(Mutex::new(pairs.into_iter()));
     let sums = Arc::new(Mutex::new(sums));
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
-    for worker in 0..workers {
-        let mut nodes = Nodes::new(env, nodes, worker);
-        nodes.condition = keeps_present.then_some(("if-none-match", "*"));
-        let (work, sums, on_key, done) = (work.clone(), sums.clone(), on_key.clone(), done.clone());
-        env.spawn("load", async move {
+    for _ in 0..workers {
+        let (shared, work, sums, on_key, done) =
+            (tool.clone(), work.clone(), sums.clone(), on_key.clone(), done.clone());
+        tool.env().spawn("load", async move {
             loop {
                 let next = work.lock().expect("no holder panics").next();
                 let Some((key, entry)) = next else { break };
-                write(&mut nodes, &key, &entry, give_up, &sums).await;
+                let outcome = write(&shared, &key, &entry, present).await;
+                sums.lock().expect("no holder panics").count(&key, outcome);
                 on_key();
             }
             drop(done);
@@ -91,68 +103,56 @@ pub(super) async fn load_unless_present<E: Env>(
     drop(done);
     // Resolves when every worker has dropped its end.
     let _ = finished.recv().await;
-    std::mem::take(&mut *sums.lock().expect("no holder panics"))
+    let mut sums = std::mem::take(&mut *sums.lock().expect("no holder panics"));
+    let retried = tool.take_retried();
+    sums.tried_again += retried.after_refusal;
+    sums.repeated += retried.after_unknown;
+    sums.without_session += retried.without_session;
+    sums
 }
 
 /// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
-async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up: Duration, sums: &Mutex<Sums>) {
-    let deadline = nodes.env.now() + give_up;
+async fn write<E: Env>(tool: &Tool<E>, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
     // A node cannot parse the longest lifetimes as milliseconds alone.
     let duration = entry.millis.map(|millis| format!("{}s{}ms", millis / 1000, millis % 1000));
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));
-    let in_body = || (format!("/import?key-bytes={}{}", key.len(), ttl('&')), [key, &entry.value].concat());
-    let (mut backoff, mut may_be_written) = (Backoff::new(PAUSE, PAUSE_MAX), false);
-    loop {
-        nodes.rotate();
-        if planted(Bug::RestoreAsJson) {
-            let texts = (str::from_utf8(key), str::from_utf8(&entry.value));
-            if let ((Ok(text), Ok(value)), None) = (texts, entry.millis) {
-                let body = serde_json::json!(crate::api::keys::Pair { key: text, value }).to_string();
-                let answer = nodes.ask("POST", "/set", body.as_bytes()).await;
-                if sums.lock().expect("no holder panics").count(key, answer, nodes.env.now() >= deadline) {
-                    return;
-                }
-                nodes.env.sleep(backoff.next_delay()).await;
-                continue;
-            }
+    let headers: &[_] = match present {
+        Present::Replace => &[],
+        Present::Keep => &[("if-none-match", "*")],
+    };
+    let put = Request { method: "PUT", path: &path, headers, body: &entry.value, key: Some(key) };
+    if planted(Bug::RestoreAsJson) {
+        let texts = (str::from_utf8(key), str::from_utf8(&entry.value));
+        if let ((Ok(text), Ok(value)), None) = (texts, entry.millis) {
+            let body = serde_json::json!(crate::api::keys::Pair { key: text, value }).to_string();
+            return tool.write(Request { method: "POST", path: "/set", body: body.as_bytes(), ..put }).await;
         }
-        let answer = nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await;
-        let answer = match answer {
-            // The key that is present is most likely that of the earlier try.
-            Ok(answer @ Answer { status: 412, .. }) if may_be_written => Ok(Answer { status: 200, ..answer }),
-            answer => answer,
-        };
-        may_be_written |= matches!(answer, Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)));
-        let is_late = nodes.env.now() >= deadline;
-        if sums.lock().expect("no holder panics").count(key, answer, is_late) {
-            return;
-        }
-        nodes.env.sleep(backoff.next_delay()).await;
     }
+    if path.len() > PATH_BYTES_MAX {
+        let path = format!("/import?key-bytes={}{}", key.len(), ttl('&'));
+        let body = [key, &entry.value].concat();
+        let answer = tool.write(Request { method: "POST", path: &path, body: &body, ..put }).await?;
+        if !matches!(answer.status, 404 | 405) {
+            return Ok(answer);
+        }
+    }
+    tool.write(put).await
 }
 
 impl Sums {
-    /// Counts a try. True if it was the last one of its key.
-    fn count(&mut self, key: &[u8], answer: Result<Answer, RequestError>, is_late: bool) -> bool {
-        let (counter, is_last) = match &answer {
-            Ok(Answer { status: 200, .. }) => (Some(&mut self.done), true),
-            Ok(Answer { status: 412, .. }) => (Some(&mut self.kept), true),
-            // With 408 a long value has not arrived in time, beside the others.
-            Ok(Answer { status: 408 | 503, .. }) | Err(RequestError::NotSent(_)) => {
-                (Some(&mut self.tried_again), false)
+    /// Counts the outcome of a key.
+    fn count(&mut self, key: &[u8], outcome: Result<Answer, Failure>) {
+        let refusal = |why| format!("{:?}: {why}", String::from_utf8_lossy(key));
+        match outcome {
+            Ok(Answer { status: 200, .. }) => self.done += 1,
+            Ok(Answer { status: 412, .. }) => self.kept += 1,
+            Ok(answer) => self.refused.push(refusal(reason(answer.status, &answer.body))),
+            Err(failure) => {
+                self.has_given_up = true;
+                self.unknown += u64::from(matches!(failure, Failure::Unknown(_)));
+                self.refused.push(refusal(format!("given up: {failure}")));
             }
-            Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => (Some(&mut self.repeated), false),
-            Ok(_) => (None, true),
-        };
-        if let Some(counter) = counter.filter(|_| is_last || !is_late) {
-            *counter += 1;
-            return is_last;
         }
-        let why = answer.map_or_else(|error| error.to_string(), |answer| reason(answer.status, &answer.body));
-        self.has_given_up |= !is_last;
-        let given_up = if is_last { "" } else { "given up: " };
-        self.refused.push(format!("{:?}: {given_up}{why}", String::from_utf8_lossy(key)));
-        true
     }
 }

@@ -1,17 +1,25 @@
 //! Gives a cluster the users and settings of a backup.
+//!
+//! Prophet has no client sessions. If a command were sent twice, the first copy could arrive after the restore and
+//! bring back a user that an administrator has removed since. So after an unknown outcome the restore only waits for
+//! the effect of its one copy, and fails if that does not show.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::nodes::{Nodes, parse};
 use crate::{
     api::{
         Outcome,
         cluster::Stores,
         export::ExportedUser,
         settings::{self, Setting, Settings},
-        users::{Change, Role, User},
+        users::{Change, Role, User, Users},
+    },
+    client::{
+        Failure,
+        http::{Answer, host_of},
+        tool::{Request, Tool, parse},
     },
     env::Env,
     front::hash_digits,
@@ -24,11 +32,14 @@ const RESTORER: &str = "matrixkv-restore";
 /// A node that reaches Prophet knows of a new user within this time.
 const USERS_SPREAD_WITHIN: Duration = Duration::from_secs(7);
 
+/// The interval at which the effect of a command with an unknown outcome is looked for.
+const POLL: Duration = Duration::from_millis(200);
+
 /// An administrator of the cluster into which a backup is restored.
 pub(super) struct Administrator<E: Env> {
-    pub nodes: Nodes<E>,
-    /// The time for which a request is repeated.
-    pub patience: Duration,
+    pub tool: Arc<Tool<E>>,
+    /// The time for which a request is repeated, or its effect awaited.
+    pub timeout: Duration,
     /// Sentences about the changes, and about users and settings that stay as they are.
     pub notes: Vec<String>,
     /// Sentences about users and settings that the cluster has refused.
@@ -37,30 +48,66 @@ pub(super) struct Administrator<E: Env> {
 
 impl<E: Env> Administrator<E> {
     /// The answer to `GET path`.
-    pub async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, String> {
-        self.nodes.get(path, self.patience).await
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
+        self.tool.get(path).await
     }
 
-    /// The inner error is the reason for which the cluster refuses the command.
-    async fn command(&mut self, path: &str, body: impl Serialize) -> Result<Result<(), String>, String> {
+    /// The inner error is the reason for which the cluster refuses the command. `shows_effect` judges an answer to
+    /// `GET path`, and must be false before the command.
+    async fn command(
+        &self,
+        path: &str,
+        body: impl Serialize,
+        shows_effect: impl Fn(&Answer) -> bool,
+    ) -> Result<Result<(), String>, Failure> {
         let body = serde_json::to_vec(&body).expect("a command is JSON");
-        let answer = self.nodes.insist("POST", path, &body, self.patience).await?;
-        Ok(parse::<Outcome>(&answer).map(drop))
+        // A read finds a node that answers. A command that met a paused one could not be repeated.
+        self.tool.read(Request::get("/health")).await?;
+        let why = match self.tool.command(path, &body).await {
+            Ok(answer) => return Ok(parse::<Outcome>(&answer).map(drop)),
+            Err(Failure::Unknown(why)) => why,
+            Err(failure) => return Err(failure),
+        };
+        let env = self.tool.env();
+        let began = env.now();
+        while !self.tool.read(Request::get(path)).await.is_ok_and(|answer| shows_effect(&answer)) {
+            if env.now().since(began) >= self.timeout {
+                return Err(Failure::Unknown(format!("the outcome is unknown, and it may still take effect: {why}")));
+            }
+            env.sleep(POLL).await;
+        }
+        Ok(Ok(()))
     }
 
-    /// Makes this administrator the first user of the cluster. A cluster without users takes any token, so the command
-    /// can be repeated whether or not it was done.
-    pub async fn protect(&mut self, token: &str) -> Result<(), String> {
-        self.nodes = self.nodes.with_token(Some(token));
+    /// Adds a user that the cluster lacks.
+    async fn add_user(&self, user: &ExportedUser) -> Result<Result<(), String>, Failure> {
+        let ExportedUser { name, token_hash, role, read, write } = user.clone();
+        let put = Change::Put { name, token_hash, role, read, write };
+        self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
+    }
+
+    /// Makes this administrator the first user of the cluster of `nodes`, which takes any token until then.
+    pub async fn protect(&mut self, nodes: &[String], token: &str) -> Result<(), String> {
+        let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
+        self.tool = Arc::new(Tool::new(self.tool.env(), &nodes, self.timeout));
         let token_hash = hash_digits(token.as_bytes());
-        let put = Change::Put { name: RESTORER.into(), token_hash, role: Role::Admin, read: vec![], write: vec![] };
-        self.command("/users", put).await?
+        let user = ExportedUser { name: RESTORER.into(), token_hash, role: Role::Admin, read: vec![], write: vec![] };
+        self.add_user(&user).await.map_err(|failure| match failure {
+            // Without the token, a late command would lock all clients out.
+            Failure::Unknown(why) => {
+                format!("adding the user {RESTORER}: {why}. If the cluster then demands a token, it is {token}")
+            }
+            refusal => refusal.to_string(),
+        })?
     }
 
     /// Removes the user that [`Self::protect`] has added, in this restore or in an earlier one. A refusal means that
     /// the user is gone.
-    pub async fn remove_restorer(&mut self) -> Result<(), String> {
-        self.command("/users", Change::Remove { name: RESTORER.into() }).await.map(drop)
+    pub async fn remove_restorer(&self) -> Result<(), String> {
+        // The token of this restore goes with its user.
+        let is_gone = |answer: &Answer| answer.status == 401 || lists_user(answer, RESTORER) == Some(false);
+        let removed = self.command("/users", Change::Remove { name: RESTORER.into() }, is_gone).await;
+        removed.map(drop).map_err(|failure| format!("removing the user {RESTORER}: {failure}"))
     }
 
     /// Adds the `users` whose names are not among those that the cluster has, and waits until all nodes know them.
@@ -77,15 +124,15 @@ impl<E: Env> Administrator<E> {
         missing.sort_by_key(|user| user.role != Role::Admin);
         let mut added = 0;
         for user in missing {
-            let ExportedUser { name, token_hash, role, read, write } = user.clone();
-            let outcome = self.command("/users", Change::Put { name, token_hash, role, read, write }).await?;
+            let outcome = self.add_user(user).await;
+            let outcome = outcome.map_err(|failure| format!("adding the user {}: {failure}", user.name))?;
             added += usize::from(outcome.is_ok());
             self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));
         }
         if added > 0 {
             self.notes.push(format!("users restored: {added}. Clients need the tokens that they had before"));
             if self.get::<Stores>("/stores").await?.stores.len() > 1 {
-                self.nodes.env.sleep(USERS_SPREAD_WITHIN).await;
+                self.tool.env().sleep(USERS_SPREAD_WITHIN).await;
             }
         }
         Ok(())
@@ -100,7 +147,9 @@ impl<E: Env> Administrator<E> {
         for is_last_round in [false, true] {
             for (key, value) in std::mem::take(&mut left) {
                 let old = present.get(key).map_or("", String::as_str);
-                match self.command("/config", settings::Change { key: key.clone(), value: value.clone() }).await? {
+                let change = settings::Change { key: key.clone(), value: value.clone() };
+                let outcome = self.command("/config", change, |answer| lists_setting(answer, key, value)).await;
+                match outcome.map_err(|failure| format!("changing the setting {key}: {failure}"))? {
                     Ok(()) => self.notes.push(format!("the setting {key} is {value} now, and was {old}")),
                     Err(why) if is_last_round => self.refused.push(format!("the setting {key} is not restored: {why}")),
                     Err(_) => left.push((key, value)),
@@ -109,4 +158,15 @@ impl<E: Env> Administrator<E> {
         }
         Ok(())
     }
+}
+
+/// Whether an answer to `GET /users` has this user; `None` for a refusal.
+fn lists_user(answer: &Answer, name: &str) -> Option<bool> {
+    Some(parse::<Users>(answer).ok()?.users.iter().any(|user| user.name == name))
+}
+
+/// Whether an answer to `GET /config` has this value.
+fn lists_setting(answer: &Answer, key: &str, value: &str) -> bool {
+    let is_wanted = |setting: &Setting| setting.key == key && setting.value == value;
+    parse::<Settings>(answer).is_ok_and(|shown| shown.settings.iter().any(is_wanted))
 }

@@ -7,14 +7,14 @@
 //! - the files are of one moment, or the backup reports that they are not;
 //! - a backup that lacks a part of its cluster reports that, when it is made and when it is restored;
 //! - a restore writes no key of a protected cluster into a new one that has no users, and it removes or changes no user
-//!   that a cluster has.
+//!   that a cluster has;
+//! - no write of a restore or a load takes effect after its end, unless its result says so.
 
 mod chain;
 mod changes;
 mod copy;
 mod load;
 mod metadata;
-mod nodes;
 mod pairs;
 mod parts;
 mod restore;
@@ -27,3 +27,7 @@ pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};
 pub use restore::{RestoreOptions, Restored, restore};
 pub use undo::{Preview, Selection};
+
+/// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`,
+/// unless an older build answers that with 404 or 405.
+const PATH_BYTES_MAX: usize = 6000;

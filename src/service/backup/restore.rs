@@ -4,15 +4,17 @@
 //! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
 //! was removed since the backup.
 
+use std::sync::Arc;
+
 use super::{
-    load::{Sums, Tries, load},
+    load::{Present, Sums, Tries, write_pairs},
     metadata::Administrator,
-    nodes::Nodes,
     parts::Backup,
     rows::Rows,
 };
 use crate::{
     api::{cluster::Prophet, keys::Scanned, users::Users},
+    client::tool::Tool,
     env::Env,
 };
 
@@ -44,8 +46,9 @@ pub async fn restore<E: Env>(
     RestoreOptions { overwrite, tries, token }: RestoreOptions,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Restored, String> {
-    let nodes = Nodes::new(env, nodes, 0);
-    let mut admin = Administrator { nodes, patience: tries.give_up, notes: Vec::new(), refused: Vec::new() };
+    let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
+    tool.reach().await?;
+    let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
     let has_keys = !admin.get::<Scanned>("/scan?limit=1").await?.rows.is_empty();
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
@@ -69,10 +72,10 @@ pub async fn restore<E: Env>(
         admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
     }
 
+    if must_protect {
+        admin.protect(nodes, &token).await?;
+    }
     let written = async {
-        if must_protect {
-            admin.protect(&token).await?;
-        }
         if let Some(metadata) = metadata.filter(|_| gets_users) {
             admin.add_users(&metadata.users, &present).await?;
         }
@@ -82,7 +85,7 @@ pub async fn restore<E: Env>(
         if let Some(metadata) = metadata.filter(|_| gets_settings) {
             admin.set_settings(&metadata.settings).await?;
         }
-        write_keys(env, &admin.nodes.addresses, backup, tries, on_key).await
+        write_keys(&admin.tool, backup, tries.in_flight, on_key).await
     };
     let mut sums = written.await;
     if must_protect {
@@ -96,19 +99,18 @@ pub async fn restore<E: Env>(
 
 /// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
 async fn write_keys<E: Env>(
-    env: &E,
-    nodes: &[String],
+    tool: &Arc<Tool<E>>,
     backup: &Backup,
-    tries: Tries,
+    in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Sums, String> {
-    let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &[]));
+    let (mut sums, mut rows) = (Sums::default(), Rows::new(tool.env().disk(), backup, &[]));
     while !sums.has_given_up {
         let pairs = rows.batch(&[])?;
         if pairs.is_empty() {
             break;
         }
-        sums = load(env, nodes, pairs, tries, sums, on_key.clone()).await;
+        sums = write_pairs(tool, pairs, Present::Replace, in_flight, sums, on_key.clone()).await;
     }
     Ok(sums)
 }

@@ -1,20 +1,22 @@
 //! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. It removes no
 //! key, touches none outside its selection, and leaves users and settings alone.
 
-use std::{sync::Mutex, time::Duration};
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::try_join_all;
 
 use super::{
-    load::{Sums, Tries, load_unless_present},
-    nodes::{Nodes, parse},
+    load::{Present, Sums, Tries, write_pairs},
     pairs::Pairs,
     parts::Backup,
     rows::Rows,
 };
 use crate::{
     api::{cluster::Prophet, users::Users},
-    client::http::reason,
+    client::{
+        http::reason,
+        tool::{Request, Tool, parse},
+    },
     env::{Disk, Env},
     http::kv,
     types::{KeyRange, brief},
@@ -79,7 +81,7 @@ impl Selection {
 
     /// Fails if [`Self::restore`] would refuse this cluster.
     pub async fn check_cluster<E: Env>(env: &E, nodes: &[String], backup: &Backup, tries: Tries) -> Result<(), String> {
-        demand_protection(Nodes::new(env, nodes, 0), backup, tries.give_up).await
+        demand_protection(&Tool::new(env, nodes, tries.give_up), backup).await
     }
 
     /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
@@ -92,12 +94,14 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn() + Clone + Send + 'static,
     ) -> Result<Sums, String> {
-        Selection::check_cluster(env, nodes, backup, tries).await?;
+        let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
+        demand_protection(&tool, backup).await?;
+        let present = if overwrite { Present::Replace } else { Present::Keep };
         let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
         while !sums.has_given_up
             && let Some(pairs) = self.batch(&mut rows)?
         {
-            sums = load_unless_present(env, nodes, pairs, !overwrite, tries, sums, on_key.clone()).await;
+            sums = write_pairs(&tool, pairs, present, tries.in_flight, sums, on_key.clone()).await;
         }
         Ok(sums)
     }
@@ -111,15 +115,17 @@ impl Selection {
         tries: Tries,
         on_key: impl Fn(),
     ) -> Result<Preview, String> {
+        let tool = Tool::new(env, nodes, tries.give_up);
+        tool.reach().await?;
         let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(env.disk(), backup, &self.range.start));
         while let Some(pairs) = self.batch(&mut rows)? {
             let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
             let take = || work.lock().expect("no holder panics").next();
-            let worker = async |number| {
-                let mut nodes = Nodes::new(env, nodes, number);
+            let worker = async |_| {
                 while let Some((key, entry)) = take() {
                     let failed = |why| format!("{} cannot be read: {why}", brief(&key));
-                    let answer = nodes.insist("GET", &kv::path(&key), &[], tries.give_up).await.map_err(failed)?;
+                    let answer = tool.read(Request { key: Some(&key), ..Request::get(&kv::path(&key)) }).await;
+                    let answer = answer.map_err(|failure| failed(failure.to_string()))?;
                     let mut preview = preview.lock().expect("no holder panics");
                     match answer.status {
                         200 if answer.body == entry.value => preview.equal += 1,
@@ -138,18 +144,19 @@ impl Selection {
 }
 
 /// Refuses to write the keys of a protected cluster into another one that has no users.
-async fn demand_protection<E: Env>(mut nodes: Nodes<E>, backup: &Backup, timeout: Duration) -> Result<(), String> {
+async fn demand_protection<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<(), String> {
+    // A cluster that cannot be reached is reported once, and not for each key.
+    tool.reach().await?;
     let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
     if !had_users {
-        // A cluster that cannot be reached is reported once, and not for each key.
-        return nodes.insist("GET", "/health", &[], timeout).await.map(drop);
+        return Ok(());
     }
-    let users = nodes.insist("GET", "/users", &[], timeout).await?;
+    let users = tool.read(Request::get("/users")).await.map_err(|failure| failure.to_string())?;
     // Only a cluster with users refuses one of them, who may still write these keys.
     if users.status == 403 || !parse::<Users>(&users)?.users.is_empty() {
         return Ok(());
     }
-    if backup.cluster != Some(nodes.get::<Prophet>("/prophet", timeout).await?.cluster_id) {
+    if backup.cluster != Some(tool.get::<Prophet>("/prophet").await?.cluster_id) {
         let why = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
                    an administrator first (`ctl user add NAME --role admin`)";
         return Err(why.into());

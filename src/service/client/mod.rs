@@ -9,6 +9,8 @@ mod program;
 mod retries;
 pub(crate) mod route_hint;
 mod sessions;
+#[doc(hidden)]
+pub mod tool;
 mod transact;
 mod txn;
 mod watch;

@@ -11,7 +11,10 @@
 use std::{
     cmp::Reverse,
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -69,6 +72,8 @@ pub(super) struct Nodes<E: Env> {
     pub timeout: Duration,
     /// Whether it asks for hints, and follows them.
     pub follows_hints: bool,
+    /// The number of requests for keys so far, if the serving nodes take those in turn.
+    turn: Option<Arc<AtomicUsize>>,
     all: Vec<Arc<Node>>,
     leaders: Arc<Mutex<Leaders>>,
 }
@@ -106,13 +111,23 @@ enum Rank {
 impl<E: Env> Nodes<E> {
     pub fn new(env: E, addresses: impl Iterator<Item = String>) -> Self {
         let all: Vec<_> = addresses.map(|address| Arc::new(Node { address, state: Mutex::default() })).collect();
-        Nodes { env, timeout: PATIENCE, follows_hints: all.len() > 1, all, leaders: Arc::default() }
+        Nodes { env, timeout: PATIENCE, follows_hints: all.len() > 1, turn: None, all, leaders: Arc::default() }
+    }
+
+    /// The same nodes, which take the requests for keys in turn, instead of following hints.
+    pub fn round_robin(self) -> Self {
+        Nodes { follows_hints: false, turn: Some(Arc::default()), ..self }
     }
 
     /// Asks each node at most once, until one answers or a request other than a read has left.
     pub async fn ask(&self, request: Request<'_>) -> Result<Answer, RequestError> {
         let mut last = RequestError::NotSent("no node is given".into());
         let mut nodes = self.in_order();
+        if let (Some(turn), Some(_)) = (&self.turn, request.key) {
+            let now = self.env.now();
+            let serving = nodes.iter().take_while(|node| node.rank(now) == Rank::Serving).count();
+            nodes[..serving].rotate_left(turn.fetch_add(1, Relaxed) % serving.max(1));
+        }
         let key = request.key.filter(|_| self.follows_hints);
         let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
         let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
