@@ -17,8 +17,9 @@ use crate::{
         settings,
     },
     cli::out::print_line,
-    client::http::Answer,
+    client::http::{Answer, RequestError},
     env::Env,
+    planted::{Bug, planted},
     text::printable,
     types::Instant,
 };
@@ -35,6 +36,16 @@ const REPLACED: &str = "replaced by another one";
 const NONE: &str = "";
 /// If that lasts for this time, the command is given again.
 const ASK_AGAIN: Duration = Duration::from_secs(3);
+
+/// The state of a command, by its answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Decided,
+    NotSent,
+    /// It may wait in a paused node, and arrive at any time. So it is not given again: the second copy would let
+    /// `ctl` succeed, and the first one could undo a later command.
+    Unknown,
+}
 
 /// The result of waiting.
 enum Looked {
@@ -88,24 +99,33 @@ impl<E: Env> Asker<'_, E> {
     async fn command(&self, command: Admin, goal: Goal) -> End {
         let (body, deadline) = (json(command), self.env.now() + self.patience);
         loop {
+            let was_reached = self.is_reached(&goal).await;
             let began = self.env.now();
             let asked = ask(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
-            let is_decided = matches!(asked, Ok(Answer { status: 200, .. }));
-            match asked {
-                Ok(Answer { status: 200, .. }) => {}
+            let delivery = match asked {
+                Ok(Answer { status: 200, .. }) => Delivery::Decided,
                 // Prophet has no leader, or a new one that does not know enough yet.
                 Ok(Answer { status: 503, .. }) if began < deadline => {
                     self.env.sleep(PAUSE).await;
                     continue;
                 }
+                // An effect that was there before cannot show whether the command is still under way.
+                Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) if was_reached => {
+                    return print_done(asked, Vec::new());
+                }
                 // The effect will show whether it was decided.
                 Ok(Answer { status: 504, body, .. }) => {
                     eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
+                    Delivery::Unknown
                 }
                 Ok(Answer { status, body, .. }) => return refused(&reason(status, &body)),
-                Err(error) => eprintln!("matrixkv: {error}; checking whether the command took effect"),
-            }
-            match self.look_on(&goal, began, deadline, is_decided).await {
+                Err(error) => {
+                    eprintln!("matrixkv: {error}; checking whether the command took effect");
+                    if matches!(error, RequestError::NotSent(_)) { Delivery::NotSent } else { Delivery::Unknown }
+                }
+            };
+            let delivery = if planted(Bug::RestoreWithoutSession) { Delivery::NotSent } else { delivery };
+            match self.look_on(&goal, began, deadline, delivery).await {
                 Looked::End(end) => return end,
                 // The command was decided on an older state of the shard, so it is given again.
                 Looked::Overtaken if self.env.now() < deadline => self.env.sleep(PAUSE).await,
@@ -114,10 +134,14 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
+    async fn is_reached(&self, goal: &Goal) -> bool {
+        matches!(self.reached(goal).await, Ok(None))
+    }
+
     /// Waits for something that needs no command.
     pub async fn wait_for(&self, goal: Goal) -> End {
         let began = self.env.now();
-        match self.look_on(&goal, began, began + self.patience, true).await {
+        match self.look_on(&goal, began, began + self.patience, Delivery::Decided).await {
             Looked::End(end) => end,
             Looked::Overtaken => unreachable!("Prophet runs no operator for it"),
         }
@@ -164,6 +188,7 @@ impl<E: Env> Asker<'_, E> {
     pub async fn merge(&self, key: &str) -> End {
         let (body, deadline) = (json(Key { key }), self.env.now() + self.patience);
         let goal = Goal::Merged { key: key.to_owned() };
+        let was_reached = self.is_reached(&goal).await;
         let mut last_reason = String::new();
         loop {
             match ask(self.env, self.nodes, "POST", "/merge", body.as_bytes()).await {
@@ -176,7 +201,7 @@ impl<E: Env> Asker<'_, E> {
                     self.env.sleep(PAUSE).await;
                 }
                 // A merge that has begun goes on by itself. Another request could undo a later split.
-                Ok(Answer { status: 504, body, .. }) => {
+                Ok(Answer { status: 504, body, .. }) if !was_reached => {
                     eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
                     return if self.wait_for(goal).await == End::Done { End::Done } else { End::Unknown };
                 }
@@ -186,7 +211,7 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// Waits until `goal` is reached, or gives up.
-    async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, is_decided: bool) -> Looked {
+    async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> Looked {
         let mut failures = 0;
         loop {
             let why = match self.reached(goal).await {
@@ -198,12 +223,16 @@ impl<E: Env> Asker<'_, E> {
                     failures = 0;
                     let outcome = self.outcome(goal, began).await;
                     match outcome.as_deref() {
+                        Some(NONE) if delivery == Delivery::Unknown && self.env.now().since(began) > ASK_AGAIN => {
+                            eprintln!("matrixkv: {why}; the command may still take effect");
+                            return Looked::End(End::Unknown);
+                        }
                         // Prophet took the command for done already, or has forgotten it: its view is a heartbeat old,
                         // and a new leader has no operators.
                         Some(NONE) if self.env.now().since(began) > ASK_AGAIN => return Looked::Overtaken,
                         // A command for a store has no operator that shows whether it was decided. Repeating it could
                         // undo a later command of another administrator.
-                        None if !is_decided
+                        None if delivery != Delivery::Decided
                             && self.env.now().since(began) > ASK_AGAIN
                             && !self.is_under_way(goal).await =>
                         {
@@ -260,7 +289,7 @@ impl<E: Env> Asker<'_, E> {
         match goal {
             Goal::Empty { store } => {
                 let goal = Goal::State { store: store.clone(), state: StoreState::Draining };
-                matches!(self.reached(&goal).await, Ok(None))
+                self.is_reached(&goal).await
             }
             // Their operators show it.
             Goal::Leads { .. } | Goal::Has { .. } | Goal::HasNot { .. } => true,
