@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
 use crate::types::{Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
@@ -215,6 +215,7 @@ pub enum Answer {
 
 /// The reason why a request did not happen. The router learns routes from it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Refusal {
     /// This replica does not lead. The route names the leader, if it is known.
     NotLeader(Box<ShardRoute>),
@@ -237,10 +238,31 @@ pub enum Refusal {
     /// No replica has a sound copy of a value that the request needs. Since
     /// [`crate::types::ClusterVersion::REPAIRS`].
     Lost(String),
+    /// A disk has no space for the write. It travels as [`Self::Overloaded`], which all releases know.
+    DiskFull(String),
 }
 
 /// Begins the text of a refusal for a full disk, in all releases.
 const DISK_FULL: &str = "the disk of ";
+
+// `remote = "Self"` makes the derived code inherent functions, which these two call.
+impl Serialize for Refusal {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Refusal::DiskFull(why) => Refusal::serialize(&Refusal::Overloaded(why.clone()), serializer),
+            other => Refusal::serialize(other, serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Refusal {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Refusal, D::Error> {
+        Ok(match Refusal::deserialize(deserializer)? {
+            Refusal::Overloaded(why) if why.starts_with(DISK_FULL) => Refusal::DiskFull(why),
+            other => other,
+        })
+    }
+}
 
 impl Refusal {
     /// The words in each [`Refusal::Lost`], by which a client of HTTP knows that a retry is in vain.
@@ -248,12 +270,12 @@ impl Refusal {
 
     /// The disk of `store` has only so many bytes `available`.
     pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
-        Refusal::Overloaded(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))
+        Refusal::DiskFull(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))
     }
 
     /// The disk of the follower on `store` is full, and the other replicas of `shard` are no majority.
     pub fn follower_disk_full(store: StoreId, shard: ShardId) -> Refusal {
-        Refusal::Overloaded(format!(
+        Refusal::DiskFull(format!(
             "{DISK_FULL}{store} is full (limits.disk-reserve), so {shard} has no majority with space"
         ))
     }
@@ -270,7 +292,7 @@ impl Refusal {
 
     /// Whether it is one of [`Self::disk_full`] or [`Self::follower_disk_full`].
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Refusal::Overloaded(why) if why.starts_with(DISK_FULL))
+        matches!(self, Refusal::DiskFull(_))
     }
 
     /// The routes in this refusal.
@@ -289,7 +311,7 @@ impl std::fmt::Display for Refusal {
             Refusal::NotLeader(route) => write!(f, "{} is not led here", route.shard.id),
             Refusal::StaleEpoch(_) => write!(f, "the shard's range has changed"),
             Refusal::NoSuchShard(id) => write!(f, "no replica of {id} here"),
-            Refusal::Overloaded(why) => write!(f, "overloaded: {why}"),
+            Refusal::Overloaded(why) | Refusal::DiskFull(why) => write!(f, "overloaded: {why}"),
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
             Refusal::KeyIsBusy(why) | Refusal::Lost(why) => f.write_str(why),
@@ -314,5 +336,21 @@ impl From<RangeAnswer> for DataReply {
 impl From<RangeOp> for Op {
     fn from(op: RangeOp) -> Op {
         Op::Range(Box::new(op))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{decode, encode};
+
+    #[test]
+    fn a_full_disk_travels_in_its_released_form() {
+        for refusal in [Refusal::disk_full(StoreId(1), 2, 3), Refusal::follower_disk_full(StoreId(1), ShardId(2))] {
+            let Refusal::DiskFull(why) = refusal.clone() else { panic!("{refusal:?}") };
+            assert_eq!(encode(&refusal), encode(&Refusal::Overloaded(why)));
+            assert_eq!(decode(&encode(&refusal)), Ok(refusal));
+        }
+        assert_eq!(decode(&encode(&Refusal::inbox_full())), Ok(Refusal::inbox_full()));
     }
 }
