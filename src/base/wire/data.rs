@@ -268,6 +268,11 @@ impl Refusal {
     /// The words in each [`Refusal::Lost`], by which a client of HTTP knows that a retry is in vain.
     pub const LOST: &str = "is damaged on all its replicas";
 
+    /// The [`Refusal::Lost`] in the error of an HTTP answer, which has no other field for it.
+    pub fn parse_lost(error: &str) -> Option<Refusal> {
+        error.contains(Self::LOST).then(|| Refusal::Lost(error.to_owned()))
+    }
+
     /// The disk of `store` has only so many bytes `available`.
     pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
         Refusal::DiskFull(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))

@@ -392,7 +392,10 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if answer.status == 400 && !cut.is_empty() {
             return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
         }
-        let trouble = |why: String| if why.contains(Refusal::LOST) { Trouble::Lost(why) } else { Trouble::Nodes(why) };
+        let trouble = |why: String| match Refusal::parse_lost(&why) {
+            Some(Refusal::Lost(why)) => Trouble::Lost(why),
+            _ => Trouble::Nodes(why),
+        };
         let page: Page = parse(&answer).map_err(trouble)?;
         self.bytes += page.rows.len() as u64;
         if let Some(rate) = self.pace.rate {
