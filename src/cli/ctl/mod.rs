@@ -344,11 +344,11 @@ fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
 
 /// Prints why a read of the client has failed.
 fn failed(failure: &Failure) -> End {
-    let why = failure.to_string();
-    eprintln!("matrixkv: {why}");
-    // A `Failure` has only the words of a request that has not left.
-    let is_unsent = why.starts_with(&RequestError::NotSent(String::new()).to_string());
-    if is_unsent { End::Unreachable } else { End::NotDone }
+    eprintln!("matrixkv: {failure}");
+    match RequestError::behind(failure) {
+        Some(RequestError::NotSent(_)) => End::Unreachable,
+        Some(RequestError::Lost(_)) | None => End::NotDone,
+    }
 }
 
 /// Prints what is wrong with the command line.

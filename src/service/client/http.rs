@@ -13,6 +13,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 
+use super::Failure;
 use crate::{
     api::Outcome,
     env::{Env, within},
@@ -34,6 +35,19 @@ pub enum RequestError {
     /// The request left, and no complete answer came: it may have happened.
     #[error("no answer: {0}")]
     Lost(String),
+}
+
+impl RequestError {
+    /// The error whose text `failure` carries, if a request got no answer. Programs match on all variants of
+    /// [`Failure`], so that type cannot get one for it.
+    #[doc(hidden)]
+    pub fn behind(failure: &Failure) -> Option<RequestError> {
+        let text = failure.to_string();
+        let parse = |variant: fn(String) -> RequestError| {
+            text.strip_prefix(&variant(String::new()).to_string()).map(|why| variant(why.into()))
+        };
+        parse(RequestError::NotSent).or_else(|| parse(RequestError::Lost))
+    }
 }
 
 /// An answer.
