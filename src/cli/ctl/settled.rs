@@ -14,12 +14,12 @@ use crate::{
         cluster::{ReplicaRole, Shard, Shards, Store, StoreState, Stores},
         operators::Operators,
         settings::Settings,
-        status::{Severity, Status},
+        status::{Problem, Severity, Status},
     },
     cli::out::print_line,
     client::http::Answer,
     env::Env,
-    health::REDUNDANT,
+    health::{ProblemKind, REDUNDANT},
     types::Instant,
 };
 
@@ -127,9 +127,11 @@ pub(super) async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], 
 
 /// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
 fn judge_health(health: Status, replicas: usize) -> Option<String> {
-    let is_known = |what: &str| replicas < health.replicas && what.ends_with("replicas in service");
+    let is_known = |Problem { what, remedy, .. }: &Problem| {
+        replicas < health.replicas && ProblemKind::parse(what, remedy) == ProblemKind::FewReplicas
+    };
     let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
-    problems.find(|problem| !is_known(&problem.what)).map(|problem| problem.what.clone())
+    problems.find(|problem| !is_known(problem)).map(|problem| problem.what.clone())
 }
 
 fn judge_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {

@@ -14,6 +14,7 @@ use crate::{
         status::{CanStop, Status},
         users::Users,
     },
+    health::ProblemKind,
     text::printable,
 };
 
@@ -104,7 +105,10 @@ pub(super) fn can_stop(status: Status, node: &str) -> Shown {
 
 /// The notices about zones. They forbid nothing, but matter to one who takes nodes away.
 pub(super) fn zones(status: &Status) -> impl Iterator<Item = String> {
-    let notices = status.problems.iter().filter(|problem| problem.remedy.ends_with(crate::health::ZONES_HELP));
+    let notices = status
+        .problems
+        .iter()
+        .filter(|problem| ProblemKind::parse(&problem.what, &problem.remedy) == ProblemKind::Zones);
     notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))
 }
 

@@ -36,7 +36,48 @@ pub const REDUNDANT: usize = 3;
 pub const NEW_FOLDER: &str = "one with a new data folder";
 
 /// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
-pub const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
+const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
+
+/// Ends the problem of shards with too few replicas, unless the names of missing stores follow.
+const IN_SERVICE: &str = "replicas in service";
+
+/// The problems on which `ctl` branches. A [`Problem`] reaches it as text, also from older nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// Shards have fewer replicas than wanted, although no store with a replica is missing.
+    FewReplicas,
+    /// A notice about zones.
+    Zones,
+    /// Any other problem.
+    Other,
+}
+
+impl ProblemKind {
+    /// The kind of the problem with these texts.
+    pub fn parse(what: &str, remedy: &str) -> ProblemKind {
+        if remedy.ends_with(ZONES_HELP) {
+            ProblemKind::Zones
+        } else if what.ends_with(IN_SERVICE) {
+            ProblemKind::FewReplicas
+        } else {
+            ProblemKind::Other
+        }
+    }
+}
+
+/// The reason why a node cannot reach an address. A checkup carries it as text, also from older nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkFailure {
+    /// A node answers there that has a new data folder, and is no store yet.
+    NewFolder,
+    Other,
+}
+
+impl LinkFailure {
+    fn parse(why: &str) -> LinkFailure {
+        if why.ends_with(NEW_FOLDER) { LinkFailure::NewFolder } else { LinkFailure::Other }
+    }
+}
 
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
@@ -221,7 +262,8 @@ impl Observed {
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
         // Without Prophet a node with a new folder cannot become a store.
         let has_new_folder = |store: &StoreId| {
-            self.successor(*store).is_some() || causes.get(store).is_some_and(|why| why.ends_with(NEW_FOLDER))
+            let failure = causes.get(store).map(|why| LinkFailure::parse(why));
+            self.successor(*store).is_some() || failure == Some(LinkFailure::NewFolder)
         };
         let recover;
         let (under_way, remedy) = if missing.iter().any(is_given_up) {
@@ -338,7 +380,7 @@ impl Observed {
             if missing.is_empty() { String::new() } else { format!(": missing are those on {}", self.names(missing)) };
         (*count > 0).then(|| Problem {
             severity: Severity::Risk,
-            what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.all),
+            what: format!("{count} of {} shards have fewer than {wanted} {IN_SERVICE}{on}", self.shards.all),
             since_ms: self.silences(missing).max(),
             under_way,
             remedy,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Answer, Findings, Leader, MemberAnswer, NEW_FOLDER, REDUNDANT, RollCall, list, shards::Seen};
+use super::{Answer, Findings, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen};
 use crate::{
     types::{ShardId, StoreId},
     wire::{Checkup, Note, Problem, Severity},
@@ -67,8 +67,13 @@ impl RollCall {
         let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
             let (callers, why) = callers.get(address.as_str())?;
             let what = format!("{} cannot reach {name} at {address}: {why}", list(&Vec::from_iter(callers)));
-            let lost = "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md";
-            Some(problem(Severity::Risk, what, if why.ends_with(NEW_FOLDER) { lost } else { CHECK_NETWORK }))
+            let remedy = match LinkFailure::parse(why) {
+                LinkFailure::NewFolder => {
+                    "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
+                }
+                LinkFailure::Other => CHECK_NETWORK,
+            };
+            Some(problem(Severity::Risk, what, remedy))
         });
         unreached.collect()
     }
