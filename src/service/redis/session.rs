@@ -63,6 +63,8 @@ pub(super) struct Session<E: Env> {
     database: Database,
     /// Whether the last command was a script that got `UNKNOWN`.
     is_script_in_doubt: bool,
+    /// Whether the running command has got `WRONGPASS`, and has yet to count as a failed login.
+    is_login_rejected: bool,
     is_over: bool,
 }
 
@@ -90,6 +92,7 @@ impl<E: Env> Session<E> {
             watch: Watch::default(),
             database: Database::default(),
             is_script_in_doubt: false,
+            is_login_rejected: false,
             is_over: false,
         }
     }
@@ -218,7 +221,7 @@ impl<E: Env> Session<E> {
         name.probe(held.reply.is_error());
         if matches!(name, Name::Auth | Name::Hello | Name::Reset) {
             batch.front = self.front();
-            if matches!(&held.reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
+            if std::mem::take(&mut self.is_login_rejected) {
                 self.front.fail_login().await;
             }
         }
@@ -424,7 +427,7 @@ impl<E: Env> Session<E> {
     /// when it comes with the name: clients that are configured with one then work all the same.
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
         if user.is_some_and(|user| user.len() > NAME_BYTES_MAX) {
-            return Err(Reply::Error("WRONGPASS no user has such a long name".into()));
+            return Err(self.reject_login("no user has such a long name"));
         }
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
         let token = Token::new(secret, name);
@@ -440,11 +443,16 @@ impl<E: Env> Session<E> {
             Caller::User(_) => {}
             Caller::Anonymous if user.is_none() => return Err(Reply::Error(NO_PASSWORD.into())),
             Caller::Anonymous if user.is_some_and(|user| user == "default") => {}
-            Caller::Anonymous => return Err(Reply::Error("WRONGPASS there is no user but default".into())),
+            Caller::Anonymous => return Err(self.reject_login("there is no user but default")),
             Caller::TooEarly(_) => return Err(Reply::Error("LOADING this node is starting".into())),
-            Caller::Stranger(why) => return Err(Reply::Error(format!("WRONGPASS {why}"))),
+            Caller::Stranger(why) => return Err(self.reject_login(why)),
         }
         Ok(Reply::OK)
+    }
+
+    fn reject_login(&mut self, why: &str) -> Reply {
+        self.is_login_rejected = true;
+        Reply::Error(format!("WRONGPASS {why}"))
     }
 
     /// `HELLO [version [AUTH user password] [SETNAME name]]`.
