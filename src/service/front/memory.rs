@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::config::Limits;
+use crate::{client::Failure, config::Limits};
 
 /// The part of `limits.memory-max` for bodies. One permit is one byte.
 pub struct BodyMemory {
@@ -51,6 +51,14 @@ pub struct Share(OwnedSemaphorePermit);
 #[derive(Debug, thiserror::Error)]
 #[error("the node has no memory for more requests now (limits.memory-max)")]
 pub struct Full;
+
+impl Full {
+    /// The error behind `failure`, if it is this one. Programs match on all variants of [`Failure`], so that type
+    /// cannot get one for it.
+    pub(crate) fn behind(failure: &Failure) -> Option<Full> {
+        matches!(failure, Failure::NotNow(why) if *why == Full.to_string()).then_some(Full)
+    }
+}
 
 impl BodyMemory {
     pub(super) fn new(limits: &Limits) -> BodyMemory {

@@ -246,7 +246,7 @@ impl<E: Env> Batch<E> {
     /// A transaction whose values have found no memory runs again when there is as much as it may read.
     fn for_values(&self, halt: Halt) -> Halt {
         match halt {
-            Halt::Failed(Failure::NotNow(why)) if why == Full.to_string() => {
+            Halt::Failed(failure) if Full::behind(&failure).is_some() => {
                 Halt::Lacks(self.front.memory.capacity(Pool::Answers) / 2)
             }
             other => other,
