@@ -52,8 +52,8 @@ pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorInfo, ProphetReply,
-    ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
+    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, MergeRefusal, OperatorInfo,
+    ProphetReply, ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use shared::Sharing;

@@ -163,10 +163,28 @@ impl ProphetRequest {
     }
 }
 
-impl ProphetReply {
-    /// The beginning of the refusal of [`ProphetRequest::MayMerge`] for a key inside a shard. Routers recognize this
-    /// text, which all releases with merges send.
-    pub const NO_BOUNDARY: &str = "key: no border between two shards is there";
+/// The reason why Prophet refuses [`ProphetRequest::MayMerge`]. It travels as the text of [`ProphetReply::Refused`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MergeRefusal {
+    /// The key is inside a shard.
+    NoBoundary,
+    /// Any other reason, such as the size of the shards.
+    Other,
+}
+
+impl MergeRefusal {
+    /// All releases with merges send and recognize this text.
+    const NO_BOUNDARY: &str = "key: no border between two shards is there";
+
+    /// The refusal for a key inside `shard`.
+    pub fn no_boundary(shard: ShardId) -> ProphetReply {
+        ProphetReply::Refused(format!("{}; it is in {shard}", Self::NO_BOUNDARY))
+    }
+
+    /// The reason with this text.
+    pub fn parse(why: &str) -> MergeRefusal {
+        if why.starts_with(Self::NO_BOUNDARY) { MergeRefusal::NoBoundary } else { MergeRefusal::Other }
+    }
 }
 
 /// A response of Prophet.

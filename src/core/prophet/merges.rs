@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
-    wire::{BorderOrder, Leaderless, ProphetReply, ShardHeartbeat},
+    wire::{BorderOrder, Leaderless, MergeRefusal, ProphetReply, ShardHeartbeat},
 };
 
 /// Shards that take part in merges at once.
@@ -143,7 +143,7 @@ impl Prophet {
             return ProphetReply::Later("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
-            return ProphetReply::Refused(format!("{}; it is in {}", ProphetReply::NO_BOUNDARY, right.id));
+            return MergeRefusal::no_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
         match self.pair(right) {

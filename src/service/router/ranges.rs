@@ -11,7 +11,7 @@ use crate::{
     env::{Backoff, Env},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
+    wire::{MergeRefusal, Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
 };
 
 /// Shards that one request asks at once.
@@ -97,7 +97,7 @@ impl<E: Env> Router<E> {
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
         let is_empty = matches!(page, Answer::Rows { rows, .. } if rows.is_empty());
         // Prophet's other refusal is of the size, and no empty shard is too large.
-        if !is_inside && (why.starts_with(ProphetReply::NO_BOUNDARY) || is_empty) {
+        if !is_inside && (MergeRefusal::parse(&why) == MergeRefusal::NoBoundary || is_empty) {
             return Err(Failure::NotNow("Prophet waits for the next heartbeat of the shard at this key".into()));
         }
         Err(Failure::Invalid(why))
