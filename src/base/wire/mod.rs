@@ -53,7 +53,8 @@ pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, MergeRefusal, OperatorInfo,
-    ProphetReply, ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
+    OperatorOutcome, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat,
+    StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use shared::Sharing;

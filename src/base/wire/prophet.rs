@@ -371,6 +371,37 @@ pub struct OperatorInfo {
     pub age_ms: u64,
 }
 
+/// The meaning of [`OperatorInfo::outcome`]. `ctl` of all releases reads these texts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OperatorOutcome<'a> {
+    /// All its steps are done.
+    Done,
+    /// The membership of its shard has changed in another way than by its steps.
+    Overtaken,
+    /// Another operator of its shard has begun.
+    Replaced,
+    /// It was cancelled, for the reason in this text.
+    Cancelled(&'a str),
+}
+
+impl<'a> OperatorOutcome<'a> {
+    /// Its text.
+    pub const fn text(self) -> &'a str {
+        match self {
+            Self::Done => "done",
+            Self::Overtaken => "cancelled: the membership changed otherwise",
+            Self::Replaced => "replaced by another one",
+            Self::Cancelled(text) => text,
+        }
+    }
+
+    /// The outcome with this text.
+    pub fn parse(text: &'a str) -> Self {
+        let mut known = [Self::Done, Self::Overtaken, Self::Replaced].into_iter();
+        known.find(|outcome| outcome.text() == text).unwrap_or(Self::Cancelled(text))
+    }
+}
+
 /// A decision about a store, as administrators see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {

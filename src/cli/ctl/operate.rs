@@ -22,6 +22,7 @@ use crate::{
     planted::{Bug, planted},
     text::printable,
     types::Instant,
+    wire::OperatorOutcome,
 };
 
 /// The interval at which the cluster is looked at.
@@ -29,12 +30,7 @@ pub(super) const PAUSE: Duration = Duration::from_millis(200);
 /// After this many consecutive failures the command gives up.
 const FAILURES_MAX: u32 = 25;
 
-/// Outcomes of operators, as Prophet reports them.
-const OVERTAKEN: &str = "cancelled: the membership changed otherwise";
-const REPLACED: &str = "replaced by another one";
-/// There is no operator for the command.
-const NONE: &str = "";
-/// If that lasts for this time, the command is given again.
+/// If Prophet has no operator for a command after this time, the command has not arrived or was forgotten.
 const ASK_AGAIN: Duration = Duration::from_secs(3);
 
 /// The state of a command, by its answer.
@@ -45,6 +41,16 @@ enum Delivery {
     /// It may wait in a paused node, and arrive at any time. So it is not given again: the second copy would let
     /// `ctl` succeed, and the first one could undo a later command.
     Unknown,
+}
+
+/// Prophet's operator for a command.
+enum Trace {
+    /// It runs, or Prophet does not answer, or such a command has none.
+    Open,
+    /// There is none.
+    Absent,
+    /// It has ended, with this text.
+    Ended(String),
 }
 
 /// The result of waiting.
@@ -221,31 +227,33 @@ impl<E: Env> Asker<'_, E> {
                 }
                 Ok(Some(why)) => {
                     failures = 0;
-                    let outcome = self.outcome(goal, began).await;
-                    match outcome.as_deref() {
-                        Some(NONE) if delivery == Delivery::Unknown && self.env.now().since(began) > ASK_AGAIN => {
+                    match self.trace(goal, began).await {
+                        Trace::Absent if delivery == Delivery::Unknown && self.env.now().since(began) > ASK_AGAIN => {
                             eprintln!("matrixkv: {why}; the command may still take effect");
                             return Looked::End(End::Unknown);
                         }
                         // Prophet took the command for done already, or has forgotten it: its view is a heartbeat old,
                         // and a new leader has no operators.
-                        Some(NONE) if self.env.now().since(began) > ASK_AGAIN => return Looked::Overtaken,
+                        Trace::Absent if self.env.now().since(began) > ASK_AGAIN => return Looked::Overtaken,
                         // A command for a store has no operator that shows whether it was decided. Repeating it could
                         // undo a later command of another administrator.
-                        None if delivery != Delivery::Decided
-                            && self.env.now().since(began) > ASK_AGAIN
-                            && !self.is_under_way(goal).await =>
+                        Trace::Open
+                            if delivery != Delivery::Decided
+                                && self.env.now().since(began) > ASK_AGAIN
+                                && !self.is_under_way(goal).await =>
                         {
                             eprintln!("matrixkv: {why}; the command may have taken effect");
                             return Looked::End(End::Unknown);
                         }
-                        None | Some(NONE) => why,
-                        Some("done") => {
-                            print_line!("done; Prophet has changed the shard again since: {why}");
-                            return Looked::End(End::Done);
-                        }
-                        Some(OVERTAKEN) => return Looked::Overtaken,
-                        Some(outcome) => return Looked::End(refused(&format!("{why}: {outcome}"))),
+                        Trace::Open | Trace::Absent => why,
+                        Trace::Ended(outcome) => match OperatorOutcome::parse(&outcome) {
+                            OperatorOutcome::Done => {
+                                print_line!("done; Prophet has changed the shard again since: {why}");
+                                return Looked::End(End::Done);
+                            }
+                            OperatorOutcome::Overtaken => return Looked::Overtaken,
+                            _ => return Looked::End(refused(&format!("{why}: {outcome}"))),
+                        },
                     }
                 }
                 Err(error) => {
@@ -267,21 +275,21 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    /// The outcome of Prophet's operator for this command; [`NONE`] if there is no operator. The effect may not last:
-    /// if the shard has a replica too many or too few, Prophet corrects that at once.
-    async fn outcome(&self, goal: &Goal, began: Instant) -> Option<String> {
-        let shard = goal.shard()?;
-        let Operators { running, recent, .. } = self.get("/operators").await.ok()?;
+    /// Looks for Prophet's operator for this command. The effect may not last: if the shard has a replica too many or
+    /// too few, Prophet corrects that at once.
+    async fn trace(&self, goal: &Goal, began: Instant) -> Trace {
+        let Some(shard) = goal.shard() else { return Trace::Open };
+        let Ok(Operators { running, recent, .. }) = self.get("/operators").await else { return Trace::Open };
         if running.iter().any(|operator| operator.shard == shard) {
-            return None;
+            return Trace::Open;
         }
         let age_max = self.env.now().since(began).as_millis() as u64;
         let ours = recent.into_iter().find(|operator| {
             // The present command replaced an operator of an earlier one.
-            let is_earlier = operator.outcome == REPLACED;
+            let is_earlier = OperatorOutcome::parse(&operator.outcome) == OperatorOutcome::Replaced;
             operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
-        Some(ours.map_or(NONE.into(), |operator| operator.outcome))
+        ours.map_or(Trace::Absent, |operator| Trace::Ended(operator.outcome))
     }
 
     /// Whether the command was decided although its answer did not come.

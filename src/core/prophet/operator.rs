@@ -16,11 +16,11 @@ use super::by_store::ByStore;
 use crate::{
     probe::probe,
     types::{Fact, Instant, Peer, PeerRole, ShardId, StoreId},
-    wire::{OperatorInfo, ShardHeartbeat, ShardOrder, ShardStep},
+    wire::{OperatorInfo, OperatorOutcome, ShardHeartbeat, ShardOrder, ShardStep},
 };
 
 /// The outcome of an operator whose steps are all done.
-const DONE: &str = "done";
+const DONE: &str = OperatorOutcome::Done.text();
 /// Ended operators that are remembered.
 const RECENT_MAX: usize = 256;
 
@@ -220,7 +220,7 @@ impl Operators {
     /// Starts an operator. An earlier one of the shard ends.
     pub fn start(&mut self, shard: ShardId, operator: Operator, now: Instant) {
         assert!(!operator.steps.is_empty(), "an operator does something");
-        self.end(shard, "replaced by another one", now);
+        self.end(shard, OperatorOutcome::Replaced.text(), now);
         self.by_store.add(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() += 1;
         self.running.insert(shard, operator);
@@ -233,7 +233,7 @@ impl Operators {
         let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
             Progress::Runs => return None,
             Progress::Finished => DONE,
-            Progress::Overtaken => "cancelled: the membership changed otherwise",
+            Progress::Overtaken => OperatorOutcome::Overtaken.text(),
         };
         self.end(shard, outcome, now);
         Some(outcome)
