@@ -217,6 +217,11 @@ impl Store {
         }
     }
 
+    /// Makes the replica of `shard` a witness, which votes and applies nothing. To be called before the first turn.
+    pub fn make_witness(&mut self, shard: ShardId) {
+        self.with_group(shard, Group::become_witness);
+    }
+
     /// Runs `work` on each active group, and quarantines those that fail. `work` returns whether the group needs a
     /// turn.
     fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {

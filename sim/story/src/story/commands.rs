@@ -5,7 +5,7 @@ use matrixkv::{
     types::{Rng, StoreId},
 };
 
-use super::{Cluster, Filter, Kind, Pace, checks::Checks, turns::WAVES_MAX};
+use super::{Cluster, Filter, Kind, Pace, SHARD, checks::Checks, turns::WAVES_MAX};
 
 /// The words of a command. A story is a test, so a word that is missing or wrong causes a panic.
 pub(super) struct Words<'a>(Vec<&'a str>);
@@ -157,6 +157,7 @@ impl Cluster {
             "overtake" => self.network.must_overtake = true,
             "garble" => self.network.garble = Some(Rng::new(words.number(1))),
             "restart" => self.restart(words.number(1)),
+            "witness" => self.restart_with(words.number(1), |store| store.make_witness(SHARD)),
             "die" => self.die(words.number(1)),
             "blackout" => self.blackout(words.number(1)),
             "gone" => self.input(words.number(1), Input::Gone(other())),

@@ -85,8 +85,14 @@ impl Cluster {
     }
 
     pub(super) fn restart(&mut self, id: u64) {
+        self.restart_with(id, |_| {});
+    }
+
+    /// As [`Self::restart`]. `prepare` gets the store before its first turn.
+    pub(super) fn restart_with(&mut self, id: u64, prepare: impl FnOnce(&mut Store)) {
         let incarnation = self.node(id).incarnation + 1;
-        let store = self.open(id, incarnation, &self.nodes[&id].disk);
+        let mut store = self.open(id, incarnation, &self.nodes[&id].disk);
+        prepare(&mut store);
         let node = self.node(id);
         node.disk.sync();
         (node.store, node.incarnation) = (store, incarnation);

@@ -18,9 +18,6 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.remember_sender(message.from);
-        if self.is_witness {
-            self.hide_commit(&mut inner);
-        }
         let kind = inner.get_msg_type();
         let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
         match kind {

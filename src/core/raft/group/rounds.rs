@@ -82,8 +82,11 @@ impl<M: Machine> Group<M> {
     }
 
     /// Takes a read. A later turn returns `token` once the read may be answered. A follower takes it if it
-    /// `may_ask_leader` for a read index.
+    /// `may_ask_leader` for a read index, unless it is a witness, which would never reach that index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
+        let is_witness = self.is_witness;
+        let is_witness = if planted(Bug::WitnessServesReads) { false } else { is_witness };
+        let may_ask_leader = may_ask_leader && !is_witness;
         if !self.may_ask_directly() || !self.leads() && !may_ask_leader {
             probe!(self.is_quiet(), "a read wakes a quiet group");
             self.wake_for_request();

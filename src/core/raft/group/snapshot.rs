@@ -12,7 +12,7 @@ pub enum SnapshotUse {
     Needed,
     /// All that it holds is here already.
     Useless,
-    /// It is of an earlier leader, or of a membership without this replica.
+    /// It is of an earlier leader, or of a membership without this replica; or this replica is a witness.
     Outdated,
 }
 
@@ -59,14 +59,17 @@ impl<M: Machine> Group<M> {
         if message.term < raft.term || self.leads() || !is_member {
             return SnapshotUse::Outdated;
         }
+        // An installation reads the old rows to remove them, and each start would resume it at the damaged page.
+        let needed =
+            if self.is_witness && self.machine.is_some() { SnapshotUse::Outdated } else { SnapshotUse::Needed };
         if self.stall.as_ref().is_some_and(|stall| stall.needs_snapshot) && self.is_covered_by(metadata.index) {
-            return SnapshotUse::Needed;
+            return needed;
         }
         let log = &raft.raft_log;
         if metadata.index <= log.committed || log.match_term(metadata.index, metadata.term) {
             return SnapshotUse::Useless;
         }
-        SnapshotUse::Needed
+        needed
     }
 
     /// Whether raft-rs waits for that replica to get a snapshot.

@@ -85,7 +85,7 @@ impl<M: Machine> Group<M> {
 
     fn has_more_than_reads(&self) -> bool {
         self.raft.has_ready()
-            || !self.committed.is_empty() && self.claim.is_none() && !self.is_stalled()
+            || !self.committed.is_empty() && self.claim.is_none() && !self.is_stalled() && !self.withholds_entries()
             || self.must_cut_log()
             || !self.proposals.queued.is_empty()
             || self.may_ask()
@@ -164,7 +164,9 @@ impl<M: Machine> Group<M> {
             }
         }
         self.add_committed(ready.take_committed_entries());
-        let entries = std::mem::take(&mut self.committed);
+        let is_withheld = self.withholds_entries();
+        probe!(is_withheld && !self.committed.is_empty(), "a witness leaves committed entries unapplied");
+        let entries = if is_withheld { Vec::new() } else { std::mem::take(&mut self.committed) };
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().forget_applied(applied_in_view);

@@ -1,8 +1,10 @@
 //! A *witness* votes and takes entries, but applies none, since that would meet a damaged page and end its node. So its
-//! shard keeps a majority while other replicas are rebuilt. It simply never learns what is committed.
+//! shard keeps a majority while other replicas are rebuilt. It serves no read and installs no snapshot either.
+//!
+//! It learns what is committed like any follower. So raft-rs lets it campaign only while its membership is the
+//! committed one; with an older one it could win beside the true leader.
 
 use super::*;
-use crate::probe::probe;
 
 /// Unapplied entries stay in memory. With more bytes than these a witness tries to apply them after all.
 const UNAPPLIED_BYTES_MAX: u64 = 256 << 20;
@@ -15,15 +17,15 @@ impl<M: Machine> Group<M> {
         self.is_witness = true;
     }
 
-    /// Takes the commit index out of a message to a witness.
-    #[cold]
-    pub(super) fn hide_commit(&mut self, message: &mut Message) {
-        use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
-        let is_answer = matches!(message.get_msg_type(), MsgAppendResponse | MsgHeartbeatResponse);
-        if !is_answer && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX {
-            probe!(message.commit > self.raft.raft.raft_log.committed, "a witness is not told what is committed");
-            (message.commit, message.commit_term) = (0, 0);
-        }
+    /// Whether this is a witness that leaves its committed entries unapplied. The source of a recovery has to try.
+    /// So has a leader, once a majority has its log: then another replica can be elected if this node ends.
+    #[inline]
+    pub(super) fn withholds_entries(&self) -> bool {
+        let is_witness = self.is_witness;
+        let is_witness =
+            if planted(Bug::WitnessServesReads) { is_witness && self.reads.len() == 0 } else { is_witness };
+        let must_try = || self.has_left || self.leads() && self.raft.raft.commit_to_current_term();
+        is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
     /// Whether a witness leaves this tick out. It counts up to the time after which it votes, and slowly from there.
