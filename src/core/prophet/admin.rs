@@ -1,10 +1,12 @@
 //! Commands of administrators. A command that makes no sense is refused with the reason and changes nothing. Otherwise
 //! it begins, and the administrator watches its effect.
 
-use super::{Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, operator::Kind, scheduler};
+use super::{
+    Command, Prophet, Ticket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::Kind, scheduler,
+};
 use crate::{
     health::Contact,
-    types::{KeyRange, Peer, PeerRole, ShardId, StoreId},
+    types::{Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, StoreState},
 };
 
@@ -199,7 +201,8 @@ impl Prophet {
         if peer.role == PeerRole::Voter && known.voters().count() == 1 {
             return Err(format!("the replica on {store} is the last voter of {shard}"));
         }
-        if peer.role == PeerRole::Voter && !self.leaves_a_majority(heartbeat, peer) {
+        // Voters that only lag do not refuse the command. Its order waits for them.
+        if !self.look().is_some_and(|cluster| cluster.keeps_majority(heartbeat, peer, Liveness::Lagging)) {
             return Err(format!("without the replica on {store}, too few voters of {shard} are in service"));
         }
         let draft = OperatorDraft {
@@ -207,17 +210,6 @@ impl Prophet {
             ..OperatorDraft::new(Kind::Admin, "an administrator asked for it")
         };
         self.start(shard, draft).map(|()| None)
-    }
-
-    /// Whether the shard keeps a healthy majority without `leaving`, by the reports of its leader and of the stores.
-    fn leaves_a_majority(&self, heartbeat: &ShardHeartbeat, leaving: &Peer) -> bool {
-        let shard = &heartbeat.route.shard;
-        let others: Vec<_> = shard.voters().filter(|peer| peer.replica != leaving.replica).collect();
-        let is_silent = |peer: &Peer| heartbeat.down.iter().any(|(replica, _)| *replica == peer.replica);
-        // A leader that was just elected reports no replica as silent, so the stores' own heartbeats count too.
-        let is_alive = |peer: &Peer| self.view.is_alive(peer.store, self.now);
-        let serves = |peer: &&&Peer| !is_silent(peer) && is_alive(peer) && !self.view.is_quarantined(shard.id, peer);
-        2 * others.iter().filter(serves).count() > others.len()
     }
 
     /// A store can be emptied only if enough others are left for every replica.
@@ -255,23 +247,7 @@ impl Prophet {
 
     fn check_removal(&self, store: StoreId) -> Result<(), String> {
         self.known_store(store)?;
-        let meta = self.meta().ok_or("Prophet has no data yet")?;
-        let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
-        let heard = self.view.load(store).replicas;
-        // The new half of a split may report later than the old one, and has replicas on the same stores.
-        let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
-        let may_hold_more = self.may_run(store) && !KeyRange::all().without(ranges).is_empty();
-        match known.max(heard) {
-            0 if may_hold_more => Err(format!("a new shard has not reported yet, and may have a replica on {store}")),
-            // An earlier leader may have added a voter there, and not have saved the shard's new members.
-            0 => match meta.shards().keys().find(|shard| !self.view.shards.contains_key(shard)) {
-                Some(shard) => {
-                    Err(format!("{shard} has no leader that Prophet knows of, and may have a replica on {store}"))
-                }
-                None => Ok(()),
-            },
-            held => Err(format!("{store} holds {held} replicas; drain it first")),
-        }
+        self.check_store_removal(store)
     }
 
     /// A new leader of Prophet waits for the first heartbeat of a store.

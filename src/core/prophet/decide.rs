@@ -7,6 +7,7 @@ use super::{
     Command, HEARTBEATS_PER_SAVE, Prophet, Waiting,
     checker::{OperatorDraft, Verdict, location, replicas},
     cluster::Cluster,
+    guard::Liveness,
     operator::{Kind, Operator},
     scheduler::{self, Scheduler},
 };
@@ -57,30 +58,38 @@ impl Prophet {
         if self.has_heard_enough() {
             self.check(shard);
         }
-        self.unsent.remove(&shard);
-        self.order(shard)
+        self.take_order(shard)
     }
 
-    /// The next order of the shard's operator. A voter on a store that is gone could cost the shard its majority, and
-    /// such an operator ends only at the next tick.
+    /// The order to send now. A withheld one stays unsent, since it may pass long before the shard's next heartbeat.
+    fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
+        let order = self.order(shard);
+        if order.is_none() && self.view.operators.get(shard).is_some() {
+            self.unsent.insert(shard);
+        } else {
+            self.unsent.remove(&shard);
+        }
+        order
+    }
+
+    /// The next order of the shard's operator, unless the guard withholds it.
     fn order(&self, shard: ShardId) -> Option<ShardOrder> {
         let operator = self.view.operators.get(shard)?;
-        let is_safe = operator.puts().is_none_or(|peer| !self.is_gone(peer.store)) && !self.weakens(shard, operator);
-        is_safe.then(|| operator.order(shard))
+        let order = operator.order(shard);
+        (self.may_order(&order) && !self.weakens(shard, operator)).then_some(order)
     }
 
-    /// Whether the next step of a move that nothing forces removes a voter, and keeps another one whose store is down.
+    /// Whether the next step of Prophet's own operator removes a voter that lives, and keeps one whose store is down.
     fn weakens(&self, shard: ShardId, operator: &Operator) -> bool {
-        let (Kind::BalanceShards | Kind::Location, ShardStep::Remove(leaving)) =
-            (operator.kind, operator.order(shard).step)
-        else {
-            return false;
-        };
-        let mut voters = self.view.shards.get(&shard).into_iter().flat_map(|heartbeat| heartbeat.route.shard.voters());
-        let is_down = |store| {
-            self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|known| known.state == StoreState::Down)
-        };
-        voters.any(|peer| peer.replica != leaving.replica && (is_down(peer.store) || self.is_gone(peer.store)))
+        let ShardStep::Remove(leaving) = operator.order(shard).step else { return false };
+        let (Some(cluster), Some(heartbeat)) = (self.look(), self.view.shards.get(&shard)) else { return false };
+        let is_down = |peer: &Peer| cluster.state(peer.store) == StoreState::Down || self.is_gone(peer.store);
+        let is_own = operator.kind != Kind::Admin;
+        let is_own = if planted(Bug::RemoveNeededVoter) { false } else { is_own };
+        is_own
+            && leaving.role == PeerRole::Voter
+            && cluster.liveness(heartbeat, &leaving) != Liveness::Dead
+            && heartbeat.route.shard.voters().any(is_down)
     }
 
     /// Lets the checkers look at a shard without an operator.
@@ -186,8 +195,7 @@ impl Prophet {
             leader.is_some_and(|leader| leader.store == store)
         };
         let fetched: Vec<_> = self.unsent.iter().copied().filter(leads).collect();
-        self.unsent.retain(|shard| fetched.binary_search(shard).is_err());
-        fetched.into_iter().filter_map(|shard| self.order(shard)).collect()
+        fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
     /// Ends operators that take too long, and starts those that balance the cluster.

@@ -47,7 +47,9 @@ impl Prophet {
         self.view.blocked.keys().filter_map(|shard| self.view.shards.get(shard)).find_map(|heartbeat| {
             let shard = &heartbeat.route.shard;
             let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
-            let has_place = has_learner || takers.iter().any(|store| shard.peer_on(*store).is_none());
+            // A surplus voter goes when the others have caught up, and needs no place either.
+            let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
+            let has_place = has_learner || has_surplus || takers.iter().any(|store| shard.peer_on(*store).is_none());
             if has_place && cluster.settings.repair_limit > 0 {
                 return None;
             }

@@ -9,6 +9,7 @@
 //!   that it took from there itself;
 //! - each order names the epoch on which it was decided, so that a late order or one of an old leader is void;
 //! - nothing is destroyed because Prophet does not know it;
+//! - every removal of a voter or a store passes the guard in `guard.rs`;
 //! - decisions follow the settings of the cluster and never the leader's own file;
 //! - the view starts empty with each leader, and nothing is moved before most stores have reported.
 
@@ -20,6 +21,7 @@ pub mod checker;
 pub mod cluster;
 mod conditions;
 mod decide;
+mod guard;
 mod health;
 mod invariants;
 mod io;

@@ -24,7 +24,7 @@ impl Prophet {
         let Some(member) = self.meta().and_then(|meta| meta.member(id)).cloned() else {
             return Some(ProphetReply::Refused(format!("Prophet has no member {}", id.0)));
         };
-        if !self.has_majority_without(id) {
+        if !self.group.may_remove(id) {
             let why =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
             let is_acquainted = self.now.since(self.view.since) > self.election_timeout() * ACQUAINTED_AFTER;
@@ -46,7 +46,7 @@ impl Prophet {
     pub(super) fn replace(&mut self, known: &MemberInfo) -> JoinReply {
         let silent = self.group.status().silent;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
-        if silence < self.election_timeout() * LOST_AFTER || !self.has_majority_without(known.id) {
+        if silence < self.election_timeout() * LOST_AFTER || !self.group.may_remove(known.id) {
             return JoinReply::Later(format!(
                 "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
                  its place only once it is silent",
@@ -87,13 +87,6 @@ impl Prophet {
             Outcome::Refused(why) => ProphetReply::Later(why.to_string()),
             Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
         }
-    }
-
-    /// Whether most of the other voters have answered this leader and are close to its log.
-    fn has_majority_without(&self, leaving: ReplicaId) -> bool {
-        let caught_up = self.group.status().caught_up;
-        let others: Vec<_> = self.group.voters().into_iter().filter(|voter| *voter != leaving).collect();
-        2 * others.iter().filter(|voter| caught_up.contains(voter)).count() > others.len()
     }
 
     fn election_timeout(&self) -> Duration {

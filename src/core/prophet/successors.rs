@@ -36,17 +36,11 @@ impl Prophet {
     /// Declares `old` Down, and removes it once it is empty.
     pub(super) fn retire(&mut self, old: StoreId, new: StoreId) {
         let Some(meta) = self.meta() else { return };
-        // A leader that lacks the heartbeat of a shard may not know of a replica there.
-        let is_empty = self.view.load(old).replicas == 0
-            && self.contact(old) != Contact::Answers
-            && self.search.is_none()
-            && meta
-                .shards()
-                .values()
-                .all(|shard| shard.peer_on(old).is_none() && self.view.shards.contains_key(&shard.id));
+        let may_go =
+            || self.contact(old) != Contact::Answers && self.search.is_none() && self.check_store_removal(old).is_ok();
         let state = match meta.stores()[&old].state {
             StoreState::Up => StoreState::Down,
-            _ if is_empty => StoreState::Removed,
+            _ if may_go() => StoreState::Removed,
             _ => return,
         };
         if self.propose(Waiting::NoRequest, &Command::SetStoreState { store: old, state }) {

@@ -8,6 +8,7 @@
 //! - a message that depends on a write leaves after that write is durable. Only a leader's appends leave before (Raft
 //!   thesis 10.2.1). Applied data need no sync of their own: the log has them;
 //! - data, applied index, membership and rolling hash of a group change in one batch;
+//! - a leader proposes the removal of a voter only while most of the others are live;
 //! - each proposal and read gets a result, at the latest when role or term changes;
 //! - a group starts from a truncated log and a durable membership. So a new replica starts from a snapshot, and never
 //!   replays a membership that it does not know.
@@ -22,6 +23,7 @@ use std::{fmt::Debug, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
+pub(crate) use group::keeps_live_majority;
 pub use group::{Group, GroupReady, Outgoing, SnapshotUse, Status};
 pub use log::unapplied;
 pub use row::GroupRow;
@@ -185,6 +187,9 @@ pub enum Refused {
     /// One command is larger than `max-entry-bytes`.
     #[error("larger than max-entry-bytes")]
     TooLarge,
+    /// Without this voter, too few of the others are live.
+    #[error("the group needs that voter for a live majority")]
+    NeededVoter,
 }
 
 /// The settings of all groups of a node.

@@ -257,6 +257,7 @@ fn planted_bugs_fail_these_tests() {
             "idle_neighbours_are_merged_in_pairs_and_first_borders_stay" => {
                 idle_neighbours_are_merged_in_pairs_and_first_borders_stay
             }
+            _ if removals::PLANTED.iter().any(|(planted, test, _)| (*planted, *test) == (bug, name)) => continue,
             _ => panic!("{}: there is no test {name}", bug.name()),
         };
         plant(Some(bug));

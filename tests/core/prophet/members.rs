@@ -173,7 +173,7 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
 
 /// Seen to fail when the leader does not count the remaining members.
 #[test]
-fn a_member_is_removed_only_where_the_others_are_a_quorum() {
+pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     let mut group = Group::of_three();
     let (first, second, third) = (group.id("first"), group.id("second"), group.id("third"));
     group.members.remove("second:1");
@@ -187,6 +187,37 @@ fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     group.run(1);
     assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed), "a live member is notified");
     let ProphetReply::Refused(_) = group.remove(first) else { panic!("the last member was removed") };
+}
+
+/// A node exits when its store is removed, and its member stays a voter.
+#[test]
+pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
+    let mut group = Group::of_three();
+    let ask = |group: &mut Group, node, request: ProphetRequest| match group.ask(|ticket| Input::Request {
+        ticket,
+        node: NodeToken(node),
+        request: request.clone(),
+    }) {
+        Send::Reply { reply, .. } => reply,
+        other => panic!("{other:?}"),
+    };
+    let [first, second, third] =
+        [1, 2, 3].map(|node| match ask(&mut group, node, ProphetRequest::Register(store(0, node, 1))) {
+            ProphetReply::Registered { store, .. } => store,
+            other => panic!("{other:?}"),
+        });
+    group.members.remove("second:1");
+    group.run(40);
+    let leader = group.leader();
+    let shards = leader.heartbeat(first, 1, 1).unwrap().create;
+    for (store, node) in [(second, 2), (third, 3)] {
+        leader.heartbeat(store, node, 1).unwrap();
+    }
+    shards.iter().for_each(|shard| drop(leader.shard_heartbeat(shard, &[])));
+    let reply = ask(&mut group, 1, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
+    assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("needs its member third")), "{reply:?}");
+    let reply = ask(&mut group, 1, ProphetRequest::Admin(AdminRequest::RemoveStore(second)));
+    assert_eq!(reply, ProphetReply::Accepted, "the member on that node is dead already");
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod borders;
 mod garbled;
 mod members;
 mod recovery;
+mod removals;
 mod users;
 mod version;
 
@@ -172,6 +173,15 @@ impl Member {
         }
     }
 
+    /// A heartbeat with a new learner, and the next request for orders. A promotion waits until the learner is saved.
+    fn report_learner(&mut self, shard: &Shard, caught_up: &[ReplicaId]) -> Vec<ShardOrder> {
+        assert_eq!(self.shard_heartbeat(shard, caught_up), []);
+        match self.ask(1, ProphetRequest::ShardHeartbeats { store: shard.peers[0].store, heartbeats: vec![] }) {
+            ProphetReply::Shards { orders, .. } => orders.into_iter().filter(|order| order.shard == shard.id).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
     fn join(&mut self, member: MemberInfo) -> Option<JoinReply> {
         let request = JoinRequest { member, build: ClusterVersion::BUILD };
         self.prophet.step(self.now, Input::Join { ticket: Ticket(0), request });
@@ -250,7 +260,7 @@ fn a_shard_is_brought_to_its_replicas_one_step_at_a_time() {
     assert_eq!(put(&prophet.shard_heartbeat(&shard, &[own])), learner, "repeated until it shows");
     shard.peers.push(learner);
     shard.epoch.conf_ver += 1;
-    let orders = prophet.shard_heartbeat(&shard, &[own]);
+    let orders = prophet.report_learner(&shard, &[own]);
     assert_eq!(put(&orders), Peer { role: PeerRole::Voter, ..learner }, "its leader waits until it has caught up");
     assert_eq!(orders[0].conf_ver, shard.epoch.conf_ver);
     // A heartbeat from before the change orders nothing and is not believed.
@@ -270,7 +280,7 @@ fn an_operator_ends_when_the_membership_changes_otherwise() {
     let stranger = Peer { replica: ReplicaId(9999), ..learner };
     shard.peers.push(stranger);
     shard.epoch.conf_ver += 1;
-    let next = put(&prophet.shard_heartbeat(&shard, &[own, stranger.replica]));
+    let next = put(&prophet.report_learner(&shard, &[own, stranger.replica]));
     assert_eq!(next, Peer { role: PeerRole::Voter, ..stranger }, "the learner that is there is made use of");
     let ProphetReply::Operators { recent, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
     assert!(recent[0].outcome.contains("the membership changed otherwise"), "{recent:?}");
@@ -528,7 +538,7 @@ fn an_operator_ends_when_its_new_replica_is_silent() {
     let learner = put(&prophet.shard_heartbeat(&left, &[]));
     left.peers.push(learner);
     left.epoch.conf_ver += 1;
-    assert_eq!(put(&prophet.shard_heartbeat(&left, &[])).role, PeerRole::Voter, "it is promoted when it has caught up");
+    assert_eq!(put(&prophet.report_learner(&left, &[])).role, PeerRole::Voter, "it is promoted when it has caught up");
     // Its store is in use, and does not answer.
     let route = ShardRoute { leader: left.peers.first().copied(), shard: left.clone(), term: 6 };
     let silent =

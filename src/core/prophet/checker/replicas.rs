@@ -2,20 +2,24 @@
 //!
 //! 1. A learner without an operator is promoted if a voter is missing. It is removed if none is, or if its store is
 //!    lost: it carries nothing yet, so it is not waited for like a voter.
-//! 2. A surplus replica is removed: one in trouble or behind first, else the nearest to its peers on the fullest store.
+//! 2. A surplus replica is removed: a dead one first, then one in trouble or behind, else the nearest to its peers on
+//!    the fullest store. It is never one that the shard needs for a live majority.
 //! 3. A missing voter is added.
-//! 4. A voter in trouble is replaced. (Its store is Down, drained or removed, or the replica is quarantined or silent
-//!    for `max-peer-down-time`.) The new one votes before the old one goes. If no store can take the new one, nothing
-//!    is done.
+//! 4. A voter in trouble is replaced, a dead one first. (Its store is Down, drained or removed, or the replica is
+//!    quarantined or silent for `max-peer-down-time`.) The new one votes before the old one goes. If no store can take
+//!    the new one, nothing is done.
 //! 5. A quarantined voter on a working store is the exception: if every other store has a replica already, it goes
 //!    first, and the same store gets the new one. It votes no more, so nothing is lost if the others are healthy and a
 //!    majority.
 
+use std::cmp::{Ordering, Reverse};
+
 use super::{OperatorDraft, Verdict};
 use crate::{
+    planted::{Bug, planted},
     probe::probe,
-    prophet::{cluster::Cluster, operator::Kind},
-    types::{Peer, PeerRole, Shard},
+    prophet::{cluster::Cluster, guard::Liveness, operator::Kind},
+    types::{Peer, PeerRole},
     wire::ShardHeartbeat,
 };
 
@@ -24,24 +28,54 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     let shard = &heartbeat.route.shard;
     let wanted = cluster.settings.max_replicas;
     let voters = shard.voters().count();
-    let lost = |peer: &&Peer| cluster.trouble(heartbeat, peer).is_some();
     if let Some(learner) = shard.peers.iter().find(|peer| peer.role == PeerRole::Learner) {
         return left_over(cluster, heartbeat, learner, voters < wanted);
     }
     if voters > wanted {
         probe!("Prophet finds a shard with a voter too many");
-        let lagging = || shard.voters().find(|peer| !heartbeat.caught_up.contains(&peer.replica));
-        let surplus = shard.voters().find(lost).or_else(lagging).or_else(|| least_useful(cluster, heartbeat));
-        return surplus.map_or(Verdict::Fine, |peer| {
-            let reason = format!("{voters} voters, {wanted} are wanted");
-            Verdict::Do(OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Repair, reason) })
-        });
+        return remove_surplus(cluster, heartbeat, format!("{voters} voters, {wanted} are wanted"));
     }
     if voters < wanted {
         let why = format!("{voters} of {wanted} voters");
         return add(cluster, heartbeat, OperatorDraft::new(Kind::Repair, why));
     }
-    shard.voters().find(lost).map_or(Verdict::Fine, |peer| replace(cluster, heartbeat, peer))
+    let lost = shard.voters().filter(|peer| cluster.trouble(heartbeat, peer).is_some());
+    let first = lost.min_by_key(|peer| Reverse(urgency(cluster, heartbeat, peer)));
+    first.map_or(Verdict::Fine, |peer| replace(cluster, heartbeat, peer))
+}
+
+/// The reasons for a voter to go before the others, from weakest to strongest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    None,
+    Behind,
+    Drained,
+    /// It is dead, but not for so long that it would be replaced.
+    Silent,
+    Lost,
+}
+
+fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgency {
+    let is_dead = cluster.liveness(heartbeat, peer) == Liveness::Dead;
+    let is_dead = if planted(Bug::RemoveNeededVoter) { false } else { is_dead };
+    match (is_dead, cluster.trouble(heartbeat, peer)) {
+        (true, Some(_)) => Urgency::Lost,
+        (true, None) => Urgency::Silent,
+        (false, Some(_)) => Urgency::Drained,
+        (false, None) if !heartbeat.caught_up.contains(&peer.replica) => Urgency::Behind,
+        (false, None) => Urgency::None,
+    }
+}
+
+fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> Verdict {
+    let spare = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
+    let by_urgency = |a: &Peer, b: &Peer| urgency(cluster, heartbeat, b).cmp(&urgency(cluster, heartbeat, a));
+    match spare.min_by(|a, b| by_urgency(a, b).then_with(|| by_use(cluster, heartbeat, a, b))) {
+        Some(peer) => {
+            Verdict::Do(OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Repair, reason) })
+        }
+        None => Verdict::Blocked(format!("{reason}; too few are in service to remove one")),
+    }
 }
 
 fn left_over(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> Verdict {
@@ -99,17 +133,13 @@ fn can_spare(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer) -> bool 
     others.iter().all(is_healthy) && 2 * others.len() > shard.voters().count()
 }
 
-/// The voter that can go at the least cost: near to its peers, on a full store, not the leader.
-fn least_useful<'a>(cluster: &Cluster, heartbeat: &'a ShardHeartbeat) -> Option<&'a Peer> {
-    let shard: &Shard = &heartbeat.route.shard;
-    let others = |peer: &Peer| {
-        let replica = peer.replica;
-        shard.peers.iter().filter(move |other| other.replica != replica).map(|other| other.store)
+/// Orders voters by the cost of their removal. The first is near to its peers, on a full store, and not the leader.
+fn by_use(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
+    let isolation = |peer: &Peer| {
+        let others = heartbeat.route.shard.peers.iter().filter(|other| other.replica != peer.replica);
+        cluster.isolation(peer.store, others.map(|other| other.store))
     };
     let leads = |peer: &Peer| heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica);
-    shard.voters().min_by(|a, b| {
-        let isolation = |peer: &Peer| cluster.isolation(peer.store, others(peer));
-        let fuller = cluster.score(b.store).total_cmp(&cluster.score(a.store));
-        isolation(a).cmp(&isolation(b)).then(fuller).then(leads(a).cmp(&leads(b))).then(b.replica.cmp(&a.replica))
-    })
+    let fuller = cluster.score(b.store).total_cmp(&cluster.score(a.store));
+    isolation(a).cmp(&isolation(b)).then(fuller).then(leads(a).cmp(&leads(b))).then(b.replica.cmp(&a.replica))
 }

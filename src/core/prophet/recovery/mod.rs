@@ -77,7 +77,7 @@ impl Prophet {
         }
         // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
-            if !self.holds_replicas(store) {
+            if self.check_store_removal(store).is_ok() {
                 self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
             }
         }

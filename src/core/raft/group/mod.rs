@@ -11,6 +11,7 @@ mod hashes;
 mod invariants;
 mod leadership;
 mod loss;
+mod majority;
 mod messages;
 mod quiet;
 mod rounds;
@@ -19,6 +20,7 @@ mod stall;
 mod turn;
 mod witness;
 
+pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
 use self::{

@@ -46,6 +46,7 @@ impl<M: Machine> Group<M> {
             MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
             MemberChange::Remove(replica) if replica == self.row.replica => return Err(Refused::IsLeader),
+            MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::NeededVoter),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
         let change_type = if planted(Bug::PhantomVoter) {

@@ -270,7 +270,9 @@ fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
     match refused {
         Refused::NotLeader => Refusal::NotLeader(Box::new(here)),
         Refused::Overloaded => Refusal::Overloaded(refused.to_string()),
-        Refused::Transferring | Refused::ChangePending | Refused::IsLeader => Refusal::Unavailable(refused.to_string()),
+        Refused::Transferring | Refused::ChangePending | Refused::IsLeader | Refused::NeededVoter => {
+            Refusal::Unavailable(refused.to_string())
+        }
         Refused::TooLarge => Refusal::Invalid(format!("the request is {refused}")),
     }
 }
