@@ -114,7 +114,14 @@ impl Prophet {
         if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, and takes no more")));
         }
-        let (info, cuts) = (StoreInfo { state: StoreState::Up, ..info }, self.config.initial_split_keys.clone());
+        let Some(state) = self.first_state(&info) else {
+            // The node asks again.
+            return Some(ProphetReply::NotLeader(self.leader_rpc()));
+        };
+        if state == StoreState::Draining {
+            self.decide(format!("{} returns with a new data folder, and stays drained", info.name));
+        }
+        let (info, cuts) = (StoreInfo { state, ..info }, self.config.initial_split_keys.clone());
         let taken = self.propose(Waiting::Register(ticket), &Command::Register { info, cuts });
         (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
     }

@@ -2,12 +2,15 @@
 //! old store is Down at once, so that its replicas are rebuilt, and is removed when it is empty.
 //!
 //! It is not given up: its folder may only have been missing, and a shard that has no majority without it waits for it.
+//!
+//! A drain is meant for the node, whose disk may be failing. So the successor of a drained store is drained too.
 
 use std::collections::BTreeMap;
 
 use super::{Command, HeardStore, Prophet, Waiting};
 use crate::{
     health::Contact,
+    planted::{Bug, planted},
     probe::probe,
     types::StoreId,
     wire::{StoreInfo, StoreState},
@@ -31,6 +34,24 @@ impl Prophet {
             (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
+    }
+
+    /// The state with which `new` is registered. `None` while a drain of its predecessor may be in the log and not
+    /// applied. The state is part of the registration, so no replica comes to the store before it.
+    pub(super) fn first_state(&self, new: &StoreInfo) -> Option<StoreState> {
+        let stores = self.meta()?.stores().values();
+        let earlier = stores.filter(|old| !old.state.is_gone() && old.seat() == new.seat());
+        let successors = self.successors();
+        // The administrator's last word was for the store that ran last.
+        let Some(old) = earlier.max_by_key(|old| (!successors.contains_key(&old.id), old.id)) else {
+            return Some(StoreState::Up);
+        };
+        if !self.group.has_applied_own_term() || self.waiting.values().any(|other| matches!(other, Waiting::Admin(_))) {
+            return None;
+        }
+        let is_drained = old.state == StoreState::Draining;
+        let is_drained = if planted(Bug::RefillEndsDrain) { false } else { is_drained };
+        Some(if is_drained { StoreState::Draining } else { StoreState::Up })
     }
 
     /// Declares `old` Down, and removes it once it is empty.

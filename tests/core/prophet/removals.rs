@@ -268,6 +268,43 @@ fn a_learner_is_promoted_only_when_every_leader_of_prophet_knows_it() {
     assert!(cluster.is_removal_refused(3, "holds 1 replicas"));
 }
 
+#[test]
+fn a_drain_outlasts_a_refill() {
+    let mut cluster = Cluster::new(4);
+    cluster.drain(1);
+    let second = cluster.refill(1, 21);
+    assert_eq!(state(&mut cluster.prophet, second), StoreState::Draining);
+    cluster.obey_all();
+    assert_eq!(cluster.voters(), [0, 2, 3]);
+    let third = cluster.refill(1, 22);
+    assert_eq!(state(&mut cluster.prophet, third), StoreState::Draining, "also a second refill");
+
+    // The first store is still being drained, since the other shard has a replica there.
+    assert_eq!(cluster.admin(AdminRequest::Undrain(third)), ProphetReply::Accepted);
+    let fourth = cluster.refill(1, 23);
+    assert_eq!((cluster.state(1), state(&mut cluster.prophet, fourth)), (StoreState::Draining, StoreState::Up));
+}
+
+#[test]
+fn a_drain_ends_with_the_removal_of_its_store() {
+    let mut cluster = Cluster::new(4);
+    cluster.drain(3);
+    assert_eq!(cluster.admin(AdminRequest::RemoveStore(cluster.stores[3])), ProphetReply::Accepted);
+    let successor = cluster.refill(3, 41);
+    assert_eq!(state(&mut cluster.prophet, successor), StoreState::Up);
+}
+
+#[test]
+fn a_successor_waits_for_a_drain_that_is_being_decided() {
+    let mut cluster = Cluster::new(4);
+    let (now, request) = (cluster.prophet.now, ProphetRequest::Admin(AdminRequest::Drain(cluster.stores[1])));
+    cluster.prophet.prophet.step(now, Input::Request { ticket: Ticket(0), node: NodeToken(1), request });
+    let info = StoreInfo { node: NodeToken(21), ..store(0, node(1), 1) };
+    assert!(matches!(cluster.prophet.ask(21, ProphetRequest::Register(info)), ProphetReply::NotLeader(_)));
+    let successor = cluster.refill(1, 21);
+    assert_eq!(state(&mut cluster.prophet, successor), StoreState::Draining);
+}
+
 macro_rules! tests_of_bugs {
     ($($bug:ident: $test:ident,)*) => { &[$((Bug::$bug, stringify!($test), $test),)*] };
 }
@@ -283,6 +320,8 @@ pub(super) const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
     RemoveNeededStore: no_store_is_removed_while_the_new_half_of_a_split_is_unknown,
     RemoveNeededStore: a_learner_is_promoted_only_when_every_leader_of_prophet_knows_it,
     RemoveNeededStore: a_store_stays_while_prophet_needs_the_member_on_its_node,
+    RefillEndsDrain: a_drain_outlasts_a_refill,
+    RefillEndsDrain: a_successor_waits_for_a_drain_that_is_being_decided,
 ];
 
 #[test]
