@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Rng, ShardId, StoreId};
+use matrixkv::{
+    api::cluster::{StoreState, Stores},
+    types::{Rng, ShardId, StoreId},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node};
@@ -259,10 +262,19 @@ impl FaultType for Drain {
     }
 }
 
+/// Ends the drain of `store`, and of each store that has inherited it because its node came back with a new folder.
 async fn undrain(world: impl Cluster, store: u64) {
+    let mut next = Some(store);
+    while let Some(store) = next {
+        undrain_store(&world, store).await;
+        next = drained_successor(&world, store).await;
+    }
+}
+
+async fn undrain_store(world: &impl Cluster, store: u64) {
     let body = format!("{{\"command\":\"undrain\",\"store\":{store}}}");
     for number in 0.. {
-        if let Some(node) = running_node(&world, number)
+        if let Some(node) = running_node(world, number)
             && let Ok(answer) = world.ask(node, "POST", "/operators", body.clone()).await
         {
             // Another administrator may have removed the store meanwhile.
@@ -270,6 +282,23 @@ async fn undrain(world: impl Cluster, store: u64) {
                 return;
             }
         }
+        world.sleep(AGAIN).await;
+    }
+}
+
+/// A later store of the same node that is being drained, by a fresh answer of Prophet.
+async fn drained_successor(world: &impl Cluster, store: u64) -> Option<u64> {
+    let mut number = 0;
+    loop {
+        if let Some(node) = running_node(world, number)
+            && let Ok(body) = probe::get(world, node, "/stores").await
+            && let Ok(Stores { fresh: true, stores, .. }) = serde_json::from_str(&body)
+        {
+            let name = &stores.iter().find(|old| old.store_id == store)?.name;
+            let mut later = stores.iter().filter(|new| new.name == *name && new.store_id > store);
+            return later.find(|new| new.state == StoreState::Draining).map(|new| new.store_id);
+        }
+        number += 1;
         world.sleep(AGAIN).await;
     }
 }
