@@ -263,7 +263,9 @@ fn print_preview(preview: &Recovery) {
     let left: Vec<_> = preview.left.iter().map(|store| store.name.as_str()).collect();
     print_line!("the nodes that are left: {}", left.join(", "));
     preview.silent.iter().for_each(|store| print_silent(&store.name));
-    Toll::of_preview(preview).print_line();
+    let toll = Toll::of_preview(preview);
+    toll.print_line();
+    print_files_aside(preview, &toll);
     for shard in unsettled(preview) {
         print_line!("the keys {} fare better if a replica catches up first", span(&shard.start, &shard.end));
     }
@@ -275,6 +277,21 @@ fn print_preview(preview: &Recovery) {
             print_line!("they know no users, so no request will need a token");
         }
     }
+}
+
+/// Says what can be rescued from the files that the lost stores have left behind.
+fn print_files_aside(preview: &Recovery, toll: &Toll) {
+    if preview.files_aside.is_empty() || toll.recovered.is_empty() {
+        return;
+    }
+    let names: BTreeSet<_> = preview.files_aside.iter().map(|store| store.name.as_str()).collect();
+    print_line!("these nodes have files that they set aside as damaged: {}", Vec::from_iter(names).join(", "));
+    toll.recovered.iter().for_each(|(start, end)| {
+        print_line!("  they may have the only copy of acknowledged writes to the keys {}", span(start, end));
+    });
+    print_line!("  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery");
+    print_line!("  otherwise `matrixkv inspect DIR/damaged-N.store.redb --rows` rescues the rows that can be read");
+    print_line!("  the files stay until you remove them");
 }
 
 /// Whether most of Prophet's members are on other nodes.

@@ -13,6 +13,10 @@ pub struct Recovery {
     pub silent: Vec<NamedStore>,
     /// The stores that are named as lost and have answered. They cannot be given up.
     pub running: Vec<NamedStore>,
+    /// The stores that are named as lost, and whose nodes have set files aside as damaged. These files may have writes
+    /// that the recovery loses.
+    #[serde(default)]
+    pub files_aside: Vec<NamedStore>,
     /// All keys, ascending.
     pub shards: Vec<Outlook>,
     /// Whether most members of Prophet are left.

@@ -19,7 +19,9 @@ use crate::{
 };
 
 impl From<Preview> for Recovery {
-    fn from(Preview { left, silent, running, shards, unsettled, keeps_prophet, users }: Preview) -> Recovery {
+    fn from(
+        Preview { left, silent, running, files_aside, shards, unsettled, keeps_prophet, users }: Preview,
+    ) -> Recovery {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
         };
@@ -35,6 +37,7 @@ impl From<Preview> for Recovery {
             left: stores(left),
             silent: stores(silent),
             running: stores(running),
+            files_aside: stores(files_aside),
             shards: shards.collect(),
             prophet_keeps_majority: keeps_prophet,
             users,

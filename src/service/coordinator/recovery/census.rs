@@ -14,6 +14,8 @@ pub(super) struct Census {
     pub knowledge: Knowledge,
     /// The replicas with data, for each store that has answered.
     pub replicas: BTreeMap<StoreId, Vec<Shard>>,
+    /// The stores that have not answered, and at whose address a node runs that has set files aside.
+    pub files_aside: BTreeSet<StoreId>,
     /// The reason why a member may not have heard of all stores yet.
     too_early: Option<String>,
 }

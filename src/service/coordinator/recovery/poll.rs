@@ -10,12 +10,14 @@ use crate::{
     client::Failure,
     env::{Channel, Env},
     router::{AddressBook, Router},
-    types::{ClusterVersion, ShardId},
-    wire::{ProphetRequest, Request},
+    types::{ClusterVersion, ShardId, StoreId},
+    wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
 };
 
 /// The time for a node to answer. All that are known are asked at once.
 const PATIENCE: Duration = Duration::from_millis(1500);
+/// The time for a node that has answered before, if it runs at all.
+const BRIEFLY: Duration = Duration::from_millis(500);
 
 /// Whether all builds know the requests of a census. This node may have missed the last step to that version, but
 /// not the one before, in which the folders get it.
@@ -58,9 +60,26 @@ pub(super) fn ask_stores<'a, E: Env>(
         let answers = join_all(stores.map(async |store| {
             (store.id, router.rpc().call(Channel::Client, &store.client_address, Request::Checkup, PATIENCE).await)
         }));
-        let answers = answers.await;
+        let (answers, files_aside) = join(answers, ask_for_files_aside(router, census)).await;
+        census.files_aside = files_aside;
         census.add_checkups(answers)
     })
+}
+
+/// See [`Census::files_aside`].
+async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTreeSet<StoreId> {
+    let may_ask = census.knowledge.version >= ClusterVersion::REPAIRS;
+    let is_missing =
+        |store: &&StoreInfo| store.state != StoreState::Removed && !census.replicas.contains_key(&store.id);
+    let answers = census.knowledge.stores.iter().filter(is_missing).filter(|_| may_ask).map(async |store| match router
+        .rpc()
+        .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::Report), BRIEFLY)
+        .await
+    {
+        Ok(Response::Disk(DiskReply::Report(report))) if report.has_files_aside => Some(store.id),
+        _ => None,
+    });
+    join_all(answers).await.into_iter().flatten().collect()
 }
 
 async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) {

@@ -19,6 +19,8 @@ pub struct Preview {
     pub silent: Vec<StoreInfo>,
     /// The stores that are named as lost and have answered. They cannot be given up.
     pub running: Vec<StoreInfo>,
+    /// The stores that are named as lost, and whose nodes have set files aside.
+    pub files_aside: Vec<StoreInfo>,
     /// All keys, ascending, with their shard if a node knows it.
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
     /// The keys among them whose fate may get better, because a replica that lacks their rows may catch up. Ascending.
@@ -40,6 +42,8 @@ impl Preview {
             .filter(|store| !store.state.is_gone() && !is_named(store))
             .cloned()
             .partition(|store| census.replicas.contains_key(&store.id));
+        let has_files = |store: &&StoreInfo| is_named(store) && census.files_aside.contains(&store.id);
+        let files_aside = stores.iter().filter(has_files).cloned().collect();
         let running = stores.iter().filter(|store| is_named(store) && census.replicas.contains_key(&store.id));
         let running = running.cloned().collect();
         let is_left = |member: &&MemberInfo| left.iter().chain(&silent).any(|store| store.node == member.node);
@@ -58,7 +62,7 @@ impl Preview {
         let unsettled = shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
         let users = census.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
-        Preview { left, silent, running, shards, unsettled, keeps_prophet, users }
+        Preview { left, silent, running, files_aside, shards, unsettled, keeps_prophet, users }
     }
 }
 
