@@ -6,7 +6,7 @@ use clap::{CommandFactory, Parser};
 use matrixkv::cli::{
     Cli, Command, ConfigCommand, cert, config, ctl, demo, inspect,
     log::{Format, Log},
-    serve,
+    serve, take_back,
 };
 
 /// glibc's allocator took a seventh of a node's CPU under load.
@@ -42,6 +42,7 @@ fn main() -> ExitCode {
         }
         Some(Command::Cert(args)) => cert::cert(args),
         Some(Command::Inspect(args)) => inspect::inspect(&args),
+        Some(Command::TakeBack(args)) => take_back::take_back(args),
         Some(Command::Completions { shell }) => {
             clap_complete::generate(shell, &mut Cli::command(), "matrixkv", &mut std::io::stdout());
             ExitCode::SUCCESS

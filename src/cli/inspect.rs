@@ -14,7 +14,7 @@ use super::out::escape;
 use crate::{
     engine::{Engine, EngineError, Salvage, View},
     env::{
-        DAMAGED, Disk, Env,
+        Disk, Env,
         real::{ReadOnlyDisk, RealEnv},
     },
     http::rows::FIRST_LINE,
@@ -87,10 +87,10 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     })?;
     let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
     let mut engine = match Engine::open(&disk, &path) {
-        Err(EngineError::Disk(why)) if why.contains(DAMAGED) && prints_rows => {
+        Err(EngineError::BadFile(..)) if prints_rows => {
             return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
         }
-        Err(EngineError::Disk(why)) if why.contains(DAMAGED) => {
+        Err(EngineError::BadFile(_, why)) => {
             return Err(format!("{} cannot be opened: {why}; --rows prints what can be read", path.display()));
         }
         opened => opened.map_err(|error| error.to_string())?,

@@ -21,6 +21,7 @@ mod own_node;
 mod preflight;
 mod run_as;
 pub mod serve;
+pub mod take_back;
 mod values;
 mod volatile;
 
@@ -112,6 +113,8 @@ pub enum Command {
     Ctl(ctl::CtlArgs),
     /// Say what a stopped node's data folder holds, and whether it adds up
     Inspect(inspect::InspectArgs),
+    /// Use the files again that a stopped node has set aside as damaged, if they are sound after all
+    TakeBack(take_back::TakeBackArgs),
     /// Make certificates, with which all ports speak TLS
     Cert(cert::CertArgs),
     /// Print a script that completes commands in a shell, as in `matrixkv completions bash`

@@ -6,8 +6,12 @@
 use std::pin::Pin;
 
 use matrixkv_service::{
-    env::{Signal, real::RealEnv},
-    node::{self, NodeError, NodeOptions},
+    config::Config,
+    env::{
+        Env, Signal,
+        real::{ReadOnlyDisk, RealEnv},
+    },
+    node::{self, NodeError, NodeOptions, TakenBack},
 };
 
 /// Runs a node until it stops. The future is boxed, or it would be compiled where it is awaited.
@@ -18,4 +22,15 @@ pub fn run_node(
     stop: Signal,
 ) -> Pin<Box<dyn Future<Output = Result<(), NodeError>>>> {
     Box::pin(node::run(env, options, stop))
+}
+
+/// See [`node::take_back`].
+#[doc(hidden)]
+#[inline(never)]
+pub fn take_back(
+    env: RealEnv,
+    config: Config,
+    stopped: Vec<String>,
+) -> Pin<Box<dyn Future<Output = Result<TakenBack, String>>>> {
+    Box::pin(async move { node::take_back(&env, &ReadOnlyDisk::new(env.disk().clone()), &config, &stopped).await })
 }

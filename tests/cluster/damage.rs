@@ -12,6 +12,7 @@ use matrixkv::types::Rng;
 
 use crate::{
     members::three_with,
+    read_errors::wait_for_contacts,
     support::{Folder, Node, asked, ctl, done, single, within},
 };
 
@@ -22,7 +23,7 @@ pub fn key(number: usize) -> String {
     format!("key-{number:04}")
 }
 
-fn value(number: usize) -> String {
+pub fn value(number: usize) -> String {
     format!("<value {number}>{}", ".".repeat(4000))
 }
 
@@ -53,7 +54,7 @@ fn append(node: &Node, number: usize) -> u16 {
     node.request("POST", "/txn", body.as_bytes()).status
 }
 
-fn is_healthy(node: &Node) -> bool {
+pub fn is_healthy(node: &Node) -> bool {
     ctl(node, &["status"]).0 == 0
 }
 
@@ -154,7 +155,7 @@ fn a_node_with_a_damaged_journal_is_refilled_without_a_supervisor() {
     let mut nodes = three_with(&folder, SMALL_JOURNAL);
     within("the cluster is healthy", || is_healthy(&nodes[0]));
     fill(&nodes[0], 100);
-    within("the node knows its peers", || nodes[0].plan.data().join("store.peers").exists());
+    wait_for_contacts(&nodes[0]);
     let plan = nodes.remove(0).kill();
     fs::OpenOptions::new().write(true).open(plan.data().join("store.journal")).unwrap().write_all_at(b"?", 9).unwrap();
     let mut node = plan.start();
@@ -170,7 +171,7 @@ fn the_last_sound_copy_of_a_value_is_found_in_files_that_were_set_aside() {
     let mut nodes = three_with(&folder, SMALL_JOURNAL);
     within("the cluster is healthy", || is_healthy(&nodes[0]));
     fill(&nodes[0], 400);
-    within("the node knows its peers", || nodes[2].plan.data().join("store.peers").exists());
+    wait_for_contacts(&nodes[2]);
     // The search has to get past this one.
     damage_value(&nodes[2], 0);
     let plan = nodes.pop().unwrap().kill();

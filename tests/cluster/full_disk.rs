@@ -1,11 +1,18 @@
 //! A real disk that is full: one in memory, which root may mount.
 
-use std::{fs, io::Write, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
+use std::{
+    fs,
+    io::Write,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::PathBuf,
+    process::Command,
+};
 
 use matrixkv::client::{Client, Step, Txn};
 
+use crate::damage::{SMALL_JOURNAL, fill, key};
 use crate::skipped::skipped;
-use crate::support::{Folder, PATIENCE, Plan, next_host, single, within};
+use crate::support::{Folder, PATIENCE, Plan, ctl, next_host, single, within};
 
 const MB: usize = 1 << 20;
 
@@ -91,4 +98,35 @@ fn the_space_of_deleted_values_returns_without_a_restart() {
     }
     within("three quarters of the space are back", || occupied() < 14 * MB);
     assert!((0..320).step_by(4).all(|number| node.reads(&key(number), &value)));
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn verify_fails_while_a_wrong_block_waits_for_space() {
+    let folder = Folder::new();
+    let plan = Plan::member(&folder.0, &next_host(), "", &format!("{SMALL_JOURNAL}disk-reserve = \"16MB\"\n"));
+    let Some(disk) = Mounted::new(plan.data(), 64 * MB) else {
+        return skipped("this user may not mount a disk");
+    };
+    let mut node = plan.start();
+    node.wait_until_ready();
+    fill(&node, 100);
+    // The first one moves the rows into the tree, and the second one reads them into the cache.
+    (0..2).for_each(|_| assert_eq!(ctl(&node, &["verify"]).0, 0));
+    let filler = fs::File::create(disk.0.join("filler")).unwrap();
+    let space = rustix::fs::statvfs(&disk.0).unwrap();
+    filler.write_all_at(&vec![1; (space.f_bavail * space.f_frsize) as usize - 6 * MB], 0).unwrap();
+    let path = plan.data().join("store.redb");
+    let (bytes, file) = (fs::read(&path).unwrap(), fs::OpenOptions::new().write(true).open(&path).unwrap());
+    let needle = key(50);
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(needle.as_bytes())) {
+        file.write_all_at(b"?", at as u64).unwrap();
+    }
+    for command in ["verify", "verify", "status"] {
+        let (code, said, _) = ctl(&node, &[command]);
+        assert!(code != 0 && said.contains("store.redb has a wrong block"), "{command}: {said}");
+    }
+    filler.set_len(0).unwrap();
+    within("the file is rewritten", || ctl(&node, &["verify"]).0 == 0);
+    node.stop().start().wait_until_ready();
 }

@@ -7,10 +7,42 @@ use std::{fmt::Debug, future::Future, io, path::Path, sync::Arc};
 
 pub use memory::MemoryDisk;
 
-/// Ends each error that says that stored bytes are wrong or unreadable, as opposed to a disk that takes no writes. It
-/// is a text, since redb passes on nothing else of an error.
+/// Ends the text of each error that says that stored bytes are wrong. Code decides by [`ReadFault`].
 #[doc(hidden)]
 pub const DAMAGED: &str = "the disk is damaged";
+
+/// The reason why a file has not given the bytes that were written to it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadFault {
+    /// It has other bytes, or ends before them. Only this proves damage.
+    WrongBytes,
+    /// The disk reports an error (`EIO`). That may be a bad sector, or a network volume that reconnects.
+    Unreadable,
+}
+
+/// Marks an error as [`ReadFault::Unreadable`], for which there is no [`io::ErrorKind`].
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unreadable(String);
+
+impl ReadFault {
+    /// The fault behind `error`; `None` for other errors, such as a full disk.
+    pub fn of(error: &io::Error) -> Option<ReadFault> {
+        match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(ReadFault::WrongBytes),
+            _ => error.get_ref()?.is::<Unreadable>().then_some(ReadFault::Unreadable),
+        }
+    }
+
+    /// An error with this fault.
+    pub fn error(self, why: String) -> io::Error {
+        match self {
+            ReadFault::WrongBytes => io::Error::new(io::ErrorKind::InvalidData, format!("{why}: {DAMAGED}")),
+            ReadFault::Unreadable => io::Error::other(Unreadable(why)),
+        }
+    }
+}
 
 /// Holds a lock until it is dropped.
 pub trait Lock: Send + Sync + 'static {}
@@ -126,7 +158,7 @@ pub trait File: Debug + Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `out` from `offset`; an error if the file ends before, of the kind `InvalidData` for a bad sector.
+    /// Fills `out` from `offset`; a [`ReadFault`] if the file ends before, or at a bad sector.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
     /// As [`Self::read_at`], unless it would wait for the disk. Says whether it has read.

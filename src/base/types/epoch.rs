@@ -38,6 +38,11 @@ impl Epoch {
         self.conf_ver >> LOSS_BITS
     }
 
+    /// Whether some of the shard's keys have been through a recovery. A merge passes on only the other shard's `version`.
+    pub fn follows_loss(self) -> bool {
+        self.conf_ver.max(self.version) >> LOSS_BITS > 0
+    }
+
     /// Whether `self` is older than `other` in either counter.
     pub fn is_older_than(self, other: Epoch) -> bool {
         self.conf_ver < other.conf_ver || self.version < other.version

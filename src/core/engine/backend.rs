@@ -10,7 +10,8 @@
 //!
 //! Invariants:
 //! - a checksum depends on the block's position, so that a misplaced block is noticed;
-//! - a block that was never written is all zeros, and so is its checksum;
+//! - a block that was never written is all zeros, and so is its checksum. redb reads no such block, so for redb it is
+//!   a zeroed one;
 //! - redb's header is the one block that is written in place. It lies with its checksum in the file's first sector, so
 //!   a power cut leaves the old pair or the new one. All other blocks are synced before anything refers to them;
 //! - a page of checksums is written in place, too. Disks write a sector as a whole, and the checksums of blocks in use
@@ -31,9 +32,9 @@ use std::{
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::place::DamageList;
+use super::{EngineError, place::DamageList};
 use crate::{
-    env::{DAMAGED, File},
+    env::{File, ReadFault},
     threshold::{Threshold, threshold},
 };
 
@@ -56,6 +57,13 @@ const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
 const MARK: [u8; 8] = *b"MKV-0010";
 const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
 
+/// The words for a block that redb needs, and that is zeroed with its checksum. No check of all blocks can find it.
+pub const ZEROED: &str = "has only zeros";
+
+/// The position in redb's header of four numbers: the pages of a region's head and of its data, the full regions, and
+/// the pages of data in the last region. Check this again when redb is upgraded.
+const LAYOUT_AT: usize = 16;
+
 /// The experience with an engine's disk. Cheap to clone.
 pub(super) type Failure = Arc<Troubles>;
 
@@ -63,7 +71,7 @@ pub(super) type Failure = Arc<Troubles>;
 #[derive(Debug, Default)]
 pub(super) struct Troubles {
     /// The first error. redb swallows errors when it closes a file or writes pages early, so each commit checks this.
-    error: OnceLock<String>,
+    error: OnceLock<EngineError>,
     /// The reads of pages, and of long values, that had to wait for the disk.
     pub cold_pages: AtomicU64,
     pub cold_values: AtomicU64,
@@ -74,13 +82,17 @@ pub(super) struct Troubles {
 
 impl Troubles {
     /// The first error.
-    pub fn get(&self) -> Option<&String> {
+    pub fn get(&self) -> Option<&EngineError> {
         self.error.get()
     }
 
     /// Keeps `error` if it is the first.
-    pub fn keep(&self, error: &impl ToString) {
-        self.error.get_or_init(|| error.to_string());
+    pub fn keep(&self, error: EngineError) {
+        // Only a bad file keeps its kind: a damaged row or value would be taken for an error that can be outlived.
+        self.error.get_or_init(|| match error {
+            EngineError::BadFile(..) => error,
+            other => EngineError::Disk(other.to_string()),
+        });
     }
 }
 
@@ -151,14 +163,23 @@ fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
     blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
 }
 
-pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> {
+/// Whether a reader may meet blocks that were never written.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Unwritten {
+    AreSound,
+    AreDamage,
+}
+
+pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<SUM_BYTES>();
     for (nth, (bytes, found)) in blocks.chunks_exact(BLOCK_BYTES).zip(sums).enumerate() {
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
+        if is_fresh && unwritten == Unwritten::AreDamage {
+            return Err(ReadFault::WrongBytes.error(format!("block {block} of the file {ZEROED}")));
+        }
         if !is_fresh && found != sum(block, bytes) {
-            let why = format!("block {block} of the file is not what was written there: {DAMAGED}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
         }
     }
     Ok(())
@@ -185,7 +206,7 @@ impl<F: File> Backend<F> {
     }
 
     fn kept<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.inspect_err(|error| self.failure.keep(error))
+        result.inspect_err(|error| self.failure.keep(EngineError::io(error)))
     }
 
     fn blocks(&self) -> io::Result<usize> {
@@ -195,8 +216,24 @@ impl<F: File> Backend<F> {
         Ok(1 + groups * GROUP + rest.saturating_sub(1))
     }
 
+    /// Fails if the file is shorter than redb's header says. redb syncs a longer file before that header, and a header
+    /// before it shortens the file.
+    pub fn check_length(&self) -> io::Result<()> {
+        let (blocks, mut header) = (self.blocks()?, [0; BLOCK_BYTES]);
+        if blocks > 0 {
+            self.read_blocks(0, &mut header, Unwritten::AreDamage)?;
+        }
+        let numbers = header[LAYOUT_AT..].as_chunks().0;
+        let [head, data, full, last] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
+        let needed = 1 + full * (head + data) + if last > 0 { head + last } else { 0 };
+        if blocks < needed {
+            return Err(ReadFault::WrongBytes.error(format!("the file is truncated after {blocks} blocks")));
+        }
+        Ok(())
+    }
+
     /// Reads whole blocks.
-    fn read_blocks(&self, first: usize, out: &mut [u8]) -> io::Result<()> {
+    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: Unwritten) -> io::Result<()> {
         for run in runs(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (Place { sum, block }, mut sums) = (place(run.start), vec![0; run.len() * SUM_BYTES]);
@@ -208,7 +245,7 @@ impl<F: File> Backend<F> {
                 self.write_sums()?;
             }
             self.file.read_at(sum as u64, &mut sums)?;
-            check(run.start, part, &sums)?;
+            check(run.start, part, &sums, unwritten)?;
         }
         Ok(())
     }
@@ -236,11 +273,12 @@ impl<F: File> Backend<F> {
         &self,
         offset: u64,
         length: usize,
+        unwritten: Unwritten,
         work: impl FnOnce(usize, &mut [u8], Range<usize>) -> io::Result<()>,
     ) -> io::Result<()> {
         let (first, within) = (offset as usize / BLOCK_BYTES, offset as usize % BLOCK_BYTES);
         let mut blocks = vec![0; (within + length).next_multiple_of(BLOCK_BYTES)];
-        self.read_blocks(first, &mut blocks)?;
+        self.read_blocks(first, &mut blocks, unwritten)?;
         work(first, &mut blocks, within..within + length)
     }
 
@@ -271,9 +309,9 @@ impl<F: File> StorageBackend for Backend<F> {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if is_aligned(offset, out.len()) {
-            return self.kept(self.read_blocks(offset as usize / BLOCK_BYTES, out));
+            return self.kept(self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage));
         }
-        self.kept(self.around(offset, out.len(), |_, blocks, bytes| {
+        self.kept(self.around(offset, out.len(), Unwritten::AreDamage, |_, blocks, bytes| {
             out.copy_from_slice(&blocks[bytes]);
             Ok(())
         }))
@@ -292,7 +330,7 @@ impl<F: File> StorageBackend for Backend<F> {
         if is_aligned(offset, data.len()) {
             return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
-        self.kept(self.around(offset, data.len(), |first, blocks, bytes| {
+        self.kept(self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
             blocks[bytes].copy_from_slice(data);
             self.write_blocks(first, blocks)
         }))
@@ -355,7 +393,7 @@ mod tests {
         // A bit of the third block, and then one of the checksum of a block that was never written.
         for (at, block) in [(place(2).block + 100, 2), (place(3).sum + 1, 3)] {
             backend.file.0.lock().unwrap()[at] ^= 4;
-            let error = backend.read(block * BLOCK_BYTES as u64, &mut [0; 16]).unwrap_err();
+            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], Unwritten::AreSound).unwrap_err();
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
         }
         backend.read(0, &mut vec![0; 2 * BLOCK_BYTES]).unwrap();
@@ -381,7 +419,7 @@ mod tests {
             [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
             if is_synced { backend.sync_data() } else { backend.write_blocks(0, &[1; BLOCK_BYTES]) }.unwrap();
             let mut read = vec![0; 5 * BLOCK_BYTES];
-            Backend::new(backend.file, Failure::default()).read_blocks(1, &mut read).unwrap();
+            Backend::new(backend.file, Failure::default()).read_blocks(1, &mut read, Unwritten::AreSound).unwrap();
             assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
         }
     }
@@ -400,7 +438,7 @@ mod tests {
             for left in [count - 1, count / 2].into_iter().filter(|left| *left > 0) {
                 backend.set_len((left * BLOCK_BYTES) as u64).unwrap();
                 backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
-                backend.read(0, &mut read).unwrap();
+                backend.read_blocks(0, &mut read, Unwritten::AreSound).unwrap();
                 let (kept, back) = read.split_at(left * BLOCK_BYTES);
                 assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
             }

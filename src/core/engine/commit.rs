@@ -103,7 +103,7 @@ impl Engine {
     fn with_journal(&self, work: impl FnOnce(&mut Journal) -> Result<(), EngineError>) -> Result<(), EngineError> {
         let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
-        let mut journal = self.journal().take().ok_or_else(|| EngineError::disk("an earlier commit failed"))?;
+        let mut journal = self.journal().take().ok_or_else(|| EngineError::Disk("an earlier commit failed".into()))?;
         work(&mut journal).inspect_err(|error| self.fail(error))?;
         *self.journal() = Some(journal);
         Ok(())

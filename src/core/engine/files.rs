@@ -19,9 +19,20 @@ pub(super) fn occupied<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineErro
     disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)
 }
 
-/// Opens redb on `file`. The disk's first error goes to `failure`.
+/// Opens redb on a new `file`. The disk's first error goes to `failure`.
 pub(super) fn attach<F: File>(file: F, cache_bytes: usize, failure: Failure) -> Result<Database, EngineError> {
+    open_redb(Backend::new(file, failure), cache_bytes)
+}
+
+/// As [`attach`], for a file that was complete. redb would make a new database of an empty one, and panics at most
+/// other truncated ones.
+pub(super) fn reattach<F: File>(file: F, cache_bytes: usize, failure: Failure) -> Result<Database, EngineError> {
     let backend = Backend::new(file, failure);
+    backend.check_length().map_err(EngineError::disk)?;
+    open_redb(backend, cache_bytes)
+}
+
+fn open_redb<F: File>(backend: Backend<F>, cache_bytes: usize) -> Result<Database, EngineError> {
     Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::disk)
 }
 
@@ -53,7 +64,7 @@ pub(super) fn make_aside<D: Disk>(
     let database = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, failure.clone())?;
     fill(&database)?;
     drop(database);
-    failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))?;
+    failure.get().cloned().map_or(Ok(()), Err)?;
     disk.open(&aside).and_then(|file| file.sync()).map_err(EngineError::disk)
 }
 

@@ -34,7 +34,7 @@ use super::{
     record::{self, AllChanges, Record, Source, is_first_batch, sum},
 };
 use crate::{
-    env::{DAMAGED, Disk, File},
+    env::{Disk, File},
     planted::{Bug, planted},
     probe::probe,
 };
@@ -301,7 +301,7 @@ impl Journal {
 }
 
 fn lacks_batches(path: &Path) -> EngineError {
-    EngineError::Disk(format!("{}: it lacks batches that were synced: {DAMAGED}", path.display()))
+    EngineError::wrong_bytes(format!("{}: it lacks batches that were synced", path.display()))
 }
 
 /// The segment that begins with the batch after `last`, and its valid records.

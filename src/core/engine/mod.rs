@@ -62,10 +62,12 @@ use std::{
 use bytes::Bytes;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
+pub use backend::ZEROED;
 pub use batch::{Batch, View, rows_scanned};
 pub use damage::DamagedValue;
 pub use live::Live;
 pub use place::DAMAGED_VALUES_MAX;
+pub use renewal::Blocks;
 pub use salvage::Salvage;
 pub use search::{ValueId, ValueSearch};
 pub use shrink::Shrinking;
@@ -77,14 +79,14 @@ pub(crate) use values::{Glimpse, Outline, row_hash};
 use self::{
     backend::{Failure, Troubles},
     checkpoint::{mark, put_mark},
-    files::{CACHE_BYTES, aside, attach, beside, folder_of, make},
+    files::{CACHE_BYTES, aside, beside, folder_of, make, reattach},
     flush::Flush,
     journal::{Journal, Mark},
     memory::Memory,
     tree::Tree,
 };
 use crate::{
-    env::{DAMAGED, Disk, SharedLock},
+    env::{DAMAGED, Disk, ReadFault, SharedLock},
     types::brief,
 };
 
@@ -137,6 +139,9 @@ pub enum EngineError {
     /// An error of redb or of the disk.
     #[error("{0}")]
     Disk(String),
+    /// A page or the journal cannot be read as it was written. The node may replace its files.
+    #[error("{1}")]
+    BadFile(ReadFault, String),
     /// Another version of MatrixKV wrote the file.
     #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
@@ -166,8 +171,33 @@ fn remedy(found: u64) -> &'static str {
 }
 
 impl EngineError {
-    fn disk(error: impl std::fmt::Display) -> Self {
-        Self::Disk(error.to_string())
+    fn disk(error: impl Into<redb::Error>) -> Self {
+        match error.into() {
+            redb::Error::Io(error) => Self::io(&error),
+            error @ redb::Error::Corrupted(_) => Self::wrong_bytes(error),
+            error => Self::Disk(error.to_string()),
+        }
+    }
+
+    /// An error of the disk, with its [`ReadFault`] if it has one.
+    pub fn io(error: &std::io::Error) -> Self {
+        match ReadFault::of(error) {
+            Some(fault) => Self::BadFile(fault, error.to_string()),
+            None => Self::Disk(error.to_string()),
+        }
+    }
+
+    fn wrong_bytes(why: impl std::fmt::Display) -> Self {
+        Self::io(&ReadFault::WrongBytes.error(why.to_string()))
+    }
+
+    /// This error of the disk with another text. Its kind stays.
+    fn reworded(self, text: impl FnOnce(String) -> String) -> Self {
+        match self {
+            Self::Disk(why) => Self::Disk(text(why)),
+            Self::BadFile(fault, why) => Self::BadFile(fault, text(why)),
+            other => other,
+        }
     }
 }
 
@@ -211,6 +241,8 @@ struct Inner {
     writes_through: AtomicU64,
     /// A [`renewal::Renewal`].
     renewal: AtomicU8,
+    /// The free bytes that the renewal waits for; zero unless it has found fewer.
+    space_awaited: AtomicU64,
     /// The lock of the folder. It is the last field, since redb writes when it is dropped.
     lock: Option<SharedLock>,
 }
@@ -223,6 +255,18 @@ impl Engine {
 
     /// As [`Self::open`], with other sizes.
     pub fn open_with<D: Disk>(disk: &D, path: &Path, sizes: &Sizes) -> Result<Engine, EngineError> {
+        let failure = Failure::default();
+        // redb may swallow the disk's first error, and report only a consequence of it.
+        Self::open_files(disk, path, sizes, failure.clone()).map_err(|error| match (error, failure.get()) {
+            (EngineError::Disk(_), Some(first @ EngineError::BadFile(..)))
+            | (_, Some(first @ EngineError::BadFile(ReadFault::Unreadable, _))) => {
+                first.clone().reworded(|why| format!("{} cannot be opened: {why}", path.display()))
+            }
+            (error, _) => error,
+        })
+    }
+
+    fn open_files<D: Disk>(disk: &D, path: &Path, sizes: &Sizes, failure: Failure) -> Result<Engine, EngineError> {
         let names = disk.list(folder_of(path)).map_err(EngineError::disk)?;
         let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
         if !is_there(path) {
@@ -245,11 +289,8 @@ impl Engine {
             return Err(EngineError::Format { path: path.to_owned(), found: format6::format_of(file, path)? });
         }
         // The disk names the file in its errors; redb does not.
-        let failure = Failure::default();
-        let database = attach(file, sizes.cache_bytes, failure.clone()).map_err(|error| match error {
-            EngineError::Disk(why) => EngineError::Disk(format!("{} cannot be opened: {why}", path.display())),
-            other => other,
-        })?;
+        let database = reattach(file, sizes.cache_bytes, failure.clone())
+            .map_err(|error| error.reworded(|why| format!("{} cannot be opened: {why}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
         let format = format_in(&read)?;
         if !(PLAIN_FORMAT..=FORMAT_VERSION).contains(&format) {
@@ -274,6 +315,7 @@ impl Engine {
             durable: Arc::default(),
             writes_through: AtomicU64::new(0),
             renewal: AtomicU8::default(),
+            space_awaited: AtomicU64::default(),
             lock: None,
         }));
         engine.recover(&mut journal, batches)?;
@@ -344,12 +386,12 @@ impl Engine {
 
     /// The disk's first error, if there was one. All commits fail after it.
     pub fn check(&self) -> Result<(), EngineError> {
-        self.0.failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))
+        self.0.failure.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Nothing is committed or flushed after this error.
     fn fail(&self, error: &EngineError) {
-        self.0.failure.keep(error);
+        self.0.failure.keep(error.clone());
     }
 }
 

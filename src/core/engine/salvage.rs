@@ -10,7 +10,7 @@ use super::{
     backend::Failure,
     checkpoint::mark,
     deferred::Row,
-    files::{CACHE_BYTES, attach, beside},
+    files::{CACHE_BYTES, beside, reattach},
     flushed::Tables,
     format_in,
     journal::Journal,
@@ -36,7 +36,7 @@ impl Salvage {
     /// Reads the engine at `path`. redb reads nothing after an error, and writes its header whenever it opens a file.
     /// So each attempt takes a `new_disk`, which should keep writes from the real one.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
-        let open = |failure| attach(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, failure);
+        let open = |failure| reattach(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, failure);
         let failure = Failure::default();
         let database = open(failure.clone())?;
         let read = database.begin_read().map_err(EngineError::disk)?;

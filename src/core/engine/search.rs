@@ -13,7 +13,7 @@ use super::{
     Table,
     values::{HEAD_BYTES, row_hash},
 };
-use crate::env::File;
+use crate::env::{File, ReadFault};
 
 /// Bytes that are read apart when a piece has a bad sector.
 const BLOCK_BYTES: usize = 4096;
@@ -70,7 +70,7 @@ fn read(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
     }
     for (block, offset) in bytes.chunks_mut(BLOCK_BYTES).zip(range.step_by(BLOCK_BYTES)) {
         match file.read_at(offset, block) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => block.fill(0),
+            Err(error) if ReadFault::of(&error).is_some() => block.fill(0),
             result => result?,
         }
     }

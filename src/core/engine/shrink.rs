@@ -16,7 +16,12 @@ use super::{
     rewrite::Rewrite,
     tree::Tree,
 };
-use crate::{env::Disk, log, probe::probe};
+use crate::{
+    env::Disk,
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 /// A part of a rewrite copies this part of a segment.
 const REWRITE_PARTS: usize = 16;
@@ -90,8 +95,12 @@ impl Engine {
             _ => self.shrink_part(&mut self.tree(), disk, path, &shrinking),
         };
         let shrinking = Shrinking { step: step.inspect_err(|error| self.fail(error))?, ..shrinking };
-        if shrinking.is_done() {
-            self.renewed(shrinking.renewal);
+        // A rewrite may have ended for lack of space, so it counts only where its file is replaced.
+        if shrinking.is_done() && shrinking.renewal == Renewal::Flush {
+            self.renewed(Renewal::Flush);
+        }
+        if planted(Bug::VerifyPassesDamage) {
+            self.renewed(if shrinking.is_done() { shrinking.renewal } else { Renewal::None });
         }
         Ok(shrinking)
     }
@@ -158,6 +167,9 @@ impl Engine {
             let is_wasteful =
                 before.saturating_sub(needed) > with.slack_bytes_max.min(slack_max).max(needed / WASTED_PART);
             if !is_wasteful && with.renewal != Renewal::Rewrite || available < kept + needed {
+                if with.renewal == Renewal::Rewrite {
+                    self.await_space(kept + needed);
+                }
                 // A checkpoint may have ended a copy.
                 let removed = disk.open(&aside(path)).map_or(Ok(()), |_| disk.remove(&aside(path)));
                 return removed.map(|()| Step::Done).map_err(EngineError::disk);
@@ -167,6 +179,10 @@ impl Engine {
         };
         if available < self.flush_bytes(with.reserve) {
             drop(rewrite);
+            if with.renewal == Renewal::Rewrite {
+                // The copy has taken more than was estimated, so the next one waits for more than this one had.
+                self.await_space(available + occupied(disk, &aside(path))? + with.reserve / 2);
+            }
             return disk.remove(&aside(path)).map(|()| Step::Done).map_err(EngineError::disk);
         }
         if rewrite.copy_part(&tree.database, (self.0.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
@@ -177,6 +193,7 @@ impl Engine {
         let database = rewrite.finish(&tree.database)?;
         self.check()?;
         replace(disk, path)?;
+        self.renewed(with.renewal);
         let after = occupied(disk, path)?;
         log::info!(path = %path.display(), before, after, "compacted a file that was mostly free");
         let old = self.memory().tables();

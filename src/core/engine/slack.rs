@@ -90,8 +90,11 @@ impl Reclaimer {
         let (slack, due) =
             self.decide(engine, (disk, path), live, available).inspect_err(|error| engine.fail(error))?;
         let renewal = engine.renewal();
+        let needed = engine.space_awaited().max(self.reserve / 2);
+        let has_space = available >= needed;
+        engine.await_space(if has_space || renewal == Renewal::None { 0 } else { needed });
         let for_scrub = match renewal {
-            _ if available < self.reserve / 2 => None,
+            _ if !has_space => None,
             Renewal::None => None,
             Renewal::Flush => due.or(Some(Shrinking::flush_only())),
             Renewal::Rewrite => Some(Shrinking::new(live.unwrap_or_default(), self.slack_bytes_max, self.reserve, 0.0)),

@@ -22,7 +22,7 @@ use super::{
     values::{self, Values},
 };
 use crate::{
-    env::{DAMAGED, Disk, File},
+    env::{Disk, File},
     planted::{Bug, planted},
 };
 
@@ -91,7 +91,7 @@ impl Tree {
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
         if length < extents.end() {
-            return Err(error(&format!("it ends before its last value: {DAMAGED}")));
+            return Err(EngineError::wrong_bytes(format!("{}: it ends before its last value", path.display())));
         }
         let (deferred, last_run) = runs::open(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
@@ -163,20 +163,22 @@ impl Engine {
         if tree.values.is_some() {
             return Ok(());
         }
-        let raise = |database: &Database| -> Result<(), Box<dyn std::error::Error>> {
+        let begin = |database: &Database| -> Result<_, redb::Error> {
             disk.create(&values::path_beside(path))?.sync()?;
             disk.sync_dir(folder_of(path))?;
             let mut transaction = database.begin_write()?;
             transaction.set_quick_repair(true);
             transaction.open_table(EXTENTS)?;
             transaction.open_table(RUNS)?;
-            put_format(&transaction, VALUES_FORMAT)?;
-            Ok(transaction.commit()?)
+            Ok(transaction)
         };
         // They begin anew, in the new format.
         tree.rewrite = None;
         *self.under_way() = None;
-        let raised = raise(&tree.database).map_err(EngineError::disk);
+        let raised = begin(&tree.database).map_err(EngineError::disk).and_then(|transaction| {
+            put_format(&transaction, VALUES_FORMAT)?;
+            transaction.commit().map_err(EngineError::disk)
+        });
         let tables = raised.and_then(|()| tree.open_values(disk, path, &self.0.failure));
         let tables = tables.inspect_err(|error| self.fail(error))?;
         tree.retire(&self.memory().tables(), Vec::new());

@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub(super) use super::place::Place;
 use super::{EngineError, Table, backend::Failure, place::START_BYTES};
 use crate::{
-    env::{DAMAGED, File},
+    env::{File, ReadFault},
     types::brief,
 };
 
@@ -237,7 +237,7 @@ impl Values {
     fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
         match read {
             Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
+            Err(error) if ReadFault::of(&error).is_some() => Ok(false),
             Err(error) => Err(self.fail(error)),
         }
     }
@@ -260,7 +260,8 @@ impl Values {
         self.file
             .write_at(offset, &record)
             .and_then(|()| self.file.sync())
-            .map_err(|error| self.fail(io::Error::other(format!("a value cannot be repaired: {error}: {DAMAGED}"))))
+            // The system reads a page before it changes a part of it, so a bad sector fails this write too.
+            .map_err(|error| self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
     }
 
     /// Gives the space of these bytes back to the disk. `end` is that of the last extent that is still needed.
@@ -319,7 +320,7 @@ impl Values {
     }
 
     fn fail(&self, error: io::Error) -> EngineError {
-        self.failure.keep(&error);
+        self.failure.keep(EngineError::io(&error));
         EngineError::disk(error)
     }
 }

@@ -117,6 +117,16 @@ impl Diagnosis {
         self.call.stores.keys().copied().filter(is_unknown)
     }
 
+    /// Fails with the cause unless Prophet's leader has answered. Without it the diagnosis may lack shards.
+    pub fn has_prophet(&self) -> Result<(), String> {
+        self.call.prophet_cause.as_ref().map_or(Ok(()), |why| Err(format!("Prophet does not answer: {why}")))
+    }
+
+    /// Whether `ctl recover` has ever let a shard go on without its majority.
+    pub fn was_recovered(&self) -> bool {
+        self.shards.values().any(|seen| seen.shard.epoch.follows_loss())
+    }
+
     /// The bytes of keys and values in each shard whose leader has answered.
     pub fn sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
         self.shards.iter().filter_map(|(shard, seen)| Some((*shard, seen.size?)))

@@ -70,7 +70,8 @@ fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
 fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
     let waits = disk.obstacle.as_ref().map(|obstacle| format!("; it keeps it for now: {obstacle}")).unwrap_or_default();
     let what = format!("{name} has a damaged file: {}{waits}", disk.damaged_file.as_ref()?);
-    let under_way = "it sets its files aside and is refilled, once the other nodes have verified a majority without it";
+    let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
+                     refilled, once the other nodes have verified a majority without it";
     let remedy = "bring all other nodes into service, and delete lost keys; docs/disasters.md has what to do if several \
                   nodes have damaged files";
     Some(problem(Severity::Risk, what, under_way, remedy.into()))
@@ -89,6 +90,12 @@ fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
 
 /// Damage that is repaired. More of it shows a failing disk.
 fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
+    if let (true, Some(why), None) = (disk.has_files_aside, &disk.obstacle, &disk.damaged_file) {
+        let what = format!("{name} keeps files that it has set aside, since {why}");
+        let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; remove `damaged-*` from its \
+                      data folder when you need them no more";
+        return Some(problem(Severity::Notice, what, "", remedy.into()));
+    }
     let (what, under_way) = if disk.has_files_aside {
         (format!("{name} has set damaged files aside"), "they are removed when the cluster is healthy and verified")
     } else if disk.repaired > 0 {

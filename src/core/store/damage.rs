@@ -11,7 +11,6 @@ use bytes::Bytes;
 use super::{Damaged, Send, Store, Ticket};
 use crate::{
     engine::EngineError,
-    env::DAMAGED,
     probe::probe,
     raft::Group,
     shard::needs_old_value,
@@ -29,7 +28,7 @@ const BLAME: &str = ", in a turn of shard-";
 #[cold]
 pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
     match error {
-        EngineError::Disk(why) if why.contains(DAMAGED) => EngineError::Disk(format!("{why}{BLAME}{}", shard.0)),
+        EngineError::BadFile(fault, why) => EngineError::BadFile(fault, format!("{why}{BLAME}{}", shard.0)),
         other => other,
     }
 }

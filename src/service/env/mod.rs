@@ -25,7 +25,7 @@ use tokio::{
 
 pub(crate) use backoff::Backoff;
 #[doc(hidden)]
-pub use matrixkv_base::disk::DAMAGED;
+pub use matrixkv_base::disk::{DAMAGED, ReadFault};
 pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
 pub use names::Names;
 pub use network::{

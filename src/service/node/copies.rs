@@ -36,7 +36,7 @@ const ANSWERS_WAITING: usize = 64;
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Whether a folder with these versions contains all that was durable in the version `heard`.
-fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
+pub(super) fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
     if planted(Bug::TrustCopies) {
         return true;
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 
-use super::{aside_values::Lookup, parts::Parts, tickets::ReplyTo};
+use super::{aside_values::Lookup, damaged_files::DamagedFiles, parts::Parts, tickets::ReplyTo};
 use crate::{
     engine::{Engine, EngineError, Table},
     env::{Disk, Env},
@@ -34,6 +34,9 @@ pub(super) fn ask<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, request: Dis
         DiskRequest::Report | DiskRequest::Hashes => {}
     }
     if !parts.inboxes.to_store(store::Input::Examine(store::Ticket(ticket), wants_hashes)) {
+        // Without Prophet a node that has set its files aside gets no store, and the preview of a recovery asks for them.
+        state.report().has_files_aside =
+            DamagedFiles::new(&parts.env, &parts.config).has_files_aside().unwrap_or(false);
         let report = DiskReport { store: parts.identity.get().store, ..DiskReport::default() };
         answer(parts, ticket, DiskReply::Report(Box::new(report)));
     }
@@ -43,7 +46,11 @@ pub(super) fn ask<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, request: Dis
 pub(super) fn answer<E: Env>(parts: &Parts<E>, ticket: u64, mut reply: DiskReply) {
     if let DiskReply::Report(report) = &mut reply {
         let DiskReport { store, drops_entries, stalls, .. } = std::mem::take(&mut **report);
-        let own = parts.disk_state.report().clone();
+        let mut own = parts.disk_state.report().clone();
+        // A scrub under way checks that block again.
+        if own.damaged_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
+            own.damaged_file = parts.disk_state.wrong_block(&parts.engine);
+        }
         // The repair may not have seen the last ones yet.
         let damaged = own.damaged.max(parts.engine.damaged_count() as u64);
         **report = DiskReport { store, drops_entries, stalls, damaged, ..own };

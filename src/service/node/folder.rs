@@ -11,7 +11,7 @@ use crate::{
         Batch, Engine, EngineError, Sizes, Table,
         format6::{self, Content, Part},
     },
-    env::{DAMAGED, Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
+    env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     log,
     planted::{Bug, planted},
     router::AddressBook,
@@ -53,6 +53,17 @@ pub(super) struct Record {
     pub version: ClusterVersion,
 }
 
+impl Record {
+    /// Lists the version of the present incarnation, which begins with the batches that these engines have found.
+    pub fn begin_version(&mut self, store: &Engine, prophet: Option<&Engine>) {
+        let found = prophet.map_or(0, Engine::found);
+        let is_member = matches!(self.membership, Membership::Member(_));
+        let of_prophet = if is_member { found } else { found.max(self.prophet_batches) };
+        self.versions.push(FolderVersion { incarnation: self.incarnation, batch: store.found() + of_prophet });
+        self.versions.drain(..self.versions.len().saturating_sub(VERSIONS_MAX));
+    }
+}
+
 /// The folder's part in Prophet's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Membership {
@@ -80,28 +91,16 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Opens the folder, or creates it, and begins a new incarnation.
-    pub async fn open<E: Env>(env: &E, config: &Config, build: ClusterVersion) -> Result<Folder, NodeError> {
-        let disk = env.disk().clone();
-        let folder = config.dir_data.clone();
-        let lock = SharedLock::new(lock(&disk, &folder)?);
-        let files = DamagedFiles::new(env, config);
-        ballast::give_up(&disk, &folder, config.limits.disk_reserve).map_err(NodeError::disk)?;
-        files.set_aside().await?;
-        match Self::open_locked(env, config, build, lock.clone()).await {
-            // Files that cannot be opened help no majority, so the other nodes are not asked.
-            Err(NodeError::Disk(why)) if why.contains(DAMAGED) && files.has_peers()? => Err(files.give_up(why).await),
-            opened => opened,
-        }
-    }
-
-    async fn open_locked<E: Env>(
+    /// Opens the folder, or creates it, and begins a new incarnation. The caller has its [`lock`].
+    pub async fn open<E: Env>(
         env: &E,
         config: &Config,
         build: ClusterVersion,
         lock: SharedLock,
     ) -> Result<Folder, NodeError> {
         let (disk, folder) = (env.disk(), &config.dir_data);
+        ballast::give_up(disk, folder, config.limits.disk_reserve).map_err(NodeError::disk)?;
+        DamagedFiles::new(env, config).set_aside().await?;
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
         let names = disk.list(folder).map_err(NodeError::disk)?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
@@ -116,11 +115,7 @@ impl Folder {
         }
         let is_forming = has_peers && engine.view().get(Table::Meta, FORMING)?.is_some();
         let mut record = admit(env, config, build, record)?;
-        let found = prophet.as_ref().map_or(0, Engine::found);
-        let is_member = matches!(record.membership, Membership::Member(_));
-        let of_prophet = if is_member { found } else { found.max(record.prophet_batches) };
-        record.versions.push(FolderVersion { incarnation: record.incarnation, batch: engine.found() + of_prophet });
-        record.versions.drain(..record.versions.len().saturating_sub(VERSIONS_MAX));
+        record.begin_version(&engine, prophet.as_ref());
         let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, users };
         folder.save(env).await?;
         Ok(folder)
@@ -258,7 +253,9 @@ async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) 
 
 /// Whether a file of this name in a data folder is a node's.
 pub fn is_own_file(name: &str) -> bool {
-    ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-"].iter().any(|own| name.starts_with(own))
+    ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-", "displaced-"]
+        .iter()
+        .any(|own| name.starts_with(own))
 }
 
 /// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.
@@ -273,7 +270,8 @@ pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Resul
     admit(env, config, ClusterVersion::BUILD, read(&engine)?.0).map(drop)
 }
 
-fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
+/// Creates the folder if it is missing, and keeps other processes out of it.
+pub(super) fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
         NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
     };
@@ -289,7 +287,7 @@ fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
 
 type Known = (Option<Record>, AddressBook, Option<Vec<User>>, Option<Policy>);
 
-fn read(engine: &Engine) -> Result<Known, EngineError> {
+pub(super) fn read(engine: &Engine) -> Result<Known, EngineError> {
     let view = engine.view();
     let record = view.get(Table::Meta, RECORD)?.map(|row| decode(&row)).transpose()?;
     // Losing the address book costs time only.
@@ -300,7 +298,12 @@ fn read(engine: &Engine) -> Result<Known, EngineError> {
 }
 
 /// The record for this start, if the folder fits the configuration.
-fn admit<E: Env>(env: &E, config: &Config, build: ClusterVersion, found: Option<Record>) -> Result<Record, NodeError> {
+pub(super) fn admit<E: Env>(
+    env: &E,
+    config: &Config,
+    build: ClusterVersion,
+    found: Option<Record>,
+) -> Result<Record, NodeError> {
     let is_chosen = |name: &String| config.prophet.is_name_chosen && *name != Config::default().prophet.name;
     let name = Some(config.prophet.name.clone()).filter(is_chosen);
     let random = env.rng().id();
@@ -366,6 +369,11 @@ mod tests {
     use super::*;
     use crate::env::real::RealEnv;
 
+    async fn open(env: &RealEnv, config: &Config) -> Folder {
+        let lock = SharedLock::new(lock(env.disk(), &config.dir_data).unwrap());
+        Folder::open(env, config, ClusterVersion::BUILD, lock).await.unwrap()
+    }
+
     /// A node that left Prophet may lose Prophet's file, and is no old copy.
     #[tokio::test]
     async fn a_former_member_needs_no_file_of_prophet() {
@@ -373,7 +381,7 @@ mod tests {
         let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
-        let mut folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let mut folder = open(&env, &config).await;
         let prophet = folder.prophet.clone().unwrap();
         put(&env, &prophet, b"key", Vec::new()).await.unwrap();
         folder.record.membership = Membership::Removed(ReplicaId(1));
@@ -384,7 +392,7 @@ mod tests {
         for name in ["prophet.redb", "prophet.journal"] {
             env.disk().remove(&dir_data.join(name)).unwrap();
         }
-        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let folder = open(&env, &config).await;
         assert!(folder.record.versions.last().unwrap().batch >= heard);
         drop(folder);
         let files = env.disk().list(&dir_data).unwrap();
@@ -397,7 +405,7 @@ mod tests {
         let env = RealEnv::new();
         let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
         let config = Config { dir_data: dir_data.clone(), ..Config::default() };
-        let engine = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap().engine;
+        let engine = open(&env, &config).await.engine;
         assert!(lock(env.disk(), &dir_data).is_err(), "a second node could write the same files");
         drop(engine);
         assert!(lock(env.disk(), &dir_data).is_ok());
@@ -412,13 +420,13 @@ mod tests {
         let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
         let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
         config.prophet.prophet_node = true;
-        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let folder = open(&env, &config).await;
         let (identity, prophet) = (folder.identity(), folder.prophet.clone().unwrap());
         let before = identity.durable();
         put(&env, &prophet, b"key", Vec::new()).await.unwrap();
         assert_eq!(identity.durable(), before + 1);
         drop((folder, prophet));
-        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let folder = open(&env, &config).await;
         assert!(folder.record.versions.last().unwrap().batch > before);
         drop(folder);
         let files = env.disk().list(&dir_data).unwrap();

@@ -6,11 +6,13 @@
 //! - a disk that fails or hangs ends the node. Damage does not: see [`repair`] and [`refill`].
 
 mod addresses;
+mod aside;
 mod aside_values;
 mod ballast;
 mod checkup;
 mod cold;
 mod condition;
+mod contacts;
 mod copies;
 mod damaged_files;
 mod dedup;
@@ -27,7 +29,10 @@ mod forward;
 mod founding;
 mod heartbeat;
 mod inboxes;
+mod mark;
+mod opening;
 mod outbox;
+mod outside;
 mod pace;
 mod parts;
 mod peer_list;
@@ -41,6 +46,7 @@ mod scrub;
 mod start;
 mod store;
 mod syncs;
+mod take_back;
 mod tickets;
 mod transactions;
 mod users;
@@ -49,8 +55,10 @@ mod watchdog;
 
 pub use folder::{check_folder, is_own_file};
 pub use start::run;
+#[doc(hidden)]
+pub use take_back::{TakenBack, take_back};
 
-use crate::{config::Config, types::ClusterVersion, wire::StoreState};
+use crate::{config::Config, engine::EngineError, env::ReadFault, types::ClusterVersion, wire::StoreState};
 
 /// The options of a node.
 #[derive(Clone, Debug)]
@@ -72,6 +80,10 @@ pub enum NodeError {
     /// The disk failed.
     #[error("disk: {0}")]
     Disk(String),
+    /// A file cannot be read as it was written. No node ends with this: it becomes [`Self::Damaged`] or [`Self::Disk`].
+    #[doc(hidden)]
+    #[error("disk: {1}")]
+    BadFile(ReadFault, String),
     /// The disk hangs: a turn did not end.
     #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
     DiskStalled(std::time::Duration),
@@ -102,11 +114,14 @@ impl NodeError {
     }
 }
 
-impl From<crate::engine::EngineError> for NodeError {
-    fn from(error: crate::engine::EngineError) -> Self {
+impl From<EngineError> for NodeError {
+    fn from(error: EngineError) -> Self {
         match error {
-            crate::engine::EngineError::Format { .. } => NodeError::Start(error.to_string()),
-            _ => NodeError::Disk(error.to_string()),
+            EngineError::Format { .. } => NodeError::Start(error.to_string()),
+            EngineError::BadFile(fault, why) => NodeError::BadFile(fault, why),
+            // A read error makes a value count as damaged too, so this proves nothing.
+            EngineError::DamagedValue(_) => NodeError::BadFile(ReadFault::Unreadable, error.to_string()),
+            EngineError::Disk(_) | EngineError::Damaged(_) => NodeError::Disk(error.to_string()),
         }
     }
 }

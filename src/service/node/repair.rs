@@ -87,7 +87,7 @@ fn read_saved(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
     let view = engine.view();
     let saved: BTreeSet<Bytes> = view.get(Table::Meta, SAVED)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     for key in &saved {
-        if let Err(error @ EngineError::Disk(_)) = view.get(Table::Data, key) {
+        if let Err(error @ (EngineError::Disk(_) | EngineError::BadFile(..))) = view.get(Table::Data, key) {
             return Err(error);
         }
     }

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     NodeError,
-    folder::{PROPHET_FILE, STORE_FILE, put},
+    folder::{Membership, PROPHET_FILE, STORE_FILE, put},
     parts::Parts,
+    refill::LOOK_EVERY,
 };
 use crate::{
     engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
@@ -29,8 +30,8 @@ const SAVED: &[u8] = b"scrub";
 const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
 /// Bytes of redb's file that are checked at once. No flush can begin meanwhile.
 const BLOCKS_BYTES: u64 = 1 << 20;
-/// The time for which a verification waits for the rewrite of a file. A disk may lack the space for it.
-const REWRITE_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The time for which a verification waits for the flush of a journal, which a steady load may put off.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The slow scrub rests so many times as long as a step has taken, and at least for the given time. So it gives way
 /// where clients keep the disk or the CPU busy.
 const REST_FACTOR: u32 = 19;
@@ -58,7 +59,7 @@ struct Scrubber<E: Env> {
 
 /// Scrubs for ever.
 pub(super) async fn run<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
-    let prophet = parts.folder.lock().await.prophet.clone();
+    let prophet = parts.disk_state.prophet.clone();
     let (interval, engine) = (parts.config.limits.scrub_interval, parts.engine.clone());
     let saved = parts.env.disk().offload(move || engine.view().get(Table::Meta, SAVED)).await?;
     let saved = saved.and_then(|row| decode::<Position>(&row).ok());
@@ -71,8 +72,10 @@ pub(super) async fn run<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
         let wait = if interval.is_zero() { VERSION_LOOK } else { position.due.saturating_sub(parts.env.unix_time()) };
         within(&parts.env, wait.min(VERSION_LOOK), parts.disk_state.wake_scrub.notified()).await;
         if parts.disk_state.report().damaged_file.is_some() {
-            // It would only meet that page again, and end a node that a majority may need.
-            return Ok(());
+            // It would only meet that page again, and end a node that a majority may need. The mark may be removed.
+            while parts.disk_state.report().damaged_file.is_some() {
+                parts.env.sleep(LOOK_EVERY).await;
+            }
         }
         if parts.disk_state.must_verify.swap(false, Ordering::AcqRel) {
             scrubber.verify().await?;
@@ -129,15 +132,30 @@ impl<E: Env> Scrubber<E> {
                 }
             }
             self.check_blocks(engine, 0).await?;
-            let until = self.parts.env.now() + REWRITE_WAIT_MAX;
-            while engine.is_rewrite_due() && self.parts.env.now() < until {
-                engine.check()?;
-                self.parts.env.sleep(REST_MIN * 20).await;
-            }
         }
+        self.wait_for_renewals().await?;
         probe!("a node has verified all its data");
         self.report(&Verification { is_done: true, ..progress });
         Ok(())
+    }
+
+    /// Waits until no start needs the old records of the journals, and each file with a wrong block is rewritten or
+    /// lacks the space for that. The node's report names such a file.
+    async fn wait_for_renewals(&self) -> Result<(), EngineError> {
+        let until = self.parts.env.now() + FLUSH_WAIT_MAX;
+        loop {
+            // Nothing flushes Prophet's file on a node that is no member, and nothing needs it.
+            let is_member = matches!(self.parts.folder.lock().await.record.membership, Membership::Member(_));
+            let mut is_renewing = false;
+            for engine in std::iter::once(&self.parts.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
+                engine.check()?;
+                is_renewing |= engine.is_renewing() && (engine.is_rewrite_due() || self.parts.env.now() < until);
+            }
+            if !is_renewing {
+                return Ok(());
+            }
+            self.parts.env.sleep(REST_MIN * 20).await;
+        }
     }
 
     /// Checks the blocks of the file of `engine`, and rests so many times as long as that takes.

@@ -11,7 +11,7 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 use super::{
     NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, damaged_files::DamagedFiles, dedup::Dedup,
     disk_state::DiskState, dispatch::Dispatcher, folder::Folder, forming, forward::Forwarder, inboxes::Inboxes,
-    parts::Parts, peer_list, peers::Peers, prophet::ProphetTask, refill, store::run_store, tickets::Tickets,
+    opening, parts::Parts, peer_list, peers::Peers, prophet::ProphetTask, refill, store::run_store, tickets::Tickets,
     versions::LastVersions,
 };
 use crate::{
@@ -43,7 +43,8 @@ pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(),
     let (fatal, mut failed) = mpsc::channel(16);
     let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
-    let mut node = Node::start(env, options, closing, fatal).await?;
+    let Some(folder) = opening::open(&env, &options, &stop).await? else { return Ok(()) };
+    let mut node = Node::start(env, options, folder, closing, fatal).await?;
     tokio::select! {
         biased;
         Some(error) = failed.recv() => tokio::select! {
@@ -77,11 +78,11 @@ impl<E: Env> Node<E> {
     async fn start(
         env: E,
         options: NodeOptions,
+        folder: Folder,
         stop: Stop,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
         let NodeOptions { config, http_address, build } = options;
-        let folder = Folder::open(&env, &config, build).await?;
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         let api_listener = listen(&env, &http_address).await?;
@@ -111,6 +112,7 @@ impl<E: Env> Node<E> {
         router
             .issuers()
             .set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
+        let disk_state = DiskState::new(folder.prophet.clone());
         let parts = Arc::new(Parts {
             access: Arc::new(Access::new(&config.security, folder.known_users())),
             policy: Mutex::new(folder.policy.clone()),
@@ -118,7 +120,7 @@ impl<E: Env> Node<E> {
             may_start: asked.signal(),
             engine: folder.engine.clone(),
             folder: AsyncMutex::new(folder),
-            disk_state: DiskState::default(),
+            disk_state,
             inboxes: Inboxes::default(),
             peers: Peers::default(),
             metrics: Arc::default(),
@@ -258,12 +260,15 @@ fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
         listen.push(Listen { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
         listen.push(Listen { address: config.peer_bind_address(), channels: vec![Channel::Member] });
     }
-    let limits = NetworkLimits {
+    NetworkSetup { identity: identity.clone(), listen, limits: network_limits(config) }
+}
+
+pub(super) fn network_limits(config: &Config) -> NetworkLimits {
+    NetworkLimits {
         queue_messages_max: config.limits.peer_queue_messages_max,
         queue_bytes_max: config.limits.queue_bytes_max(),
         frame_bytes_max: config.limits.frame_bytes_max,
         events_max: config.limits.inbox_messages_max,
         connections_max: config.limits.connections_max,
-    };
-    NetworkSetup { identity: identity.clone(), listen, limits }
+    }
 }

@@ -5,7 +5,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc};
 use tokio::sync::mpsc;
 
 use super::{
-    NodeError, condition,
+    NodeError, aside, condition, contacts,
     damaged_files::DamagedFiles,
     drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
@@ -41,8 +41,10 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
     store.let_driver_read_ahead();
     store.let_driver_scan();
-    let errors = DamagedFiles::new(&parts.env, &parts.config).known_damage()?;
-    errors.iter().for_each(|errors| store.avoid_damaged_pages(errors));
+    let mark = DamagedFiles::new(&parts.env, &parts.config).mark()?;
+    if let Some(mark) = mark.as_ref().filter(|mark| mark.needs_witnesses()) {
+        store.avoid_damaged_pages(mark.text());
+    }
     if !E::OBSERVES {
         store.omit_proofs();
     }
@@ -64,7 +66,11 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     parts.spawn("users", users::keep(parts.clone()));
     parts.spawn("repair values", repair::run(parts.clone()));
     parts.spawn("scrub", scrub::run(parts.clone()));
-    parts.spawn("tend files", refill::tend_files(parts.clone()));
+    parts.spawn("keep contacts", contacts::keep(parts.clone()));
+    parts.spawn("remove files that were set aside", aside::remove_when_replaced(parts.clone()));
+    if let Some(mark) = mark {
+        parts.spawn("mend damaged files", refill::mend(parts.clone(), mark));
+    }
     let (measured, reported) = mpsc::channel(1);
     parts.env.spawn("measure delays", condition::measure(parts.clone(), measured));
     parts.env.spawn("report delays", condition::report(parts.clone(), reported));

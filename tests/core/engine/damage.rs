@@ -5,12 +5,13 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Live, Reclaimer, Table},
-    env::{Disk, File, MemoryDisk},
+    env::{Disk, File, MemoryDisk, ReadFault},
+    planted::{Bug, CAN_PLANT, plant},
     store::{Rescued, rescue_with},
 };
 
 use super::{
-    FILE,
+    FILE, killed,
     space::{change, key, raised, reclaim},
 };
 
@@ -124,4 +125,68 @@ fn a_damaged_page_that_is_cached_is_found_and_written_anew() {
     assert!(!engine.is_rewrite_due());
     drop(engine);
     assert_eq!(rows(&raised(&disk)).unwrap(), 3000);
+}
+
+/// Whether a wrong block is still known after a rewrite that the disk has no space for.
+fn outlasts_a_lack_of_space() -> bool {
+    let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
+    let engine = raised(&disk);
+    change(&engine, Table::Log, 0..3000, Some(&row(200)));
+    assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 3000);
+    flip(&disk, FILE, &key(701), 0);
+    engine.check_blocks(&disk, path, 0, u64::from(u32::MAX)).unwrap();
+    // The disk has a gigabyte.
+    reclaim(&mut Reclaimer::new(u64::MAX, 0), &engine, &disk, Live { rows: 0, logs: 1 << 30 }, 3);
+    engine.space_for_rewrite().is_some() && !engine.is_renewing()
+}
+
+#[test]
+fn a_wrong_block_counts_until_its_file_is_rewritten() {
+    assert!(outlasts_a_lack_of_space());
+    if CAN_PLANT {
+        plant(Some(Bug::VerifyPassesDamage));
+        assert!(!outlasts_a_lack_of_space(), "the planted bug is not noticed");
+        plant(None);
+    }
+}
+
+/// A node repairs wrong bytes, and exits at any other error, at every start.
+#[test]
+fn a_truncated_or_zeroed_file_has_all_its_rows_or_wrong_bytes() {
+    let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
+    let engine = raised(&disk);
+    change(&engine, Table::Data, 0..400, Some(&row(4000)));
+    change(&engine, Table::Log, 0..12_000, Some(&row(200)));
+    let after_kill = killed(&disk);
+    drop(engine);
+    let read_all = |disk: &MemoryDisk| {
+        let engine = Engine::open(disk, path)?;
+        let count = |table| engine.view().scan(table, &[], &[])?.try_fold(0, |sum, row| row.map(|_| sum + 1));
+        let rows = (count(Table::Data)?, count(Table::Log)?);
+        let mut batch = Batch::new(engine.view());
+        batch.put(Table::Meta, b"later".to_vec(), Bytes::new());
+        engine.commit(batch).map(|()| rows)
+    };
+    let mut noticed = 0;
+    for (sound, name) in
+        [&disk, &after_kill].into_iter().flat_map(|disk| ["redb", "journal", "values"].map(|name| (disk, name)))
+    {
+        let file = path.with_extension(name);
+        let length = sound.open(&file).unwrap().len().unwrap();
+        let places =
+            [0, 100, 4096, 4100, 8192, 12_288, length / 4, length / 2 / 4096 * 4096, length - 4096, length - 1];
+        for (at, is_truncated) in places.into_iter().flat_map(|at| [(at, true), (at, false)]) {
+            let disk = killed(sound);
+            disk.open(&file).unwrap().set_len(at).unwrap();
+            if !is_truncated {
+                disk.open(&file).unwrap().set_len(length).unwrap();
+            }
+            match read_all(&disk) {
+                Ok(rows) => assert_eq!(rows, (400, 12_000)),
+                Err(EngineError::BadFile(ReadFault::WrongBytes, _) | EngineError::DamagedValue(_)) => noticed += 1,
+                Err(error) => panic!("{name} from byte {at} on, truncated: {is_truncated}: {error:?}"),
+            }
+        }
+    }
+    assert!(noticed > 60, "{noticed}");
 }

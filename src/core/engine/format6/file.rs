@@ -19,7 +19,7 @@ use super::FORMAT;
 use crate::{
     engine::{
         EngineError, Table, View,
-        backend::{BLOCK_BYTES, SUM_BYTES, check},
+        backend::{BLOCK_BYTES, SUM_BYTES, Unwritten, check},
         checkpoint::mark,
         files::{CACHE_BYTES, beside},
         flushed::Tables,
@@ -28,7 +28,7 @@ use crate::{
         layers::{self, Layer},
         record,
     },
-    env::{DAMAGED, Disk, File},
+    env::{DAMAGED, Disk, File, ReadFault},
 };
 
 /// The first bytes of a file without checksums.
@@ -112,7 +112,7 @@ fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Ma
         last = Mark { number: record.number, sum: record.sum };
     }
     if durable(&bytes).is_none_or(|durable| last.number < durable) {
-        return Err(error("it lacks batches that were synced: the disk is damaged"));
+        return Err(EngineError::wrong_bytes(format!("{}: it lacks batches that were synced", path.display())));
     }
     Ok((changes, last))
 }
@@ -126,9 +126,12 @@ fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError>
         let format = format_in(&database.begin_read().map_err(EngineError::disk)?)?;
         Ok((database, format))
     };
-    open().map_err(|why: EngineError| {
-        let causes = format!("it is no data file of this or an older build, or {DAMAGED}");
-        EngineError::Disk(format!("{} cannot be opened: {causes}: {why}", path.display()))
+    open().map_err(|why: EngineError| match why {
+        EngineError::BadFile(ReadFault::WrongBytes, why) => {
+            let causes = format!("it is no data file of this or an older build, or {DAMAGED}");
+            EngineError::BadFile(ReadFault::WrongBytes, format!("{} cannot be opened: {causes}: {why}", path.display()))
+        }
+        other => other.reworded(|why| format!("{} cannot be opened: {why}", path.display())),
     })
 }
 
@@ -166,7 +169,7 @@ impl<F: File> Blocks<F> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn block(&self, number: usize) -> io::Result<Vec<u8>> {
+    fn block(&self, number: usize, unwritten: Unwritten) -> io::Result<Vec<u8>> {
         let changes = self.changes();
         if let Some(block) = changes.written.get(&number) {
             return Ok(block.clone());
@@ -178,7 +181,7 @@ impl<F: File> Blocks<F> {
             self.file.read_at((number * sum.len()) as u64, &mut sum)?;
         }
         let block = sum.split_off(self.sum_bytes);
-        check(number, &block, &sum).map(|()| block)
+        check(number, &block, &sum, unwritten).map(|()| block)
     }
 }
 
@@ -190,7 +193,7 @@ impl<F: File> StorageBackend for Blocks<F> {
     fn read(&self, offset: u64, mut out: &mut [u8]) -> io::Result<()> {
         let mut at = offset as usize;
         while !out.is_empty() {
-            at += io::Write::write(&mut out, &self.block(at / BLOCK_BYTES)?[at % BLOCK_BYTES..])?;
+            at += io::Write::write(&mut out, &self.block(at / BLOCK_BYTES, Unwritten::AreDamage)?[at % BLOCK_BYTES..])?;
         }
         Ok(())
     }
@@ -213,7 +216,7 @@ impl<F: File> StorageBackend for Blocks<F> {
             let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
             // A free block may be torn, so one that is replaced as a whole is not read.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
-            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number)? };
+            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, Unwritten::AreSound)? };
             at += io::Read::read(&mut data, &mut block[within..])?;
             self.changes().written.insert(number, block);
         }

@@ -83,7 +83,7 @@ pub fn migrate<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), E
     let (least, most) = space_needed(&old)?;
     let available = disk.space(folder).map_err(EngineError::disk)?.available;
     let copied = match available < least {
-        true => Err(EngineError::disk("there is not enough space on the disk")),
+        true => Err(EngineError::Disk("there is not enough space on the disk".into())),
         false => old.iter().try_for_each(|(file, part)| copy(disk, file, part)),
     };
     if let Err(why) = copied {

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{cache_guess::CacheGuess, os};
 use crate::{
-    env::{DAMAGED, Disk, File, Lock, Space},
+    env::{Disk, File, Lock, ReadFault, Space},
     log,
 };
 
@@ -195,14 +195,14 @@ impl File for RealFile {
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.cache.timed(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
-            // A disk reports a bad sector so, and a file system with checksums a wrong one.
-            let is_bad_sector = matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG));
-            // Only bytes that were written are read, so the file has been truncated.
-            if is_bad_sector || error.kind() == io::ErrorKind::UnexpectedEof {
-                let why = format!("cannot read {}: {error}: {DAMAGED}", self.path.display());
-                return io::Error::new(io::ErrorKind::InvalidData, why);
-            }
-            named("read", &self.path, error)
+            let fault = match Errno::from_io_error(&error) {
+                // A disk reports a bad sector so, and a file system with checksums a wrong one.
+                Some(Errno::IO | Errno::BADMSG) => ReadFault::Unreadable,
+                // Only bytes that were written are read, so the file has been truncated.
+                None if error.kind() == io::ErrorKind::UnexpectedEof => ReadFault::WrongBytes,
+                _ => return named("read", &self.path, error),
+            };
+            fault.error(format!("cannot read {}: {error}", self.path.display()))
         })
     }
 
@@ -256,7 +256,7 @@ pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
 
 fn name(entry: &fs::DirEntry) -> io::Result<String> {
     let name = entry.file_name().into_string();
-    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not a name of ours")))
+    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidFilename, format!("{name:?} is not a name of ours")))
 }
 
 pub(super) fn named(verb: &str, path: &Path, error: io::Error) -> io::Error {

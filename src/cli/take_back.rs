@@ -1,0 +1,54 @@
+//! `matrixkv take-back`: puts the files that a stopped node has set aside into use again.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+
+use super::{KeyFlags, claim, serve};
+use crate::{env::real::RealEnv, node::TakenBack};
+
+/// The options of `take-back`.
+#[derive(Debug, Args)]
+#[command(after_help = "Exit codes: 0 the files are taken back, 1 they are not, 2 usage.\n\n\
+    The node must be stopped. The files must be whole, and no other store may have taken their place.")]
+pub struct TakeBackArgs {
+    /// The node's configuration file [default: ./cube.toml, if it is there]
+    #[arg(long, value_name = "FILE")]
+    pub cfg: Option<PathBuf>,
+    /// The flags of the node.
+    #[command(flatten)]
+    pub keys: KeyFlags,
+    /// Nodes that need not answer. You vouch that no `ctl recover --yes` has run since the files were set aside
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub stopped: Vec<String>,
+}
+
+/// Takes the files back, or prints the reason against it.
+pub fn take_back(args: TakeBackArgs) -> ExitCode {
+    match run(args) {
+        Ok(TakenBack { store, displaced }) => {
+            println!("the files of {store} are in use again, and those that were in the way are kept as {displaced}");
+            println!("start the node now");
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("matrixkv: no files are taken back: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(args: TakeBackArgs) -> Result<TakenBack, String> {
+    let config = args.keys.sources(args.cfg).load().map_err(|error| error.to_string())?.config;
+    if claim::shared_folder(&config.dir_data).is_some() {
+        return Err(format!("dir-data = {:?} stands for several folders; name one with --data", config.dir_data));
+    }
+    let runtime = super::runtime();
+    let taken = runtime.block_on(async {
+        let env = RealEnv::connected(None, serve::tls(&config)?);
+        matrixkv_real::take_back(env, config, args.stopped).await
+    });
+    // A thread may still wait for a name server.
+    runtime.shutdown_background();
+    taken
+}

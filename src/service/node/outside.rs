@@ -1,0 +1,90 @@
+//! Asks the other nodes on behalf of a data folder that does not run: its files cannot be read, or were set aside.
+//!
+//! It listens at no address, and its messages name no store. So no node takes it for a replica.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+
+use super::start::network_limits;
+use crate::{
+    config::Config,
+    env::{Channel, Env, Identity, NetworkEvent, NetworkSetup, SharedIdentity},
+    router::{AddressBook, ProphetClient, Router, Rpc},
+    types::{ClusterId, Incarnation, NodeToken, StoreId},
+    wire::{Body, Knowledge, Request, Response},
+};
+
+/// The time for another node, with a new connection.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) struct Outside<E: Env> {
+    env: E,
+    rpc: Rpc<E>,
+    identity: SharedIdentity,
+}
+
+impl<E: Env> Outside<E> {
+    /// Calls under a token of its own.
+    pub async fn connect(env: &E, config: &Config, cluster: ClusterId) -> Result<Self, String> {
+        let (node, incarnation) = (NodeToken(env.rng().id() >> 11), Incarnation::NONE.next(env.rng().id()));
+        Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
+    }
+
+    /// Nodes remember the incarnation of each caller, and refuse earlier ones afterwards. So a folder must call as its
+    /// last incarnation, not as a new one that it never saves.
+    pub async fn connect_as(env: &E, config: &Config, identity: Identity) -> Result<Self, String> {
+        let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
+        let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: network_limits(config) };
+        let (network, mut events) = env.network(setup).await.map_err(|error| error.to_string())?;
+        // Calls to the node's own address fail at once, since nothing receives them.
+        let rpc = Rpc::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
+        let calls = rpc.clone();
+        env.spawn("receive answers", async move {
+            while let Some(event) = events.recv().await {
+                match event {
+                    NetworkEvent::Message { via, body: Body::Response { call, response }, .. } => {
+                        calls.answered(&via, call, response);
+                    }
+                    NetworkEvent::PeerLost { channel, address } => calls.lost(channel, &address),
+                    NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => calls.dropped(call),
+                    _ => {}
+                }
+            }
+        });
+        Ok(Outside { env: env.clone(), rpc, identity })
+    }
+
+    pub async fn ask(&self, address: &str, request: Request) -> Option<Response> {
+        self.rpc.call(Channel::Client, address, request, PEER_TIMEOUT).await.ok()
+    }
+
+    /// All that the nodes at `addresses` know of the cluster, and the addresses that have answered.
+    pub async fn ask_all(&self, addresses: &[String]) -> (Knowledge, BTreeSet<String>) {
+        let answers = join_all(addresses.iter().map(|address| self.ask(address, Request::Inventory))).await;
+        let (mut knowledge, mut answered) = (Knowledge::default(), BTreeSet::new());
+        for (address, answer) in addresses.iter().zip(answers) {
+            if let Some(Response::Inventory(inventory)) = answer {
+                knowledge.merge(inventory.knowledge);
+                answered.insert(address.clone());
+            }
+        }
+        (knowledge, answered)
+    }
+
+    /// A router that looks at the cluster as the node of `store` would.
+    pub fn router(&self, config: &Config, knowledge: Knowledge, store: StoreId) -> Router<E> {
+        let mut book = AddressBook { version: knowledge.version, ..AddressBook::default() };
+        book.learn(knowledge.stores, knowledge.members);
+        let (env, rpc, book) = (self.env.clone(), self.rpc.clone(), Arc::new(Mutex::new(book)));
+        let prophet = ProphetClient::new(env.clone(), rpc.clone(), book.clone(), self.identity.clone(), Vec::new());
+        let router = Router::new(env, rpc, prophet, book, config);
+        router.set_store(store, self.identity.get().cluster);
+        router
+    }
+}
