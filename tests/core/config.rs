@@ -25,6 +25,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("capacity", r#""2TB""#),
     ("shutdown-delay", r#""5s""#),
     ("hold-upgrade", "true"),
+    ("disown-incarnation", "3"),
     ("redis.addr", r#""127.0.0.1:6379""#),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),

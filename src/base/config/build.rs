@@ -20,6 +20,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         http_address: settings.http_address.clone(),
         shutdown_delay: settings.duration("shutdown-delay"),
         hold_upgrade: settings.flag("hold-upgrade"),
+        disown_incarnation: settings.number("disown-incarnation"),
         volatile_data: None,
         addr_raft: settings.text("addr-raft"),
         addr_advertise_raft: settings.text("addr-advertise-raft"),

@@ -112,6 +112,8 @@ pub const KEYS: &[KeyInfo] = &[
         "how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending first"),
     key("hold-upgrade", "false", Flag,
         "keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade --finish`"),
+    key("disown-incarnation", "0", Count(0, 1_000_000_000),
+        "for a node that is refused wrongly as an old copy: what other nodes remember of its incarnations up to this number was a copy's, and is given up"),
 
     found("redis.addr", "none, and the Redis protocol is off", Address,
         "bound for clients of Redis"),

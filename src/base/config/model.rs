@@ -27,6 +27,7 @@ pub struct Config {
     pub capacity: Option<u64>,
     pub shutdown_delay: Duration,
     pub hold_upgrade: bool,
+    pub disown_incarnation: u64,
     /// The reason why `dir_data` will not last, if the start has found one. No key sets it.
     pub volatile_data: Option<&'static str>,
     /// `[redis] addr`.
