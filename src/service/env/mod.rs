@@ -6,6 +6,7 @@
 //! - time is monotonic within an incarnation, and no replicated value depends on it;
 //! - written data are durable after `sync`, names of files after `sync_dir`.
 
+mod allow_list;
 mod backoff;
 pub mod failures;
 pub mod link;
@@ -23,6 +24,7 @@ use tokio::{
     sync::mpsc,
 };
 
+pub use allow_list::{AllowList, Restricted};
 pub(crate) use backoff::Backoff;
 #[doc(hidden)]
 pub use matrixkv_base::disk::{DAMAGED, ReadFault};

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::{Router as App, extract::State, http::StatusCode, response::Response};
-use tokio::sync::watch;
 
 use super::{
     answers::json,
@@ -17,13 +16,13 @@ use crate::{
 /// The sources of the answers.
 #[derive(Clone)]
 struct Member {
-    discovery: watch::Receiver<Discovery>,
+    discovery: Arc<dyn Fn() -> Discovery + Send + Sync>,
     standing: Arc<dyn Fn() -> Standing + Send + Sync>,
 }
 
 /// `GET /members`, `GET /founding` and `GET /health`.
 pub fn discovery(
-    discovery: watch::Receiver<Discovery>,
+    discovery: impl Fn() -> Discovery + Send + Sync + 'static,
     standing: impl Fn() -> Standing + Send + Sync + 'static,
 ) -> App {
     let app = routes! {
@@ -32,11 +31,11 @@ pub fn discovery(
         "/founding": GET founding;
         "/health": GET health;
     };
-    app.fallback(unknown_path).with_state(Member { discovery, standing: Arc::new(standing) })
+    app.fallback(unknown_path).with_state(Member { discovery: Arc::new(discovery), standing: Arc::new(standing) })
 }
 
 async fn members(State(member): State<Member>) -> Response {
-    json(StatusCode::OK, &*member.discovery.borrow())
+    json(StatusCode::OK, &(member.discovery)())
 }
 
 async fn founding(State(member): State<Member>) -> Response {
@@ -45,7 +44,7 @@ async fn founding(State(member): State<Member>) -> Response {
 
 /// A member is healthy if it knows a leader.
 async fn health(State(member): State<Member>) -> Response {
-    if member.discovery.borrow().leader.is_none() {
+    if (member.discovery)().leader.is_none() {
         let why = Alive { status: "unhealthy", error: "no leader of Prophet is known" };
         return json(StatusCode::SERVICE_UNAVAILABLE, &why);
     }

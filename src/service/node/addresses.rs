@@ -29,7 +29,9 @@ pub(super) async fn save_all<E: Env>(parts: &Parts<E>) -> Result<bool, NodeError
 /// The next "alive" repeats a question that is lost.
 pub(super) fn ask_if_unknown<E: Env>(parts: &Parts<E>, sender: Identity, via: &Via) {
     let address_book = parts.address_book.lock().expect("no holder panics");
-    let is_known = address_book.stores.get(&sender.store).is_some_and(|known| known.incarnation >= sender.incarnation);
+    let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {
+        known.incarnation >= sender.incarnation && parts.network.allowed().allows(&known.raft_address)
+    });
     let may_ask = address_book.version >= ClusterVersion::SESSIONS;
     drop(address_book);
     if may_ask && !is_known {

@@ -10,6 +10,7 @@ use super::{
     dedup::{Dedup, Origin},
     disk_requests,
     forward::Forwarder,
+    moves,
     parts::Parts,
     ranges,
     tickets::ReplyTo,
@@ -21,7 +22,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     prophet,
-    router::{LocalCall, watch::Issuer},
+    router::{Discovery, LocalCall, watch::Issuer},
     store,
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{
@@ -43,6 +44,8 @@ pub(super) struct Dispatcher<E: Env> {
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
     pub cold: Cold,
+    /// The members in this node's replica of Prophet.
+    pub discovered: watch::Receiver<Discovery>,
 }
 
 impl<E: Env> Dispatcher<E> {
@@ -141,6 +144,7 @@ impl<E: Env> Dispatcher<E> {
             return self.refuse(&via, body, "the request is malformed");
         }
         self.parts.versions.hear(&sender);
+        moves::hear(self.parts.network.allowed(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages. raft sends them again.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
@@ -180,6 +184,9 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.inboxes.to_store(store::Input::Fullness(sender.identity.store, fullness));
             }
             (Channel::Raft, Body::AskAddresses) => addresses::answer(&self.parts, &via),
+            (Channel::Member | Channel::Prophet, Body::AskAddresses) => {
+                moves::inherit(&self.parts, &via, self.discovered.clone());
+            }
             (Channel::Raft, Body::Addresses(store)) => addresses::learn(&self.parts, sender.identity, *store),
             (Channel::Raft, Body::Confirm(confirmations)) => {
                 self.parts.inboxes.to_store(store::Input::Confirm { store: sender.identity.store, confirmations });
@@ -222,6 +229,9 @@ impl<E: Env> Dispatcher<E> {
 
     fn request(&mut self, channel: Channel, sender: Sender, via: Via, call: CallId, request: Request) {
         let reply_to = ReplyTo::Remote(via.clone(), call);
+        if matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_))) {
+            moves::pass_on(&self.parts, &via);
+        }
         match (channel, request) {
             (Channel::Client, Request::Data(request)) => {
                 if self.is_new(&sender) {

@@ -11,6 +11,7 @@ use super::{
     damaged_files::DamagedFiles,
     folder::Membership,
     inboxes::Inbox,
+    moves,
     parts::Parts,
     peer_list::{self, Verdict},
     prophet::{ProphetTask, check_cluster},
@@ -261,6 +262,8 @@ impl<E: Env> ProphetTask<E> {
     /// The group's rows are durable already. After a crash in between, the node founds or joins again and overwrites
     /// them.
     async fn become_member(&self, cluster: ClusterId, id: ReplicaId) -> Result<(), NodeError> {
+        // A member does not join again after a restart, so it would not inherit the allow-list again.
+        moves::save(&self.parts).await?;
         let mut folder = self.parts.folder.lock().await;
         check_cluster(folder.record.cluster, cluster)?;
         folder.record.cluster = cluster;

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use super::{
     NodeError, addresses, ballast,
     folder::{STORE_FILE, save_address_book},
+    moves,
     parts::Parts,
     prophet::check_cluster,
     users,
@@ -93,6 +94,8 @@ impl<E: Env> HeartbeatClient<E> {
     }
 
     async fn registered(&self, cluster: ClusterId, store: StoreId, version: ClusterVersion) -> Result<(), NodeError> {
+        // A store does not register again after a restart, so it would not inherit the allow-list again.
+        moves::save(&self.parts).await?;
         let mut folder = self.parts.folder.lock().await;
         (folder.record.cluster, folder.record.store) = (cluster, store);
         folder.record.version = folder.record.version.max(version);

@@ -30,6 +30,7 @@ mod founding;
 mod heartbeat;
 mod inboxes;
 mod mark;
+mod moves;
 mod opening;
 mod outbox;
 mod outside;

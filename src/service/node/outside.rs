@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::start::network_limits;
 use crate::{
     config::Config,
-    env::{Channel, Env, Identity, NetworkEvent, NetworkSetup, SharedIdentity},
+    env::{Channel, Env, Identity, NetworkEvent, NetworkSetup, Restricted, SharedIdentity},
     router::{AddressBook, ProphetClient, Router, Rpc},
     types::{ClusterId, Incarnation, NodeToken, StoreId},
     wire::{Body, Knowledge, Request, Response},
@@ -43,7 +43,8 @@ impl<E: Env> Outside<E> {
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: network_limits(config) };
         let (network, mut events) = env.network(setup).await.map_err(|error| error.to_string())?;
         // Calls to the node's own address fail at once, since nothing receives them.
-        let rpc = Rpc::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
+        let rpc =
+            Rpc::new(env.clone(), Restricted::new(network), config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {
             while let Some(event) = events.recv().await {

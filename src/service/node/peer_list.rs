@@ -35,12 +35,15 @@ pub(super) enum Verdict {
 /// This node's own answer. `had_cluster` says whether it has set damaged files aside.
 pub(super) fn standing<E: Env>(parts: &Parts<E>, had_cluster: bool) -> Standing {
     let Config { host, peers, .. } = &parts.config;
+    let identity = parts.identity.get();
     Standing {
         host: host.clone().unwrap_or_default(),
         peers: peers.clone(),
-        cluster_id: parts.identity.get().cluster.0,
+        cluster_id: identity.cluster.0,
         had_cluster,
         takes_writes: !peers.is_empty() && parts.router.gate().why_closed().is_none(),
+        node: identity.node.0,
+        incarnation: identity.incarnation.0,
     }
 }
 
@@ -136,6 +139,8 @@ mod tests {
             cluster_id: 0,
             had_cluster: false,
             takes_writes: false,
+            node: 0,
+            incarnation: 0,
         };
         let of_first = |last: Answer| judge("a", &peers, &[Ok(Some(empty("b"))), last]);
         assert_eq!(of_first(Ok(Some(empty("c")))), Verdict::Found);

@@ -49,7 +49,7 @@ impl Peers {
     }
 
     /// Gives the network a verdict on each connection, again and again.
-    pub async fn watch<E: Env>(self, env: E, network: E::Network, address_book: Arc<Mutex<AddressBook>>) {
+    pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
         loop {
             if planted(Bug::KeepWrongPeer) {
                 return;

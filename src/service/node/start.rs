@@ -10,21 +10,21 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
     NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, damaged_files::DamagedFiles, dedup::Dedup,
-    disk_state::DiskState, dispatch::Dispatcher, folder::Folder, forming, forward::Forwarder, inboxes::Inboxes,
+    disk_state::DiskState, dispatch::Dispatcher, folder::Folder, forming, forward::Forwarder, inboxes::Inboxes, moves,
     opening, parts::Parts, peer_list, peers::Peers, prophet::ProphetTask, refill, store::run_store, tickets::Tickets,
     versions::LastVersions,
 };
 use crate::{
     config::Config,
     coordinator::txn::TxnCoordinator,
-    env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
+    env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within},
     front::{Access, Front},
     http, log,
     probe::probe,
     prophet, redis,
     router::{Discovery, ProphetClient, Router, Rpc, watch::Issuer},
     store,
-    types::{Fact, User},
+    types::{Fact, FolderVersion, User},
 };
 
 /// Requests of this node to itself that may wait.
@@ -92,6 +92,7 @@ impl<E: Env> Node<E> {
         };
         let (network, events) =
             env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
+        let network = Restricted::new(network);
         let (local, local_calls) = mpsc::channel(LOCAL_CALLS);
         let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
         let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
@@ -141,16 +142,23 @@ impl<E: Env> Node<E> {
         if let Some(users) = parts.access.users() {
             parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
+        let moved = moves::begin(&parts)?;
         let (contact, contacted) = watch::channel(None);
+        let (discovery, discovered) = watch::channel(Discovery::default());
         let forwarder = Forwarder::new(parts.clone());
-        let dispatcher =
-            Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default(), forwarder, cold: Cold::new(&parts) };
+        let dispatcher = Dispatcher {
+            parts: parts.clone(),
+            contact,
+            dedup: Dedup::default(),
+            forwarder,
+            cold: Cold::new(&parts),
+            discovered: discovered.clone(),
+        };
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
         parts.env.spawn("judge peers", watch);
-        let ask = copies::ask(parts.clone(), own_versions, asked);
+        let ask = clear_start(parts.clone(), moved, discovered.clone(), own_versions, asked);
         parts.spawn("ask whether this is an old copy", ask);
-        let (discovery, discovered) = watch::channel(Discovery::default());
         if parts.config.prophet.prophet_node {
             start_prophet(&parts, contacted, discovery, stop.clone()).await?;
         }
@@ -206,6 +214,27 @@ impl<E: Env> Node<E> {
     }
 }
 
+/// Raises `may_start` when the node knows which nodes it calls, and none of them takes its folder for an old copy.
+async fn clear_start<E: Env>(
+    parts: Arc<Parts<E>>,
+    moved: Option<moves::Move>,
+    discovered: watch::Receiver<Discovery>,
+    versions: Vec<FolderVersion>,
+    may_start: Raise,
+) -> Result<(), NodeError> {
+    if let Some(moved) = moved
+        && let Err(error) = moved.decide(&parts).await
+    {
+        // Dropping it would let the store start before the node has ended.
+        std::mem::forget(may_start);
+        return Err(error);
+    }
+    if parts.network.allowed().is_set() {
+        parts.spawn("keep the allow-list", moves::keep(parts.clone(), discovered));
+    }
+    copies::ask(parts, versions, may_start).await
+}
+
 /// Starts Prophet's client URL, and this node's part in Prophet.
 async fn start_prophet<E: Env>(
     parts: &Arc<Parts<E>>,
@@ -218,7 +247,9 @@ async fn start_prophet<E: Env>(
     let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
     let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
     let (own, had_cluster) = (parts.clone(), DamagedFiles::new(&parts.env, &parts.config).has_files_aside()?);
-    let app = http::discovery(discovered, move || peer_list::standing(&own, had_cluster));
+    let node = parts.clone();
+    let members = move || moves::without_old_addresses(&node, discovered.borrow().clone());
+    let app = http::discovery(members, move || peer_list::standing(&own, had_cluster));
     parts.env.spawn("discovery", async move {
         http::serve(env, listener, app, limits, stop).await;
     });

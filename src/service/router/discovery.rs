@@ -65,6 +65,12 @@ pub struct Standing {
     pub had_cluster: bool,
     /// Whether it has `peers`, and takes writes.
     pub takes_writes: bool,
+    /// Its data folder; 0 from an older build.
+    #[serde(default)]
+    pub node: u64,
+    /// Its incarnation; 0 from an older build.
+    #[serde(default)]
+    pub incarnation: u64,
 }
 
 /// Asks the member at `url` (`http://host:port`) for all members.

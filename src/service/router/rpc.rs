@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    env::{Channel, Env, LinkFailure, Network, Via},
+    env::{Channel, Env, LinkFailure, Network, Restricted, Via},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -48,7 +48,7 @@ struct Pending {
 #[derive(Clone)]
 pub struct Rpc<E: Env> {
     env: E,
-    network: E::Network,
+    network: Restricted<E::Network>,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
     pending: Arc<Mutex<Pending>>,
@@ -86,7 +86,7 @@ impl<E: Env> Drop for Waiting<'_, E> {
 
 impl<E: Env> Rpc<E> {
     /// `own_address` is this node's client address. Calls to it go to `local`.
-    pub fn new(env: E, network: E::Network, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
+    pub fn new(env: E, network: Restricted<E::Network>, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
         let (pending, next) = (Arc::default(), Arc::new(AtomicU64::new(1)));
         Rpc { env, network, own_address, local, pending, next, longest_round_trip: Arc::default() }
     }
@@ -128,6 +128,12 @@ impl<E: Env> Rpc<E> {
                 Either::Left((Ok(response), _)) => Ok(response),
                 _ => Err(CallError::Lost),
             };
+        }
+        let allowed = self.network.allowed();
+        // A third node without an allow-list would forward to any address.
+        let is_detour_barred = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
+        if !allowed.allows(address) || is_detour_barred {
+            return Err(CallError::NotSent);
         }
         let call = CallId(self.next.fetch_add(1, Ordering::Relaxed));
         let (answer, answered) = oneshot::channel();
@@ -233,7 +239,7 @@ mod tests {
         let env = RealEnv::new();
         let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
         let (network, _) = env.network(setup).await.unwrap();
-        Rpc::new(env, network, "own:1".into(), mpsc::channel(1).0)
+        Rpc::new(env, Restricted::new(network), "own:1".into(), mpsc::channel(1).0)
     }
 
     /// An answer of Prophet or of another store can end a node.
