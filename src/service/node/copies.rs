@@ -9,6 +9,9 @@
 //! At the start a node asks all stores that it knows, and waits for each for up to an election time-out. Until then it
 //! takes part in nothing. It goes on asking the silent ones while it serves.
 //!
+//! A copy that has run in the node's place makes the original look like an old copy. With `disown-incarnation` an
+//! administrator vouches for the folder against all versions up to that incarnation. Later versions count as before.
+//!
 //! Limits:
 //! - a copy is not detected if no reachable node heard of the missing writes;
 //! - a node writes its memory of others every few seconds, and only every 256 batches;
@@ -18,13 +21,15 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{DISMISSED, NodeError, parts::Parts, versions::VERSIONS_MAX};
+use super::{DISMISSED, NodeError, folder::Folder, parts::Parts, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
+    engine::EngineError,
     env::{Backoff, Channel, Env, Raise, within},
+    log,
     planted::{Bug, planted},
     probe::probe,
-    types::FolderVersion,
+    types::{FolderVersion, Incarnation},
     wire::{Request, Response},
 };
 
@@ -45,6 +50,21 @@ pub(super) fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
         // The list is too short to have it still.
         None => versions.len() == VERSIONS_MAX && heard.incarnation.number() < versions[0].incarnation.number(),
     }
+}
+
+fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
+    u64::from(incarnation.number()) <= config.disown_incarnation
+}
+
+/// Gives this start an incarnation above the disowned ones. Other nodes refuse a lower number than they have seen.
+pub(super) async fn skip_disowned<E: Env>(env: &E, config: &Config, folder: &mut Folder) -> Result<(), EngineError> {
+    let record = &mut folder.record;
+    if !is_disowned(config, record.incarnation) {
+        return Ok(());
+    }
+    record.incarnation = Incarnation(config.disown_incarnation).next(env.rng().id());
+    record.versions.last_mut().expect("opening the folder has added this version").incarnation = record.incarnation;
+    folder.save(env).await
 }
 
 /// Asks the other stores, and raises `may_start` unless this folder is an old copy. An error ends the node. Stores that
@@ -90,10 +110,13 @@ fn old_copy(config: &Config, address: &str, heard: FolderVersion) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} is an old copy: the node at {address} heard of batch {} in {}, which this folder does not hold. \
          Writes that were acknowledged since the copy was made are missing here, so this node must not take part. Move the \
-         folder away and start again: the node returns as a new store and gets its data from the others",
+         folder away and start again: the node returns as a new store and gets its data from the others. If this folder is \
+         the original and a copy has run in its place, disown-incarnation = {} lets it start and gives up what the copy \
+         has acknowledged; read docs/reference/copies.md first",
         config.dir_data.display().to_string(),
         heard.batch,
-        heard.incarnation
+        heard.incarnation,
+        heard.incarnation.number()
     ))
 }
 
@@ -122,11 +145,16 @@ async fn ask_one<E: Env>(
     loop {
         let mut is_done = false;
         let refusal = match rpc.call(Channel::Client, &address, Request::LastVersion, patience).await {
-            Ok(Response::LastVersion(Some(heard))) if !holds(&versions, heard) => {
+            Ok(Response::LastVersion(Some(heard)))
+                if !holds(&versions, heard) && !is_disowned(config, heard.incarnation) =>
+            {
                 probe!("a node finds that its data folder is an old copy");
                 Some(old_copy(config, &address, heard))
             }
-            Ok(Response::LastVersion(_)) => {
+            Ok(Response::LastVersion(heard)) => {
+                if let Some(heard) = heard.filter(|heard| !holds(&versions, *heard)) {
+                    log::warn!(address, %heard.incarnation, "disown-incarnation overrules a node that takes this folder for an old copy");
+                }
                 is_done = rpc.call(Channel::Client, &address, Request::NewVersion, patience).await.is_ok();
                 // The node that is meant may be the only one that knows a later version.
                 let address_book = parts.address_book.lock().expect("no holder panics");

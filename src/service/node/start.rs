@@ -78,11 +78,12 @@ impl<E: Env> Node<E> {
     async fn start(
         env: E,
         options: NodeOptions,
-        folder: Folder,
+        mut folder: Folder,
         stop: Stop,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
         let NodeOptions { config, http_address, build } = options;
+        copies::skip_disowned(&env, &config, &mut folder).await?;
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         let api_listener = listen(&env, &http_address).await?;
