@@ -170,7 +170,8 @@ impl Prophet {
             .map_or(known.incarnation, |heard| heard.info.incarnation.max(known.incarnation));
         if !info.incarnation.may_follow(heard) {
             return ProphetReply::Refused(format!(
-                "{} has sent heartbeats as {heard}; this is {}, an old copy of its data folder",
+                "{} has sent heartbeats as {heard}; this is {}, an old copy of its data folder. If it is the \
+                 original, see disown-incarnation in docs/reference/copies.md",
                 info.id, info.incarnation
             ));
         }
