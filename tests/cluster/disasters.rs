@@ -51,7 +51,7 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 /// Whether the node's folder holds the address of another one, which it asks when it is started.
-fn knows(node: &Node, other: &Node) -> bool {
+pub fn knows(node: &Node, other: &Node) -> bool {
     let address = format!("{}:20002", other.plan.host);
     let files = ["store.redb", "store.journal"].map(|name| fs::read(node.plan.data().join(name)).unwrap());
     files.iter().any(|file| file.windows(address.len()).any(|bytes| bytes == address.as_bytes()))
@@ -82,6 +82,7 @@ fn the_page_has_no_disaster_without_a_test() {
         "Keys were deleted by mistake",
         "All disks are lost",
         "A volume is restored from a copy",
+        "A restore drill",
         "Addresses have changed",
     ];
     assert_eq!(headings, played);
