@@ -142,8 +142,8 @@ pub enum Body {
     /// Raft messages of several shards. Since [`crate::types::ClusterVersion::DIRECT_READS`].
     Rafts(Vec<RaftMessage>),
     /// Asks a store for its addresses, over the connection that the store has dialled. Since
-    /// [`crate::types::ClusterVersion::SESSIONS`]. To a node that joins or registers it says that the cluster has moved,
-    /// so that the node must hear of an address before it calls there. Older builds ignore it on those channels.
+    /// [`crate::types::ClusterVersion::SESSIONS`]. To a node that joins or registers it says that the cluster has
+    /// moved, so that the node must hear of an address before it calls there. Older builds ignore it on those channels.
     AskAddresses,
     /// The answer: the sending store, as Prophet described it last.
     Addresses(Box<StoreInfo>),

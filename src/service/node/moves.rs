@@ -50,7 +50,7 @@ const ORIGINAL_STARTS_WITHIN: Duration = Duration::from_millis(1500);
 /// A complete allow-list is kept for this time, so that the new addresses reach the disks of Prophet's members.
 const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
 /// A node logs the peers that it does not call after this time, and again after each pause.
-const WARN_AFTER: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(30);
 const WARNING_PAUSE: Duration = Duration::from_secs(600);
 /// Stands for the addresses of a member that has not been heard since the move.
 const NO_ADDRESS: &str = "0.0.0.0:0";
