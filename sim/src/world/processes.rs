@@ -135,7 +135,7 @@ impl World {
             }
             // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
             // writes that never ended; others heard of them.
-            Err(NodeError::Disk(_) | NodeError::Identity(_)) if slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.spoiled => {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
                 self.0.record.count("flipped bits that were noticed", 1);
@@ -149,17 +149,19 @@ impl World {
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
-            Err(NodeError::Identity(_)) if slot.is_old_copy => {
+            Err(NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.is_old_copy => {
                 self.0.record.count("old copies that ended their node", 1);
                 return;
             }
-            Err(NodeError::Identity(why)) if slot.is_dismissed && why.contains("removed") => {
+            Err(NodeError::Dismissed(_)) if slot.is_dismissed => {
                 (slot.was_refused, slot.is_store) = (true, false);
                 self.0.record.observer.event(self.now(), format!("node{node} stops because its store was removed"));
                 return;
             }
             // It came when all others had the new build, or went back when all had it.
-            Err(NodeError::Identity(_) | NodeError::Start(_)) if slot.build(&self.0.knobs) < ClusterVersion::BUILD => {
+            Err(NodeError::Identity(_) | NodeError::Dismissed(_) | NodeError::Start(_))
+                if slot.build(&self.0.knobs) < ClusterVersion::BUILD =>
+            {
                 slot.gave_up = true;
                 self.0.record.count("old builds that were refused", 1);
                 return;

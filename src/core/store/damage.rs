@@ -106,7 +106,7 @@ impl Store {
     /// Makes a witness of each replica that has met a damaged page. `errors` has those of earlier runs, a line each.
     pub fn avoid_damaged_pages(&mut self, errors: &str) {
         for shard in errors.lines().filter_map(|line| line.rsplit_once(BLAME)?.1.parse().ok()) {
-            self.with_group(ShardId(shard), Group::become_witness);
+            self.make_witness(ShardId(shard));
         }
     }
 

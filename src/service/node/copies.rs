@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{DISMISSED, NodeError, folder::Folder, parts::Parts, versions::VERSIONS_MAX};
+use super::{NodeError, folder::Folder, parts::Parts, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
     engine::EngineError,
@@ -121,10 +121,10 @@ fn old_copy(config: &Config, address: &str, heard: FolderVersion) -> NodeError {
 }
 
 fn given_up(config: &Config, address: &str) -> NodeError {
-    NodeError::Identity(format!(
-        "dir-data = {:?} belongs to a store that {DISMISSED}: the node at {address} says so. \
-         Its shards went on without it, so it must not take part. Move the folder away and start again: the node returns \
-         as a new store and gets its data from the others",
+    NodeError::Dismissed(format!(
+        "dir-data = {:?} belongs to a store that an administrator removed or gave up as lost: the node at {address} says \
+         so. Its shards went on without it, so it must not take part. Move the folder away and start again: the node \
+         returns as a new store and gets its data from the others",
         config.dir_data.display().to_string()
     ))
 }

@@ -80,7 +80,7 @@ impl<E: Env> HeartbeatClient<E> {
                         return Ok((cluster, store));
                     }
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::Identity(format!("Prophet refuses: {why}"))),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(why) if self.parts.env.now() >= warn_at => {
                     log::warn!(why, "this node cannot register with Prophet yet, and keeps trying");
@@ -169,7 +169,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.raise_folder(orders.folder).await?;
                     self.parts.inboxes.to_store(store::Input::StoreOrders(orders));
                 }
-                Ok(ProphetReply::Refused(why)) => return Err(NodeError::Identity(format!("Prophet refuses: {why}"))),
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
                 Ok(_) | Err(_) => {}
             }
         }

@@ -91,6 +91,9 @@ pub enum NodeError {
     /// This node may not take part with this data folder.
     #[error("{0}")]
     Identity(String),
+    /// The store of this data folder was taken out of its cluster for good.
+    #[error("{0}")]
+    Dismissed(String),
     /// A file is damaged, and other nodes have its data. The node is to be started again at once.
     #[error("disk: {why}")]
     Damaged {
@@ -101,13 +104,16 @@ pub enum NodeError {
     },
 }
 
-/// The words for a store that another node knows to be gone.
-const DISMISSED: &str = "an administrator removed or gave up as lost";
-
 impl NodeError {
     /// Whether the store of this data folder was taken out of its cluster for good.
     pub fn is_dismissal(&self) -> bool {
-        matches!(self, NodeError::Identity(why) if why.contains(DISMISSED) || why.contains(StoreState::WAS_REMOVED))
+        matches!(self, NodeError::Dismissed(_))
+    }
+
+    /// Prophet refuses this node's store. Its reason is a text, since older builds send and read only that.
+    fn refused(why: &str) -> NodeError {
+        let text = format!("Prophet refuses: {why}");
+        if why.ends_with(StoreState::WAS_REMOVED) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
     }
 
     fn disk(error: std::io::Error) -> NodeError {
