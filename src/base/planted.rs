@@ -421,8 +421,6 @@ bugs! {
     RefillEndsDrain = "refill-ends-drain",
     /// A witness asks for a read index, and so applies entries.
     WitnessServesReads = "witness-serves-reads",
-    /// A node believes a copy of its cluster that calls its folder an old copy.
-    TrustAnyAccuser = "trust-any-accuser",
     /// The nodes of a cluster and of its copy take each other for peers.
     TalkToCopies = "talk-to-copies",
     /// A node deletes the files that it set aside, although a recovery may have lost their writes.

@@ -12,9 +12,11 @@ pub enum Finder {
     Scenario(&'static str),
     /// This story of `tests/stories` fails or changes its output.
     Story(&'static str),
-    /// This test of `tests/core/prophet/borders.rs` fails.
+    /// This test of `tests/core/prophet` fails.
     Prophet(&'static str),
-    /// This test of `tests/cluster` fails with the bug in `MATRIXKV_PLANT`, see `tests/soak/planted.sh`.
+    /// This test of `tests/core/engine` plants the bug itself.
+    Engine(&'static str),
+    /// This test of `tests/cluster` fails with the bug in `MATRIXKV_PLANT`, see `bugs.rs` in `sim/tests/runs`.
     Processes(&'static str),
     /// The schedule explorer finds the bug and shrinks the schedule to a story.
     Explorer,
@@ -350,18 +352,26 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::TakeAnyAnswer | Bug::SkipForgotten => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
         Bug::KeepStreamWithoutRights => (ANY, &[Scenario("watches::a_watch_ends_with_the_rights_of_its_user")]),
 
-        Bug::RestoreWithoutSession => (ANY, &[Seeds]),
-        Bug::RemoveNeededVoter => (ANY, &[Seeds]),
-        Bug::RemoveNeededStore => (ANY, &[Seeds]),
-        Bug::RefillEndsDrain => (ANY, &[Seeds]),
-        Bug::WitnessServesReads => (ANY, &[Seeds]),
-        Bug::TrustAnyAccuser => (ANY, &[Seeds]),
-        Bug::TalkToCopies => (ANY, &[Seeds]),
-        Bug::RemoveFilesAfterRecovery => (ANY, &[Seeds]),
-        Bug::ReadErrorIsDamage => (ANY, &[Seeds]),
-        Bug::KeepDamageMark => (ANY, &[Seeds]),
-        Bug::VerifyPassesDamage => (ANY, &[Seeds]),
-        Bug::TakeBackUnchecked => (ANY, &[Seeds]),
+        Bug::RestoreWithoutSession => (ANY, &[Processes("late_writes::no_write_of_a_restore_arrives_late")]),
+        Bug::RemoveNeededVoter => (
+            ANY,
+            &[
+                Prophet("the_last_step_of_a_drain_waits_for_a_live_majority"),
+                Story("a_leader_removes_no_voter_that_it_needs"),
+            ],
+        ),
+        Bug::RemoveNeededStore => (ANY, &[Prophet("no_store_is_removed_while_a_shard_has_no_known_leader")]),
+        Bug::RefillEndsDrain => (ANY, &[Prophet("a_drain_outlasts_a_refill")]),
+        Bug::WitnessServesReads => (ANY, &[Story("a_witness_serves_no_read")]),
+        Bug::TalkToCopies => (ANY, &[Processes("drills::copies_and_their_originals_are_two_clusters")]),
+        Bug::RemoveFilesAfterRecovery | Bug::TakeBackUnchecked => {
+            (ANY, &[Processes("aside::files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it")])
+        }
+        Bug::ReadErrorIsDamage => {
+            (ANY, &[Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs")])
+        }
+        Bug::KeepDamageMark => (ANY, &[Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark")]),
+        Bug::VerifyPassesDamage => (ANY, &[Engine("a_wrong_block_counts_until_its_file_is_rewritten")]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync

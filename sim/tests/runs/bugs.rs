@@ -116,3 +116,21 @@ fn each_bug_breaks_its_scenario() {
     let missed = missed.into_inner().expect("no holder panics");
     assert!(missed.is_empty(), "their scenarios pass with these bugs: {missed:?}");
 }
+
+/// The tests of `tests/cluster` pass their environment on to the nodes and to `ctl`.
+#[test]
+#[ignore = "long: run by `just soak`"]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs another one")]
+fn each_bug_of_real_processes_fails_its_test() {
+    for (bug, finder) in finders() {
+        let Finder::Processes(test) = finder else { continue };
+        let output = std::process::Command::new(env!("CARGO"))
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .args(["test", "--test", "cluster", "--", "--include-ignored", "--exact", test])
+            .env("MATRIXKV_PLANT", bug.name())
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.contains(&format!("test {test} ... FAILED")), "{} is not noticed: {said}", bug.name());
+    }
+}
