@@ -285,7 +285,8 @@ impl Observed {
             };
             recover = format!(
                 "{first}start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
-                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md"
+                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md. First try `matrixkv take-back` on files \
+                 that were set aside, which loses no write"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {
