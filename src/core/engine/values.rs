@@ -179,7 +179,14 @@ impl Values {
     /// The value of `key` at `place`.
     pub fn read(&self, table: Table, key: &[u8], place: &Place) -> Result<Bytes, EngineError> {
         let mut value = vec![0; place.bytes as usize];
-        let is_readable = self.read_at(place.offset, &mut value)?;
+        let is_readable = match table {
+            Table::Data => self.read_at(place.offset, &mut value)?,
+            // A staged value has no repair: its replica is given up, and that needs more than an error that may pass.
+            _ => match self.file.read_at(place.offset, &mut value) {
+                Err(error) if ReadFault::of(&error) != Some(ReadFault::WrongBytes) => return Err(self.fail(error)),
+                read => read.is_ok(),
+            },
+        };
         if !is_readable || !place.is_of(key, &value) {
             return Err(self.damaged(table, key, place));
         }
