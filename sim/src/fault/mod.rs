@@ -23,6 +23,7 @@ mod power;
 mod procedure;
 mod process;
 mod programs;
+mod read_errors;
 mod removal;
 mod rot;
 mod rude_clients;
@@ -54,6 +55,7 @@ pub use self::{
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
     programs::{CrashMachine, CutAll, CutClients, LostAnswers, PauseMachine},
+    read_errors::ReadErrors,
     removal::{RemoveMember, RemoveStore},
     rot::BitRot,
     rude_clients::RudeClients,
@@ -333,6 +335,7 @@ faults! {
     CutLink, BadNames, WrongAddress,
     MergeAt, MergeAndSplit,
     CutAll, LostAnswers, CutClients, CrashMachine, PauseMachine,
+    ReadErrors,
 }
 
 impl fmt::Display for Fault {

@@ -31,6 +31,7 @@ fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
         "old-messages" | "held-messages" => knobs.transport == Transport::Datagrams,
         // In a large journal no value is flushed.
         "bit-rot" => knobs.replicas >= 3 && !knobs.old_builds && knobs.journal_bytes_max <= 128 << 10,
+        "read-errors" => !knobs.old_builds,
         "add-replica" => knobs.nodes > knobs.replicas,
         "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
         _ => true,

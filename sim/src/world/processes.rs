@@ -118,6 +118,7 @@ impl World {
         if slot.incarnation != incarnation || slot.state == State::Down {
             return;
         }
+        let is_unreadable = slot.disk.is_unreadable();
         // The process is over: its disk handles and its sockets go with it, before it can be started again.
         slot.disk.fence();
         self.0.net.kill_node(node, KillKind::Process);
@@ -128,6 +129,17 @@ impl World {
         let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
+            // A node without peers exits, and has a supervisor.
+            Err(NodeError::Disk(_) | NodeError::Damaged { .. }) if is_unreadable && !slot.spoiled => {
+                slot.gave_up = true;
+                self.0.record.count("restarts after a read error", 1);
+                return;
+            }
+            // A node whose mark has made witnesses starts once more when it removes that mark.
+            Err(NodeError::Damaged { is_given_up: false, .. }) if slot.disk.was_unreadable() && !slot.spoiled => {
+                slot.gave_up = true;
+                return;
+            }
             Err(NodeError::Damaged { .. }) if slot.spoiled => {
                 slot.gave_up = true;
                 self.0.record.observer.event(self.now(), format!("node{node} starts again, since a file is damaged"));

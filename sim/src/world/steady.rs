@@ -20,7 +20,8 @@ impl World {
         // A disk fails before its fault is reported.
         let is_sound = |node: &usize| {
             let disk = self.disk(*node);
-            self.state(*node) == State::Up && !self.may_have_forgotten(*node) && !disk.crashed() && !disk.failed()
+            let has_failed = disk.crashed() || disk.failed() || disk.is_unreadable();
+            self.state(*node) == State::Up && !self.may_have_forgotten(*node) && !has_failed
         };
         let is_reliable = knobs.links.loss + knobs.links.late == 0.0 && !knobs.is_overloaded_on_purpose();
         let since = found.since.max(self.truth().broken_at);

@@ -41,6 +41,8 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     liveness::a_node_that_stops_hands_over,
     damage::entries_of_many_commands_meet_damaged_values,
     damage::files_are_damaged_on_two_nodes,
+    damage::read_errors_meet_all_running_nodes,
+    damage::read_errors_meet_the_starts_of_all_nodes,
     damage::values_are_damaged_on_all_nodes,
     lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader,
     lasting::a_node_catches_up_behind_a_narrow_link,

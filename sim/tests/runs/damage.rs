@@ -1,7 +1,7 @@
 //! Damage and small disks that are never healed, and bits that flip under load.
 
 use matrixkv_sim::{
-    fault::{BitRot, Kill},
+    fault::{BitRot, Kill, ReadErrors},
     knobs::{KeyShape, Knobs, LastingFault, Workload},
     plan::{Plan, file::PlanFile},
     run::Report,
@@ -67,6 +67,24 @@ pub fn bits_rot_under_transactions() {
     let plan = Plan::empty(secs(32)).with(secs(8), BitRot { lasts: secs(14) });
     let plan = (0..3).fold(plan, |plan, node| plan.with(secs(10 + 4 * node as u64), away(node)));
     at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
+}
+
+fn read_errors_pass(at_start: bool, after: u64) -> Report {
+    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], ..busy(1) };
+    let fault = ReadErrors { nodes: vec![0, 1, 2], at_start, after, errors: 2 };
+    must_hold(knobs, Plan::empty(secs(28)).with(secs(14), fault))
+}
+
+/// Aims at recovery: no node gives up its sound files.
+#[test]
+pub fn read_errors_meet_the_starts_of_all_nodes() {
+    at_least(&read_errors_pass(true, 3), "fault read-errors", 1);
+}
+
+/// Each node marks its folder and starts again. Aims at recovery: the marks go, and no node gives up its sound files.
+#[test]
+pub fn read_errors_meet_all_running_nodes() {
+    at_least(&read_errors_pass(false, 0), "restarts after a read error", 1);
 }
 
 /// Beside a slow disk the commands of many clients share an entry. Aims at identical replicas.

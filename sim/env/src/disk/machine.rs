@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::Rng;
+use matrixkv::{env::ReadFault, types::Rng};
 
 use super::{Among, DiskCounters, names::Names};
 use crate::{Trace, bandwidth::Bandwidth, time};
@@ -65,6 +65,10 @@ pub(super) struct Machine {
     pub(super) crash_in: Option<Countdown>,
     pub(super) error_in: Option<Countdown>,
     pub(super) read_error_in: Option<Countdown>,
+    /// Reads until some fail with `EIO`, and how many do.
+    pub(super) unreadable: Option<(u64, u64)>,
+    /// A read has failed with `EIO`: the generation of the last process that has met one.
+    pub(super) was_unreadable_for: Option<u64>,
     /// An operation failed, and the disk was not revived since.
     pub(super) failed: bool,
     pub(super) latency: (Duration, Duration),
@@ -105,6 +109,8 @@ impl Machine {
             crash_in: None,
             error_in: None,
             read_error_in: None,
+            unreadable: None,
+            was_unreadable_for: None,
             failed: false,
             latency: LATENCY,
             stalled_from: 0,
@@ -178,6 +184,18 @@ impl Machine {
         self.reads.iter_mut().for_each(|reads| reads.push((path.to_owned(), offset, bytes)));
         if is_due(&mut self.read_error_in, Operation::Read, path) {
             return Err(self.fail(Operation::Read, path));
+        }
+        match &mut self.unreadable {
+            Some((sound @ 1.., _)) => *sound -= 1,
+            Some((_, errors @ 1..)) => {
+                *errors -= 1;
+                self.was_unreadable_for = Some(self.generation);
+                self.report(Operation::Read, path, "fails for now");
+                // The words of Linux, which a mark of the folder keeps.
+                let why = format!("cannot read {}: Input/output error (os error 5)", path.display());
+                return Err(ReadFault::Unreadable.error(why));
+            }
+            _ => {}
         }
         Ok(())
     }

@@ -188,6 +188,22 @@ impl SimDisk {
         self.machine().read_error_in = Some(Countdown { among: Among::All, left: read });
     }
 
+    /// After so many `sound` reads the next ones fail with `EIO`, and later ones work again. No byte is harmed.
+    pub fn arm_passing_read_errors(&self, sound: u64, errors: u64) {
+        self.machine().unreadable = Some((sound, errors));
+    }
+
+    /// Whether any process has met such an error.
+    pub fn was_unreadable(&self) -> bool {
+        self.machine().was_unreadable_for.is_some()
+    }
+
+    /// Whether the process that runs now has.
+    pub fn is_unreadable(&self) -> bool {
+        let machine = self.machine();
+        machine.was_unreadable_for == Some(machine.generation)
+    }
+
     /// Whether an operation failed, since the last [`Self::revive`].
     pub fn failed(&self) -> bool {
         self.machine().failed
@@ -197,6 +213,7 @@ impl SimDisk {
     pub fn disarm(&self) {
         let mut machine = self.machine();
         (machine.crash_in, machine.error_in, machine.read_error_in) = (None, None, None);
+        machine.unreadable = None;
         machine.stalled_until = machine.stalled_until.min(machine.now());
     }
 

@@ -1,0 +1,93 @@
+//! Read errors that pass, on several nodes at once, as shared storage gives them. No byte is harmed, so no node may give
+//! its files up, and the cluster must be healthy again without an administrator.
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+
+use super::{Drawn, FaultType, Injected, Site};
+use crate::{
+    cluster::Cluster,
+    env::KillKind,
+    knobs::Knobs,
+    world::{State, World},
+};
+
+/// With more errors in a row a node may take its disk for broken.
+const ERRORS_MAX: u64 = 3;
+/// The time for which a running node may wait for its error. Its reads are rare, since it has a cache.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// Some reads of each of these nodes fail with `EIO`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct ReadErrors {
+    /// Which nodes.
+    pub nodes: Vec<usize>,
+    /// Whether they are killed first, so that the errors meet their starts.
+    pub at_start: bool,
+    /// The reads that work before.
+    pub after: u64,
+    /// The reads that fail then, three at most.
+    pub errors: u64,
+}
+
+impl FaultType for ReadErrors {
+    const NAMES: &'static [&'static str] = &["read-errors"];
+    const WAITS: bool = true;
+
+    fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let spared = rng.below(2 * knobs.nodes as u64) as usize;
+        let nodes = (0..knobs.nodes).filter(|node| *node != spared).collect();
+        let at_start = rng.chance(0.5);
+        ReadErrors {
+            nodes,
+            at_start,
+            after: rng.below(if at_start { 80 } else { 4 }),
+            errors: rng.between(1, ERRORS_MAX),
+        }
+    }
+
+    fn lasts(&self) -> Duration {
+        WAIT
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        self.nodes.clone()
+    }
+
+    fn words(&self) -> String {
+        let when = if self.at_start { "at a start" } else { "while they run" };
+        format!("{} after {} reads on the nodes {:?}, {when}", self.errors, self.after, self.nodes)
+    }
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if knobs.old_builds || !(1..=ERRORS_MAX).contains(&self.errors) {
+            return Err(format!("it needs 1 to {ERRORS_MAX} errors, and no old-builds"));
+        }
+        Ok(())
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        let mut armed = Vec::new();
+        for &node in &self.nodes {
+            if world.state(node) != State::Up {
+                continue;
+            }
+            if self.at_start && world.kill(node, KillKind::Process).await {
+                world.restart(node);
+            }
+            world.disk(node).arm_passing_read_errors(self.after, self.errors);
+            armed.push(world.disk(node));
+        }
+        if armed.is_empty() {
+            return Injected::Skipped;
+        }
+        site.report(WAIT, &format!("reads fail, {}", self.words()));
+        world.sleep(WAIT).await;
+        armed.iter().for_each(|disk| disk.arm_passing_read_errors(0, 0));
+        Injected::Yes
+    }
+}
