@@ -1,7 +1,7 @@
 //! Probes: rare situations, declared in one line where they occur. A check can only judge what a run reaches, so the
 //! simulator counts how often each probe was reached, and a sweep fails over one that never was.
 //!
-//! A probe changes nothing and no code reads it. Counts are kept for one thread, since the simulator runs each seed on
+//! A probe changes nothing and no code of a node reads it. Counts are kept for one thread, since the simulator runs each seed on
 //! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
 //! evaluated.
 //!
@@ -102,6 +102,7 @@ pub type Counts = BTreeMap<&'static str, u64>;
 
 thread_local! {
     static IS_LISTENING: Cell<bool> = const { Cell::new(false) };
+    static LISTENER: Cell<fn(&'static str)> = const { Cell::new(|_| {}) };
     static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -121,6 +122,12 @@ pub fn requests() -> Vec<Probe> {
 /// Counts the probes that this thread reaches from now on.
 pub fn listen() {
     IS_LISTENING.set(true);
+}
+
+/// Calls `listener` with each situation that this thread counts from now on. It must not call the code that has probes.
+#[doc(hidden)]
+pub fn report_to(listener: fn(&'static str)) {
+    LISTENER.set(listener);
 }
 
 /// Does `work` without counting its probes: a check that runs the product's code reaches nothing for the seed.
@@ -146,6 +153,7 @@ pub fn is_listening() -> bool {
 #[doc(hidden)]
 pub fn reach(situation: &'static str) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
+    LISTENER.get()(situation);
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! they cannot be done to a machine that is in use.
 
 mod admin;
+mod at_probe;
 mod bad_frames;
 mod breakable;
 mod clock;
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     admin::{Drain, Drained, Move, MoveKind, SplitAt, post},
+    at_probe::AtProbe,
     bad_frames::BadFrames,
     breakable::Breakable,
     clock::{ClockDrift, ClockFreeze, ClockJump},
@@ -335,7 +337,7 @@ faults! {
     CutLink, BadNames, WrongAddress,
     MergeAt, MergeAndSplit,
     CutAll, LostAnswers, CutClients, CrashMachine, PauseMachine,
-    ReadErrors,
+    ReadErrors, AtProbe,
 }
 
 impl fmt::Display for Fault {

@@ -37,6 +37,22 @@ pub enum Harm {
     ArmedCrash(u64),
 }
 
+impl Harm {
+    /// Harms the node with this `number`.
+    pub(super) async fn strike(self, site: &Site<World>, number: usize, lasts: Duration) -> Injected {
+        let node = Target::Node(number);
+        match self {
+            Harm::Kill => Kill { node, down: lasts }.simulate(site).await,
+            Harm::PowerLoss => PowerLoss { node, down: lasts }.simulate(site).await,
+            Harm::Pause => Pause { node, lasts }.simulate(site).await,
+            Harm::Isolate => Isolate { node, lasts }.simulate(site).await,
+            Harm::DiskStall => DiskStall { node, lasts }.simulate(site).await,
+            Harm::Deaf => site.deafen(number, lasts).await,
+            Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
+        }
+    }
+}
+
 impl fmt::Display for Harm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -155,16 +171,7 @@ impl FaultType for AtMoment {
         let Some(number) = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))) else {
             return Injected::Skipped;
         };
-        let (node, lasts) = (Target::Node(number), self.lasts);
-        match self.harm {
-            Harm::Kill => Kill { node, down: lasts }.simulate(site).await,
-            Harm::PowerLoss => PowerLoss { node, down: lasts }.simulate(site).await,
-            Harm::Pause => Pause { node, lasts }.simulate(site).await,
-            Harm::Isolate => Isolate { node, lasts }.simulate(site).await,
-            Harm::DiskStall => DiskStall { node, lasts }.simulate(site).await,
-            Harm::Deaf => site.deafen(number, lasts).await,
-            Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
-        }
+        self.harm.strike(site, number, self.lasts).await
     }
 }
 

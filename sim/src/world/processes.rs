@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use madsim::{runtime::Handle, time};
+use madsim::{runtime::Handle, task::NodeId, time};
 use matrixkv::{
     node::{NodeError, NodeOptions},
     types::ClusterVersion,
@@ -25,6 +25,11 @@ impl World {
     /// Whether `node` has opened replicas with the folder that it has now.
     pub fn is_store(&self, node: usize) -> bool {
         self.nodes()[node].is_store
+    }
+
+    /// The node that runs on this simulated machine.
+    pub(crate) fn node_on(&self, machine: NodeId) -> Option<usize> {
+        self.nodes().iter().position(|node| node.machine == Some(machine))
     }
 
     /// Whether `node`'s files were changed at rest.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, Rush, SplitAt, Worse},
+    fault::{AtMoment, AtProbe, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, Rush, SplitAt, Worse},
     knobs::{KeyShape, Knobs, Links},
+    plan::Plan,
     target::Target,
 };
 
@@ -145,4 +146,21 @@ pub fn shards_of_sixteen_bytes_with_keys_and_values_of_any_kind() {
         at_least(&report, "shards at the end", 20);
         at_least(&report, "fault rush", 10);
     }
+}
+
+/// Only the fault whose probe is reached strikes.
+#[test]
+fn a_node_is_killed_at_a_probe_of_its_split() {
+    let kill_at = |probe: &str| AtProbe {
+        probe: probe.into(),
+        hit: 1,
+        delay: Duration::ZERO,
+        further: 0,
+        harm: Harm::Kill,
+        lasts: secs(1),
+    };
+    let plan =
+        Plan::empty(secs(16)).with(secs(0), kill_at("the proposer of a split leads the new shard without an election"));
+    let report = must_hold(splitting(1), plan.with(secs(0), kill_at("a node sets its damaged files aside")));
+    assert_eq!(report.counters.get("fault at-probe"), 1, "{report}");
 }
