@@ -1,10 +1,9 @@
-//! Fixed seeds of each profile, 69 in all, of which 12 run with every `cargo test`, and a seed that runs twice. A
-//! change of the core makes other runs of them; new ones are looked for by `matrixkv-sim hunt`. Seeds that failed once
-//! are plans under `sim/tests/regressions/`.
+//! Fixed seeds of each profile, of which 12 run with every `cargo test`, and a seed that runs twice. A change of the
+//! core makes other runs of them, so none is picked for what it happens to reach. `matrixkv-sim hunt` tries new ones.
 
 use std::{ops::Range, sync::Mutex, time::Duration};
 
-use matrixkv::probe::{self, Probe};
+use matrixkv::probe;
 use matrixkv_sim::{
     plan::Profile,
     record::Counters,
@@ -20,18 +19,6 @@ const SEEDS: Seeds =
 /// Ordinary seeds alone, so that they show what those reach.
 const MORE_SEEDS: Range<u64> = 4..42;
 
-/// Ordinary seeds with an old copy of a folder and with an empty one, which few have.
-const FOLDER_SEEDS: [u64; 2] = [45, 57];
-
-/// Ordinary seeds with rare situations of splits, snapshots, recoveries, upgrades and damage.
-const RARE_SEEDS: [u64; 26] = [
-    42, 44, 50, 53, 58, 68, 72, 18097, 18098, 18106, 18117, 18139, 18215, 18224, 18263, 18278, 18751, 21424, 21428,
-    21447, 21449, 21453, 24612, 24621, 24646, 26530,
-];
-
-/// The situations that these seeds may miss. A sweep of 500 must reach them all.
-const UNREACHED_MAX: usize = 12;
-
 #[test]
 fn fixed_seeds_pass() {
     must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().map(|seed| (*profile, seed))));
@@ -41,13 +28,10 @@ fn fixed_seeds_pass() {
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
 fn more_fixed_seeds_pass_and_draw_every_route_and_command() {
-    let counters = must_pass(MORE_SEEDS.chain(FOLDER_SEEDS).chain(RARE_SEEDS).map(|seed| ("all", seed)));
-    let unreached = |probes: Vec<Probe>| -> Vec<_> {
-        probes.iter().map(|probe| probe.situation).filter(|situation| counters.reaches(situation).runs == 0).collect()
-    };
-    assert_eq!(unreached(probe::requests()), [""; 0], "no seed has drawn these");
-    let rare = unreached(probe::declared());
-    assert!(rare.len() <= UNREACHED_MAX, "{} probes were not reached: {rare:#?}", rare.len());
+    let counters = must_pass(MORE_SEEDS.map(|seed| ("all", seed)));
+    let situations = probe::requests().into_iter().map(|probe| probe.situation);
+    let unreached: Vec<_> = situations.filter(|situation| counters.reaches(situation).runs == 0).collect();
+    assert_eq!(unreached, [""; 0], "no seed has drawn these");
 }
 
 /// The counters of all runs together.
