@@ -168,9 +168,10 @@ fn a_node_whose_copy_took_its_place_is_vouched_for() {
     assert!(log.contains("is an old copy") && log.contains("docs/reference/copies.md"), "{log}");
     let number = log.split_once("disown-incarnation = ").unwrap().1.split(' ').next().unwrap();
     let key = format!("disown-incarnation = {number}");
-    let mut plans: Vec<_> = nodes.into_iter().map(Node::stop).collect();
-    plans.push(with_key(original.clone(), &key));
-    let mut nodes = start_all(&plans);
+    let others: Vec<_> = nodes.into_iter().map(Node::stop).collect();
+    // They run first, so that the original's first question reaches both, and they forget the copy.
+    let mut nodes = start_all(&others);
+    nodes.extend(start_all(&[with_key(original.clone(), &key)]));
     all_write(&nodes, "after");
     within("it has its place back", || voters(&nodes[2]).len() == 3 && ctl(&nodes[2], &["status"]).0 == 0);
     within("the other nodes have kept the write", || nodes[2].reads("meanwhile", &stray[0].host));
