@@ -102,15 +102,18 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
         Command::new(env!("CARGO_BIN_EXE_matrixkv")).arg("inspect").arg(&data).args(arguments).output().unwrap()
     };
 
-    for (file, markers) in
-        [("store.redb", &["<short 700>", "<short 1200>"][..]), ("store.journal", &["<the last value>"])]
-    {
+    // The flushes decide which rows are still deferred, so rows are tried until one is.
+    let rows = Vec::from_iter((0..count).step_by(100).map(|number| format!("<short {number}>")));
+    for (file, markers) in [("store.redb", rows), ("store.journal", vec!["<the last value>".into()])] {
         let sound = fs::read(data.join(file)).unwrap();
-        let mut bytes = sound.clone();
-        let places = (0..sound.len()).filter(|at| markers.iter().any(|one| sound[*at..].starts_with(one.as_bytes())));
-        places.for_each(|at| bytes[at] ^= 4);
-        fs::write(data.join(file), bytes).unwrap();
-        assert!(String::from_utf8_lossy(&inspect(&[]).stderr).contains("--rows prints what can be read"), "{file}");
+        let keeps_from_opening = |marker: &String| {
+            let mut bytes = sound.clone();
+            let places = sound.windows(marker.len()).enumerate().filter(|(_, found)| *found == marker.as_bytes());
+            places.for_each(|(at, _)| bytes[at] ^= 4);
+            fs::write(data.join(file), bytes).unwrap();
+            String::from_utf8_lossy(&inspect(&[]).stderr).contains("--rows prints what can be read")
+        };
+        assert!(markers.iter().rev().any(keeps_from_opening), "{file}");
         let output = inspect(&["--rows"]);
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.code() == Some(1) && text.contains("# damaged, so writes may be missing"), "{file}");
