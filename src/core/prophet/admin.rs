@@ -152,7 +152,7 @@ impl Prophet {
         info.map(|info| info.state).ok_or_else(|| format!("there is no {store}"))
     }
 
-    /// Whether the shard has a replica on `store` that Prophet or the shard's leader misses.
+    /// Whether the shard has a voter on `store` that Prophet or the shard's leader misses.
     fn is_out_of_touch(&self, shard: ShardId, store: StoreId) -> bool {
         self.view.shards.get(&shard).is_some_and(|heartbeat| {
             let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
@@ -160,6 +160,8 @@ impl Prophet {
                 .route
                 .shard
                 .peer_on(store)
+                // A learner cannot lead when it answers either.
+                .filter(|peer| peer.role == PeerRole::Voter)
                 .is_some_and(|peer| is_missed(peer) || self.contact(store) != Contact::Answers)
         })
     }
