@@ -433,6 +433,60 @@ bugs! {
     VerifyPassesDamage = "verify-passes-damage",
     /// Files that were set aside are taken back although their store has a successor.
     TakeBackUnchecked = "take-back-unchecked",
+    /// A leader reveals a committed change of members before that is on its disk.
+    AnnounceUnsavedChange = "announce-unsaved-change",
+    /// Entries that waited to be applied are applied after a snapshot that covers them.
+    ApplyBehindSnapshot = "apply-behind-snapshot",
+    /// Only a leader's message creates a missing replica.
+    CandidateCreatesNoVoter = "candidate-creates-no-voter",
+    /// A replica that applies a split goes on receiving a snapshot from before that split.
+    KeepSnapshotOverSplit = "keep-snapshot-over-split",
+    /// A learner that remembers a leader does not report its data for a recovery.
+    HideLearnerData = "hide-learner-data",
+    /// A retry through a node that knows no users yet counts as a write of another session.
+    RetryAsOtherUser = "retry-as-other-user",
+    /// A replica that has met a damaged page applies entries again after a restart.
+    WitnessApplies = "witness-applies",
+    /// A repair does not look for a value in the entries that a replica has not applied.
+    MissCopyInLog = "miss-copy-in-log",
+    /// A full follower gives its last space to a snapshot that still has rows.
+    SnapshotTakesLastSpace = "snapshot-takes-last-space",
+    /// A full disk keeps a quarter of its reserve for a flush, however few rows wait.
+    OverrateFlush = "overrate-flush",
+    /// The collector of garbage copies values into the space that later deletions need.
+    CollectIntoLastSpace = "collect-into-last-space",
+    /// A store reports that it hears a new neighbour before any message has come.
+    TrustUntriedLink = "trust-untried-link",
+    /// The second look of a diagnosis leaves out the shards that the first has not seen.
+    LoseTroubleOnSplit = "lose-trouble-on-split",
+    /// A leader of Prophet refuses an unknown store without asking a majority whether it still leads.
+    RefuseUnconfirmed = "refuse-unconfirmed",
+    /// A member of Prophet cannot answer a member that its own data lack.
+    IgnoreUnknownMember = "ignore-unknown-member",
+    /// A new leader of Prophet on an avoided node hands back at once, also to a member that is to be removed.
+    HandBackAtOnce = "hand-back-at-once",
+    /// Prophet promotes a learner whose store was removed.
+    PromoteOnRemovedStore = "promote-on-removed-store",
+    /// A move removes a sound voter although another voter's store is down.
+    RemoveSoundVoter = "remove-sound-voter",
+    /// A voter counts as live until its leader misses it, however long its store has been silent.
+    CountUnheardVoter = "count-unheard-voter",
+    /// An operator waits for a new replica that does not answer its leader.
+    WaitForSilentReplica = "wait-for-silent-replica",
+    /// An operator waits for a new replica whose store does not report.
+    WaitForSilentStore = "wait-for-silent-store",
+    /// The timeout of a registration does not grow.
+    FixedRegistrationTimeout = "fixed-registration-timeout",
+    /// A node learns the addresses of a later store only from Prophet.
+    AskNoAddresses = "ask-no-addresses",
+    /// A member of Prophet is removed while a new cluster waits for its members.
+    RemoveMemberEarly = "remove-member-early",
+    /// A node proposes every copy of an administrator's duplicated command.
+    ProposeCommandTwice = "propose-command-twice",
+    /// A node repeats an administrator's command whose outcome is unknown.
+    RepeatUnknownCommand = "repeat-unknown-command",
+    /// The removal of a destroyed replica's rows fails at a locked row whose value is damaged.
+    SweepNeedsValue = "sweep-needs-value",
 }
 
 /// Whether this build can plant bugs.

@@ -1,11 +1,13 @@
-//! Tests of the engine, Prophet and the configuration, which need no node.
+//! Tests of the engine, Prophet, the diagnosis and the configuration, which need no node.
 
 mod config;
 mod config_sources;
 mod engine;
 #[path = "../support/garble.rs"]
 mod garble;
+mod health;
 mod instructions;
+mod planted;
 mod prophet;
 mod schedule;
 #[path = "../support/skipped.rs"]

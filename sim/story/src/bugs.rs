@@ -14,8 +14,10 @@ pub enum Finder {
     Story(&'static str),
     /// This test of `tests/core/prophet` fails.
     Prophet(&'static str),
-    /// This test of `tests/core/engine` plants the bug itself.
-    Engine(&'static str),
+    /// This test of `tests/core` plants the bug itself.
+    Core(&'static str),
+    /// This plan of `sim/tests/regressions` breaks one of the bug's invariants, and passes without the bug.
+    Plan(&'static str),
     /// This test of `tests/cluster` fails with the bug in `MATRIXKV_PLANT`, see `bugs.rs` in `sim/tests/runs`.
     Processes(&'static str),
     /// The schedule explorer finds the bug and shrinks the schedule to a story.
@@ -371,7 +373,42 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (ANY, &[Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs")])
         }
         Bug::KeepDamageMark => (ANY, &[Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark")]),
-        Bug::VerifyPassesDamage => (ANY, &[Engine("a_wrong_block_counts_until_its_file_is_rewritten")]),
+        Bug::VerifyPassesDamage => (ANY, &[Core("a_wrong_block_counts_until_its_file_is_rewritten")]),
+
+        // Regressions: each takes back the fix of a fault that lost data or service.
+        Bug::AnnounceUnsavedChange => (ANY, &[Story("a_leader_does_not_forget_a_removal_that_it_announced")]),
+        Bug::ApplyBehindSnapshot => (ANY, &[Story("a_snapshot_covers_entries_that_wait_to_be_applied")]),
+        Bug::CandidateCreatesNoVoter => (ANY, &[Story("a_candidate_creates_a_missing_voter")]),
+        Bug::KeepSnapshotOverSplit => (ANY, &[Story("a_split_ends_a_snapshot_from_before_it")]),
+        Bug::HideLearnerData => (ANY, &[Story("a_learner_reports_its_data_for_a_recovery")]),
+        Bug::RetryAsOtherUser => (ANY, &[Story("a_retry_is_known_with_and_without_its_user")]),
+        Bug::WitnessApplies => (ANY, &[Story("a_witness_applies_nothing_that_was_committed_before")]),
+        Bug::MissCopyInLog => (ANY, &[Story("a_value_is_found_in_entries_that_are_not_applied")]),
+        Bug::SnapshotTakesLastSpace => (ANY, &[Story("a_full_follower_keeps_its_last_space_for_an_empty_snapshot")]),
+        Bug::OverrateFlush => (
+            ANY,
+            &[
+                Story("a_full_follower_keeps_its_last_space_for_an_empty_snapshot"),
+                Core("a_disk_that_a_flush_has_left_almost_full_is_freed"),
+            ],
+        ),
+        Bug::CollectIntoLastSpace => (ANY, &[Core("no_value_is_copied_into_the_last_space")]),
+        Bug::TrustUntriedLink => (ANY, &[Story("a_new_neighbour_is_not_heard_before_its_first_message")]),
+        Bug::LoseTroubleOnSplit => (ANY, &[Core("trouble_follows_its_keys_over_a_split_between_two_looks")]),
+        Bug::RefuseUnconfirmed => (ANY, &[Prophet("a_deposed_leader_refuses_no_store")]),
+        Bug::IgnoreUnknownMember => (ANY, &[Prophet("a_member_without_data_answers_a_leader_that_joined_after_it")]),
+        Bug::HandBackAtOnce => (ANY, &[Prophet("an_avoided_leader_does_not_hand_back_before_a_removal")]),
+        Bug::PromoteOnRemovedStore => (ANY, &[Prophet("a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote")]),
+        Bug::RemoveSoundVoter => (ANY, &[Prophet("a_move_removes_no_sound_voter_beside_a_lost_one")]),
+        Bug::CountUnheardVoter => (ANY, &[Prophet("a_voter_whose_store_is_silent_counts_for_no_majority")]),
+        Bug::WaitForSilentReplica => (ANY, &[Prophet("an_operator_ends_when_its_new_replica_is_silent")]),
+        Bug::WaitForSilentStore => (ANY, &[Prophet("an_operator_ends_when_the_store_of_its_learner_is_silent")]),
+        Bug::FixedRegistrationTimeout => (ANY, &[Plan("distant-zones.toml")]),
+        Bug::AskNoAddresses => (ANY, &[Plan("voter-that-prophet-never-announced.toml")]),
+        Bug::RemoveMemberEarly => (ANY, &[Plan("member-removed-before-the-first-write.toml")]),
+        Bug::ProposeCommandTwice => (ANY, &[Plan("doubled-command.toml")]),
+        Bug::RepeatUnknownCommand => (ANY, &[Plan("drain-that-came-back.toml")]),
+        Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync

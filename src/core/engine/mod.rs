@@ -74,7 +74,8 @@ pub use shrink::Shrinking;
 pub use slack::Reclaimer;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
 pub(crate) use tables::{entry_key, shard_key};
-pub(crate) use values::{Glimpse, Outline, row_hash};
+pub use values::row_hash;
+pub(crate) use values::{Glimpse, Outline};
 
 use self::{
     backend::{Failure, Troubles},

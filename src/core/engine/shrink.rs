@@ -140,6 +140,7 @@ impl Engine {
         // must leave the space that the flush of later deletions needs.
         let needed = with.reserve / 4 + (self.0.sizes.segment_bytes as u64).min(with.reserve / 4);
         let has_space = disk.space(folder_of(path)).map_err(EngineError::disk)?.available >= needed;
+        let has_space = if planted(Bug::CollectIntoLastSpace) { true } else { has_space };
         let live_share = with.live_share.filter(|_| has_space);
         if !is_waiting && !live_share.is_some_and(|share| flush.collect_sparse(tree, share, began + 1)) {
             return Ok(if with.collects() { Step::Rewrite } else { Step::Done });

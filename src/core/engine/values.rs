@@ -40,7 +40,7 @@ pub(super) const HEAD_BYTES: usize = 1 + 4 + 4;
 const PREFETCH_PIECE_BYTES: usize = 128 << 10;
 
 /// The hash of a row.
-pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
+pub fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 

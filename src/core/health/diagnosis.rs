@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     config::ClusterSettings,
+    planted::{Bug, planted},
     types::{KeyRange, ShardId, StoreId, brief},
     wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, Severity, StoreInfo},
 };
@@ -63,8 +64,14 @@ impl Diagnosis {
             let before = sound.partition_point(|sound| sound.start <= range.start);
             sound[..before].last().is_some_and(|sound| sound.covers(range))
         };
+        let shards = self.call.shards();
+        let shards = if planted(Bug::LoseTroubleOnSplit) {
+            shards.into_iter().filter(|(shard, _)| self.shards.contains_key(shard)).collect()
+        } else {
+            shards
+        };
         self.shards.retain(|_, seen| is_sound(seen));
-        self.shards.extend(self.call.shards().into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
+        self.shards.extend(shards.into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
     }
 
     /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.

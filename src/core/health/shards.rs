@@ -177,39 +177,6 @@ mod tests {
     }
 
     #[test]
-    fn trouble_follows_its_keys_over_a_split_between_two_looks() {
-        let shard = |id, start: &str, end: &str, version| {
-            let range = KeyRange { start: start.into(), end: end.into() };
-            Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, ..seen(&[], &[]).shard }
-        };
-        let answer = |leaderless| {
-            let info = store(0, Contact::Answers).info;
-            let own = StoreCheckup {
-                id: info.id,
-                led: vec![],
-                leaderless,
-                quarantined: vec![],
-                neighbours: vec![],
-                available: None,
-            };
-            let (name, node) = (info.name.clone(), info.node);
-            let checkup = Checkup {
-                name,
-                node,
-                runs_prophet: false,
-                store: Some(own),
-                unreachable: vec![],
-                certificate_left: None,
-            };
-            (info, Answer::Checkup(Box::new(checkup)))
-        };
-        let stores = [(StoreId(1), answer(vec![shard(1, "", "", 1)]))].into();
-        let mut diagnosis = RollCall { stores, ..call() }.diagnose();
-        diagnosis.look_again([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
-        assert_eq!(diagnosis.health().shards, 2);
-    }
-
-    #[test]
     fn a_shard_without_a_majority_spares_no_store() {
         assert!(seen(&[1], &[]).can_spare(&[StoreId(4)], &call()));
         assert!(!seen(&[1, 2], &[]).can_spare(&[StoreId(4)], &call()));

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     health::Contact,
+    planted::{Bug, planted},
     types::{Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, StoreState},
 };
@@ -58,6 +59,7 @@ impl Prophet {
                 if state == StoreState::Removed {
                     // Their learners may be there already, and must not become voters before the removal is applied.
                     let shards: Vec<_> = self.view.operators.on(store).map(|(shard, _)| shard).collect();
+                    let shards = if planted(Bug::PromoteOnRemovedStore) { Vec::new() } else { shards };
                     for shard in shards {
                         self.view.operators.end(shard, "cancelled: its store is being removed", self.now);
                     }

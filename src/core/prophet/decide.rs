@@ -86,6 +86,7 @@ impl Prophet {
         let is_down = |peer: &Peer| cluster.state(peer.store) == StoreState::Down || self.is_gone(peer.store);
         let is_own = operator.kind != Kind::Admin;
         let is_own = if planted(Bug::RemoveNeededVoter) { false } else { is_own };
+        let is_own = if planted(Bug::RemoveSoundVoter) { false } else { is_own };
         is_own
             && leaving.role == PeerRole::Voter
             && cluster.liveness(heartbeat, &leaving) != Liveness::Dead
@@ -209,12 +210,18 @@ impl Prophet {
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.view.operators);
         let catch_up = CATCH_UP_DEADLINE.max(self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE);
+        let is_heard = |store| {
+            if planted(Bug::WaitForSilentStore) {
+                return true;
+            }
+            self.view.is_alive(store, self.now)
+        };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("cancelled: the target store is not in use any more"),
             // The store cannot tell the quarantined replica from the new one until the old one is gone.
             peer if self.view.is_quarantined_known(shard, peer) => Some("cancelled: its new replica is quarantined"),
             // The new replica carries nothing yet. Another store is quicker than waiting for this one.
-            peer if !self.view.is_alive(peer.store, self.now) => Some("cancelled: the target store is silent"),
+            peer if !is_heard(peer.store) => Some("cancelled: the target store is silent"),
             // A checker may remove it then, and the shard is free for another operator.
             peer if self.is_silent(shard, peer.replica) => Some("cancelled: its new replica is silent"),
             _ => None,
@@ -244,6 +251,9 @@ impl Prophet {
 
     /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.
     fn is_silent(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        if planted(Bug::WaitForSilentReplica) {
+            return false;
+        }
         let silent = self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
         let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)

@@ -32,9 +32,11 @@ impl Cluster<'_> {
     pub(super) fn liveness(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Liveness {
         let is_in_use = matches!(self.state(peer.store), StoreState::Up | StoreState::Draining);
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
+        let is_heard = self.is_alive(peer.store);
+        let is_heard = if planted(Bug::CountUnheardVoter) { true } else { is_heard };
         if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
             Liveness::Dead
-        } else if !self.is_alive(peer.store) {
+        } else if !is_heard {
             Liveness::Unheard
         } else if !heartbeat.caught_up.contains(&peer.replica) {
             Liveness::Lagging
@@ -70,7 +72,9 @@ impl Prophet {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 let is_saved = if planted(Bug::RemoveNeededStore) { true } else { is_saved };
                 // An operator whose store is gone ends only at the next tick.
-                !self.is_gone(peer.store) && (peer.role == PeerRole::Learner || is_saved)
+                let is_gone = self.is_gone(peer.store);
+                let is_gone = if planted(Bug::PromoteOnRemovedStore) { false } else { is_gone };
+                !is_gone && (peer.role == PeerRole::Learner || is_saved)
             }
             ShardStep::Lead(_) => true,
         }

@@ -137,6 +137,9 @@ impl Prophet {
         match self.knows(node, &heartbeat.info) {
             Some(known) => Some(self.hear(known, heartbeat)),
             None => {
+                if planted(Bug::RefuseUnconfirmed) {
+                    return Some(self.judge_unknown(node, heartbeat));
+                }
                 let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat));
                 (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
             }

@@ -52,6 +52,7 @@ impl Prophet {
         let own = handicap(self.group.replica()).filter(|(own, ..)| matches!(own, Handicap::Slow | Handicap::Avoided));
         // The last leader may have handed over in order to be removed, and must not get the leadership back before.
         let due = self.view.conditions.next_hand_over.max(self.view.since + HAND_OVER_EVERY / 2);
+        let due = if planted(Bug::HandBackAtOnce) { self.view.conditions.next_hand_over } else { due };
         let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };
         let (voters, fit) = (self.group.voters(), self.group.status().caught_up);
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();

@@ -24,6 +24,7 @@ use super::{Send, Store};
 use crate::{
     engine::Live,
     log,
+    planted::{Bug, planted},
     probe::probe,
     raft::Group,
     shard::KvMachine,
@@ -232,7 +233,9 @@ impl Store {
         let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
         // Without holes their space may not return. So only a tiny one takes the space that an empty one would need.
         let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
+        let is_tiny = if planted(Bug::SnapshotTakesLastSpace) { true } else { is_tiny };
         let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 4);
+        let kept = if planted(Bug::OverrateFlush) { reserve / 4 } else { kept };
         let frees = new < own && self.disk_space.available >= kept + needed;
         probe!(frees, "a follower on a full disk takes a snapshot that frees space");
         frees

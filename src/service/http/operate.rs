@@ -27,6 +27,7 @@ use crate::{
     client::Failure,
     env::Env,
     front::{Front, Full},
+    planted::{Bug, planted},
     probe::probe_each,
     router::Answer,
     threshold::{Threshold, threshold},
@@ -196,7 +197,9 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
         }
     };
     // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
-    if let (Admin::RemoveMember { .. }, Err(failure)) = (&admin, front.router.gate().pass_write()) {
+    let passed = front.router.gate().pass_write();
+    let passed = if planted(Bug::RemoveMemberEarly) { Ok(()) } else { passed };
+    if let (Admin::RemoveMember { .. }, Err(failure)) = (&admin, passed) {
         return refused(&failure);
     }
     let request = AdminRequest::from(admin);

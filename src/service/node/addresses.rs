@@ -6,6 +6,7 @@
 use super::{NodeError, folder::save_address_book, parts::Parts};
 use crate::{
     env::{Env, Identity, Network, Via},
+    planted::{Bug, planted},
     probe::probe,
     types::ClusterVersion,
     wire::{Body, ProphetReply, ProphetRequest, StoreInfo},
@@ -33,6 +34,7 @@ pub(super) fn ask_if_unknown<E: Env>(parts: &Parts<E>, sender: Identity, via: &V
         known.incarnation >= sender.incarnation && parts.network.allowed().allows(&known.raft_address)
     });
     let may_ask = address_book.version >= ClusterVersion::SESSIONS;
+    let may_ask = if planted(Bug::AskNoAddresses) { false } else { may_ask };
     drop(address_book);
     if may_ask && !is_known {
         parts.network.reply(via, Body::AskAddresses);

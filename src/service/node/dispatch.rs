@@ -333,6 +333,9 @@ impl<E: Env> Dispatcher<E> {
     /// Whether the network has delivered an administrator's command again. The copy would be refused, and that answer
     /// could arrive first. Nodes without a store are not remembered, since there may be any number of them.
     fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
+        if planted(Bug::ProposeCommandTwice) {
+            return false;
+        }
         request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
     }
 

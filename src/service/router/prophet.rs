@@ -13,6 +13,7 @@ use super::{
 use crate::{
     env::{Backoff, Channel, Env, SharedIdentity},
     log,
+    planted::{Bug, planted},
     probe::probe,
     types::Instant,
     wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
@@ -74,6 +75,9 @@ impl<E: Env> ProphetClient<E> {
 
     /// A question has ended. If it has taken all of its `timeout`, the next one gets more.
     fn note_time(&self, began: Instant, timeout: Duration) {
+        if planted(Bug::FixedRegistrationTimeout) {
+            return;
+        }
         if self.env.now().since(began) >= timeout {
             self.first_timeout.lock().expect("no holder panics").grow_past(timeout);
         }
@@ -122,7 +126,9 @@ impl<E: Env> ProphetClient<E> {
                         CallError::Lost => format!("Prophet at {address} does not answer"),
                     };
                     why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
-                    if request.changes_cluster() && matches!(error, CallError::Lost) {
+                    let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
+                    let is_unknown = if planted(Bug::RepeatUnknownCommand) { false } else { is_unknown };
+                    if is_unknown {
                         probe!("an administrator's command gets no answer from Prophet");
                         return Ok(ProphetReply::Unknown(why));
                     }

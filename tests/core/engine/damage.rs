@@ -4,16 +4,20 @@ use std::path::Path;
 
 use bytes::Bytes;
 use matrixkv::{
+    config::Config,
     engine::{Batch, Engine, EngineError, Live, Reclaimer, Table},
     env::{Disk, File, MemoryDisk, ReadFault},
     planted::{Bug, CAN_PLANT, plant},
-    store::{Rescued, rescue_with},
+    store::{Rescued, Store, StoreConfig, rescue_with},
+    types::{Incarnation, KeyRange, Rng, StoreId},
+    wire::encode,
 };
 
 use super::{
     FILE, killed,
     space::{change, key, raised, reclaim},
 };
+use crate::planted::fails_only_with;
 
 /// A row with a version and a value.
 fn row(bytes: usize) -> Vec<u8> {
@@ -83,6 +87,29 @@ fn a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value() {
     assert!(engine.damaged_values().is_empty(), "a value that a newer change hides was read");
     let rows = (0..400).zip(before.scan(Table::Data, &[], &[]).unwrap());
     assert_eq!(rows.filter(|row| !is_whole(row.clone())).map(|(number, _)| number).collect::<Vec<_>>(), [5]);
+}
+
+/// An error of a turn would end the node, at each start again.
+#[test]
+fn a_damaged_value_of_a_locked_row_is_swept() {
+    fails_only_with(Bug::SweepNeedsValue, || {
+        let disk = MemoryDisk::default();
+        let engine = with_damaged_value(&disk);
+        let mut batch = Batch::new(engine.view());
+        batch.put_head(&key(5), row(4000).into(), 4000);
+        // The rows of a destroyed replica, by its shard and its id.
+        batch.put(Table::Garbage, vec![1; 16], encode(&KeyRange::all()).into());
+        engine.commit(batch).unwrap();
+        let config = StoreConfig::new(&Config::default(), Config::default().cluster);
+        let mut store = Store::open(StoreId(1), Incarnation(1), config, Rng::new(1), &engine.view()).unwrap();
+        while store.has_work() {
+            let mut batch = Batch::new(engine.view());
+            store.ready(&mut batch).unwrap();
+            engine.commit(batch).unwrap();
+            store.advance();
+        }
+        assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count(), 0);
+    });
 }
 
 #[test]

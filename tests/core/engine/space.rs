@@ -6,9 +6,11 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, Live, Reclaimer, Sizes, Table},
     env::{Disk, File, MemoryDisk},
+    planted::Bug,
 };
 
 use super::FILE;
+use crate::planted::fails_only_with;
 
 const VALUES: &str = "/data/store.values";
 const SLACK_MAX: u64 = 256 << 10;
@@ -90,6 +92,39 @@ fn free_extents_count_as_slack() {
     change(&engine, Table::Data, 0..3600, None);
     let (slack, _) = reclaim(&mut reclaimer, &engine, &disk, Live { rows: 400 * 4010, logs: 0 }, 10);
     assert!(slack > 3000 * 4000 && length(&disk, VALUES) > slack - length(&disk, FILE), "{slack} bytes");
+}
+
+/// The disk has a gigabyte, which is far below a quarter of this reserve.
+const RESERVE_OF_FULL_DISK: u64 = 8 << 30;
+
+#[test]
+fn a_disk_that_a_flush_has_left_almost_full_is_freed() {
+    fails_only_with(Bug::OverrateFlush, || {
+        let disk = MemoryDisk::default();
+        let engine = raised(&disk);
+        change(&engine, Table::Log, 0..500, Some(&[1; 10_000]));
+        let full = length(&disk, FILE);
+        change(&engine, Table::Log, 0..500, None);
+        reclaim(&mut Reclaimer::new(SLACK_MAX, RESERVE_OF_FULL_DISK), &engine, &disk, Live::default(), 10);
+        assert!(length(&disk, FILE) < full / 2, "{} of {full} bytes are left", length(&disk, FILE));
+    });
+}
+
+/// This disk has no holes, so copies of live values would only take space.
+#[test]
+fn no_value_is_copied_into_the_last_space() {
+    fails_only_with(Bug::CollectIntoLastSpace, || {
+        let disk = MemoryDisk::default();
+        let engine = raised(&disk);
+        change(&engine, Table::Data, 0..1000, Some(&[1; 4000]));
+        let mut reclaimer = Reclaimer::new(SLACK_MAX, RESERVE_OF_FULL_DISK);
+        reclaim(&mut reclaimer, &engine, &disk, Live { rows: 1000 * 4010, logs: 0 }, 10);
+        (0..1000).step_by(5).for_each(|first| change(&engine, Table::Data, first..first + 1, None));
+        let before = length(&disk, VALUES);
+        let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, Live { rows: 800 * 4010, logs: 0 }, 10);
+        assert!(shrinkings > 0);
+        assert!(length(&disk, VALUES) <= before, "{} bytes after {before}", length(&disk, VALUES));
+    });
 }
 
 #[test]

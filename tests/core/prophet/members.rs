@@ -18,7 +18,11 @@ struct Group {
 impl Group {
     /// Three voters.
     fn of_three() -> Group {
-        let members = BTreeMap::from([("first:1".to_owned(), Member::found())]);
+        Group::of_three_with(settings())
+    }
+
+    fn of_three_with(settings: ClusterSettings) -> Group {
+        let members = BTreeMap::from([("first:1".to_owned(), Member::found_with(settings))]);
         let mut group = Group { members, answers: Vec::new() };
         group.join(2, "second");
         group.join(3, "third");
@@ -119,8 +123,12 @@ impl Group {
     }
 
     fn remove(&mut self, id: ReplicaId) -> ProphetReply {
-        let request = ProphetRequest::Admin(AdminRequest::RemoveMember(id));
-        match self.ask(|ticket| Input::Request { ticket, node: NodeToken(1), request: request.clone() }) {
+        self.request(1, ProphetRequest::Admin(AdminRequest::RemoveMember(id)))
+    }
+
+    /// The leader's reply to a request of that node.
+    fn request(&mut self, node: u64, request: ProphetRequest) -> ProphetReply {
+        match self.ask(|ticket| Input::Request { ticket, node: NodeToken(node), request: request.clone() }) {
             Send::Reply { reply, .. } => reply,
             other => panic!("{other:?}"),
         }
@@ -193,16 +201,8 @@ pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {
 #[test]
 pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
     let mut group = Group::of_three();
-    let ask = |group: &mut Group, node, request: ProphetRequest| match group.ask(|ticket| Input::Request {
-        ticket,
-        node: NodeToken(node),
-        request: request.clone(),
-    }) {
-        Send::Reply { reply, .. } => reply,
-        other => panic!("{other:?}"),
-    };
     let [first, second, third] =
-        [1, 2, 3].map(|node| match ask(&mut group, node, ProphetRequest::Register(store(0, node, 1))) {
+        [1, 2, 3].map(|node| match group.request(node, ProphetRequest::Register(store(0, node, 1))) {
             ProphetReply::Registered { store, .. } => store,
             other => panic!("{other:?}"),
         });
@@ -214,9 +214,9 @@ pub(super) fn a_store_stays_while_prophet_needs_the_member_on_its_node() {
         leader.heartbeat(store, node, 1).unwrap();
     }
     shards.iter().for_each(|shard| drop(leader.shard_heartbeat(shard, &[])));
-    let reply = ask(&mut group, 1, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
+    let reply = group.request(1, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
     assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("needs its member third")), "{reply:?}");
-    let reply = ask(&mut group, 1, ProphetRequest::Admin(AdminRequest::RemoveStore(second)));
+    let reply = group.request(1, ProphetRequest::Admin(AdminRequest::RemoveStore(second)));
     assert_eq!(reply, ProphetReply::Accepted, "the member on that node is dead already");
 }
 
@@ -230,6 +230,59 @@ fn a_leader_hands_over_before_it_is_removed() {
     assert_ne!(group.leader().prophet.replica(), leader);
     assert_eq!(group.remove(leader), ProphetReply::Accepted);
     assert_eq!(group.voters().len(), 2);
+}
+
+/// Else the leadership goes round in a circle, and the removal never happens.
+#[test]
+pub(super) fn an_avoided_leader_does_not_hand_back_before_a_removal() {
+    let avoid_leaders = vec!["node2".into(), "node3".into()];
+    let mut group = Group::of_three_with(ClusterSettings { avoid_leaders, ..settings() });
+    let first = group.id("first");
+    for node in 1..=3 {
+        group.request(node, ProphetRequest::Register(store(0, node, 1)));
+    }
+    assert!(matches!(group.remove(first), ProphetReply::Later(_)), "it hands over first");
+    group.run(30);
+    assert_eq!(group.remove(first), ProphetReply::Accepted);
+}
+
+/// A node exits when its store is refused.
+#[test]
+pub(super) fn a_deposed_leader_refuses_no_store() {
+    let mut group = Group::of_three();
+    let mut paused = group.members.remove("first:1").unwrap();
+    group.run(40);
+    let reply = group.request(10, ProphetRequest::Register(store(0, 10, 1)));
+    let ProphetReply::Registered { store: id, .. } = reply else { panic!("{reply:?}") };
+
+    let heartbeat =
+        StoreHeartbeat { info: store(id.0, 10, 1), quarantined: vec![], leaderless: vec![], without: vec![] };
+    let request = ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
+    paused.prophet.step(paused.now, Input::Request { ticket: Ticket(0), node: NodeToken(10), request });
+    let sent = paused.turn().into();
+    group.members.insert("first:1".into(), paused);
+    group.deliver(sent);
+    group.run(30);
+    let answers = &group.answers[..];
+    assert!(matches!(answers, [Send::Reply { reply: ProphetReply::NotLeader(_), .. }]), "{answers:?}");
+}
+
+/// Only the leader's own messages tell the member where that leader is.
+#[test]
+pub(super) fn a_member_without_data_answers_a_leader_that_joined_after_it() {
+    let members = BTreeMap::from([("first:1".to_owned(), Member::found())]);
+    let mut group = Group { members, answers: Vec::new() };
+    let second = group.join(2, "second");
+    let away = group.members.remove("second:1").unwrap();
+    let third = group.join(3, "third");
+    group.run(40);
+    let first = group.id("first");
+    assert!(matches!(group.remove(first), ProphetReply::Later(_)), "it hands over first");
+    group.run(5);
+    assert_eq!(group.leader().prophet.replica(), third);
+    group.members.insert("second:1".into(), away);
+    group.run(60);
+    assert_eq!(group.voters(), [first, second, third]);
 }
 
 /// The member was cut off when it was removed, and finds out when it asks for votes. Seen to fail when the other

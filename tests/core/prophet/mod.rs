@@ -62,7 +62,7 @@ fn member(node: u64, name: &str) -> MemberInfo {
     }
 }
 
-fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
+pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
     StoreInfo {
         id: StoreId(id),
         node: NodeToken(node),
@@ -486,8 +486,11 @@ fn a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote() {
     right.peers.push(learner);
     right.epoch.conf_ver += 1;
     let all: Vec<_> = right.peers.iter().map(|peer| peer.replica).collect();
-    let orders = prophet.shard_heartbeat(&right, &all);
-    assert!(orders.iter().all(|order| !matches!(order.step, ShardStep::Put(_))), "{orders:?}");
+    // The first heartbeat has the learner saved, without which no promotion is ordered anyway.
+    for _ in 0..2 {
+        let orders = prophet.shard_heartbeat(&right, &all);
+        assert!(orders.iter().all(|order| !matches!(order.step, ShardStep::Put(_))), "{orders:?}");
+    }
 }
 
 #[test]

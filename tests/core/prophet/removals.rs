@@ -9,8 +9,10 @@ use matrixkv::{
 
 use super::{
     members::{
-        a_member_is_removed_only_where_the_others_are_a_quorum,
+        a_deposed_leader_refuses_no_store, a_member_is_removed_only_where_the_others_are_a_quorum,
+        a_member_without_data_answers_a_leader_that_joined_after_it,
         a_store_stays_while_prophet_needs_the_member_on_its_node,
+        an_avoided_leader_does_not_hand_back_before_a_removal,
     },
     *,
 };
@@ -197,6 +199,32 @@ fn the_last_step_of_a_drain_waits_for_a_live_majority() {
     assert_eq!(cluster.voters(), [0, 2, 3], "two of three are enough");
 }
 
+/// The shard would keep a live majority, but could not lose another store.
+#[test]
+fn a_move_removes_no_sound_voter_beside_a_lost_one() {
+    let mut cluster = Cluster::new(4);
+    cluster.drain(1);
+    cluster.obey_until(|cluster| cluster.voters().len() == 4);
+    cluster.refill(2, 31);
+    cluster.pass(2);
+    assert_eq!(cluster.state(2), StoreState::Down);
+    cluster.obey_until(|cluster| cluster.voters().len() == 3);
+    assert_eq!(cluster.voters(), [0, 1, 3]);
+}
+
+/// A leader that was just elected misses no replica yet.
+#[test]
+fn a_voter_whose_store_is_silent_counts_for_no_majority() {
+    let mut cluster = Cluster::new(3);
+    cluster.dead.insert(2);
+    cluster.pass(40);
+    cluster.dead.clear();
+    cluster.report();
+    let reply = cluster.admin(AdminRequest::RemoveReplica(cluster.shard.id, cluster.stores[1]));
+    assert_ne!(reply, ProphetReply::Accepted);
+    assert_eq!(cluster.report(), None);
+}
+
 #[test]
 fn a_command_to_remove_a_voter_is_checked_at_each_order() {
     let mut cluster = Cluster::new(3);
@@ -322,6 +350,14 @@ pub(super) const PLANTED: &[(Bug, &str, fn())] = tests_of_bugs![
     RemoveNeededStore: a_store_stays_while_prophet_needs_the_member_on_its_node,
     RefillEndsDrain: a_drain_outlasts_a_refill,
     RefillEndsDrain: a_successor_waits_for_a_drain_that_is_being_decided,
+    RefuseUnconfirmed: a_deposed_leader_refuses_no_store,
+    IgnoreUnknownMember: a_member_without_data_answers_a_leader_that_joined_after_it,
+    HandBackAtOnce: an_avoided_leader_does_not_hand_back_before_a_removal,
+    PromoteOnRemovedStore: a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote,
+    RemoveSoundVoter: a_move_removes_no_sound_voter_beside_a_lost_one,
+    CountUnheardVoter: a_voter_whose_store_is_silent_counts_for_no_majority,
+    WaitForSilentReplica: an_operator_ends_when_its_new_replica_is_silent,
+    WaitForSilentStore: an_operator_ends_when_the_store_of_its_learner_is_silent,
 ];
 
 #[test]

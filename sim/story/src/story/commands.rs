@@ -105,6 +105,8 @@ impl Cluster {
             "recover" => self.recover(words.number(1), words.word(2)),
             "recover-all" => self.recover_all(words.number(1)),
             "recover-empty" => self.recover_empty(words.number(1)),
+            "seek" => self.seek(words.number(1)),
+            "rehearse" => self.show_copy_in_log(words.number(1), words.word(2), words.number(3)),
             "left" => self.show_disk(words.number(1)),
             "rows" => self.show_rows(words.number(1)),
             "peers" => self.input(words.number(1), Input::Checkup(Ticket(0))),
@@ -166,6 +168,7 @@ impl Cluster {
             "wind-down" => self.input(words.number(1), Input::KeepHandingOver),
             "free" => self.set_free_bytes(words.number(1), words.number(2)),
             "slack" => self.node(words.number(1)).store.set_slack(words.number(2)),
+            "flush" => self.node(words.number(1)).store.set_flush_bytes(words.number(2)),
             "damage" => self.damage(words.number(1), words.word(2)),
             _ => return false,
         }

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Table, group_key, log_key},
+    engine::{Batch, Table, group_key, log_key, row_hash},
     raft::GroupRow,
-    store::{Rescued, rescue},
+    store::{Rescued, rehearse, rescue},
     wire::{RaftMessage, SnapshotId, decode, encode},
 };
 use protobuf::Message as _;
@@ -51,6 +51,16 @@ impl Cluster {
             [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
         self.write_line(|| format!("  {id} has {replicas} replicas, {log} entries, {installs} installations"));
         self.write_line(|| format!("  {id} has {data} rows, and {stages} put aside"));
+    }
+
+    /// Looks in the log of store `id` for the row that store `other` has at `key`, as a repair of that row would.
+    pub(super) fn show_copy_in_log(&mut self, id: u64, key: &str, other: u64) {
+        let row =
+            self.node(other).disk.view().get(Table::Data, key.as_bytes()).unwrap().expect("the store has the key");
+        let hash = row_hash(key.as_bytes(), &row);
+        let copy = rehearse(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
+        let found = if copy == Some(row) { "a" } else { "no" };
+        self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
     }
 
     pub(super) fn show_rows(&mut self, id: u64) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use matrixkv::{
     store::{Input, Send},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
+    wire::{Leaderless, MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
 };
 
 use super::{
@@ -27,6 +27,8 @@ pub(super) struct Prophet {
     ids_given: u64,
     /// The orders of `recover-all`.
     recoveries: Vec<Recovery>,
+    /// Whether `seek` was given.
+    is_seeking: bool,
 }
 
 impl Prophet {
@@ -130,6 +132,12 @@ impl Cluster {
         self.input(id, Input::StoreOrders(orders));
     }
 
+    /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
+    pub(super) fn seek(&mut self, id: u64) {
+        self.input(id, Input::StoreOrders(StoreOrders { seek: vec![SHARD], ..self.orders(ClusterVersion::FIRST) }));
+        self.prophet.is_seeking = true;
+    }
+
     /// Store `id` is to begin the first shard anew, since no replica with data is left.
     pub(super) fn recover_empty(&mut self, id: u64) {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
@@ -199,6 +207,11 @@ impl Cluster {
                     via,
                     is_carried,
                 });
+            }
+            Send::StoreHeartbeat(heartbeat) if self.prophet.is_seeking => {
+                for Leaderless { replica, log_end: (_, index), .. } in &heartbeat.leaderless {
+                    self.write_line(|| format!("  {id} tells Prophet: {replica} has data up to {index}"));
+                }
             }
             _ if self.checks.is_none() || self.is_cut(id) => {}
             Send::StoreHeartbeat(_) => {

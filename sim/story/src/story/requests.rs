@@ -129,7 +129,10 @@ impl Cluster {
                 let id = words.word(5);
                 Op::Write(
                     match id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?))) {
-                        Some((session, number)) => write.in_session(Sequence::new("", session.as_bytes(), number)),
+                        Some((session, number)) => {
+                            let (user, session) = session.split_once('@').unwrap_or(("", session));
+                            write.in_session(Sequence::new(user, session.as_bytes(), number))
+                        }
                         None => write.once(id.as_bytes()),
                     },
                 )

@@ -145,7 +145,9 @@ impl<M: Machine> Group<M> {
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
-            self.committed.clear();
+            let covered = self.committed.len();
+            let covered = if planted(Bug::ApplyBehindSnapshot) { 0 } else { covered };
+            self.committed.drain(..covered);
             (self.claim, self.stall) = (None, None);
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
@@ -484,6 +486,9 @@ impl<M: Machine> Group<M> {
     /// for the sync. Example: one of two replicas is removed, hears of it, and is destroyed. If the leader then
     /// restarted without the change, it would need the vote of the destroyed replica, and never lead again.
     fn has_unapplied_conf_change(&self) -> bool {
+        if planted(Bug::AnnounceUnsavedChange) {
+            return false;
+        }
         let raft = &self.raft.raft;
         self.leads() && (self.row.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
     }

@@ -14,6 +14,9 @@ const PATIENCE: u64 = 4;
 impl<M: Machine> Group<M> {
     /// Makes this replica a witness, for as long as it is open.
     pub(crate) fn become_witness(&mut self) {
+        if planted(Bug::WitnessApplies) {
+            return;
+        }
         self.is_witness = true;
     }
 

@@ -81,6 +81,12 @@ impl Sessions {
     fn binding_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
         let own = Owner::of(sequence);
         let anonymous = Owner::of(sequence.anonymous());
+        if planted(Bug::RetryAsOtherUser) {
+            return Ok(rows::get(shard, own, batch)?
+                .into_iter()
+                .chain(rows::get(shard, own.floor(), batch)?)
+                .collect());
+        }
         let mut entries = Vec::new();
         for (own, anonymous) in [(own, anonymous), (own.floor(), anonymous.floor())] {
             if own != anonymous {

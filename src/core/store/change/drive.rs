@@ -67,7 +67,9 @@ impl Store {
         let shard = right.shard().clone();
         probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
-        self.features.receiving.stop(left.id, &mut self.keys);
+        let outdated = left.id;
+        let outdated = if planted(Bug::KeepSnapshotOverSplit) { shard.id } else { outdated };
+        self.features.receiving.stop(outdated, &mut self.keys);
         self.keys.hold(left.id, &left.range);
         self.features.activity.forget(left.id);
         let kept = left.range.clone();

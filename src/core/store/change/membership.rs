@@ -98,6 +98,7 @@ impl Store {
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 // For the planted bug: the replica is there before the split, which can then lose its vote.
                 let is_range_free = if planted(Bug::LoseVoteOnSplit) { true } else { is_range_free };
+                let is_range_free = if planted(Bug::CandidateCreatesNoVoter) { false } else { is_range_free };
                 if is_range_free {
                     self.creations.push(creation);
                 }

@@ -249,5 +249,8 @@ impl Store {
 
 /// Whether the replica is no voter. It does not notice that its leader has stepped down, since no candidate asks it.
 fn is_learner(group: &Group<KvMachine>) -> bool {
+    if planted(Bug::HideLearnerData) {
+        return false;
+    }
     group.machine().is_some_and(|machine| machine.shard().voters().all(|peer| peer.replica != group.replica()))
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{Batch, EngineError, Table, View, format6, row_hash},
+    planted::{Bug, planted},
     probe::probe,
     raft::{self, GroupRow, Machine as _},
     shard::{Command, KvMachine},
@@ -21,6 +22,9 @@ pub fn rehearse(
     hash: u64,
     start: &[u8],
 ) -> Result<Option<Bytes>, EngineError> {
+    if planted(Bug::MissCopyInLog) {
+        return Ok(None);
+    }
     let Some(row) = GroupRow::read(view, shard)?.filter(GroupRow::is_initialised) else { return Ok(None) };
     let (mut machine, mut batch) = (KvMachine::open(&row.machine, view)?, Batch::new(view.clone()));
     batch.begin_part();
