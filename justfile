@@ -19,7 +19,7 @@ test:
 sim seed *more:
     cargo run --release -p matrixkv-sim -- run --seed {{seed}} {{more}}
 
-# Seeds that no run had before, beside other work; each that fails is kept as a plan under sim/tests/regressions/
+# Seeds that no run had before, beside other work; the plan of each that fails is written to sim/tests/regressions/
 hunt minutes="60" *more:
     cargo build --release -p matrixkv-sim
     nice target/release/matrixkv-sim hunt --minutes {{minutes}} {{more}}

@@ -1,5 +1,5 @@
-//! Looks for failures where no run has looked before, as long as one likes, and keeps each as a plan that `cargo test`
-//! runs.
+//! Looks for failures where no run has looked before, as long as one likes, and saves the plan of each. Such a plan is
+//! the raw material of a regression: `cargo test` fails until it names the reversal of its fix, or is deleted.
 
 use std::{
     ops::Range,
