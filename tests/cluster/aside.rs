@@ -54,8 +54,8 @@ fn take_back(plan: &Plan, arguments: &[&str]) -> (i32, String) {
 }
 
 fn assert_refused(plan: &Plan, arguments: &[&str], why: &str) {
-    let (code, said) = take_back(plan, arguments);
-    assert!(code == 1 && said.contains(why), "{why}: {said}");
+    let (code, printed) = take_back(plan, arguments);
+    assert!(code == 1 && printed.contains(why), "{why}: {printed}");
     assert!(plan.data().join(JOURNAL_ASIDE).exists());
 }
 
@@ -66,8 +66,8 @@ fn files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it() {
     let mut nodes = without_majority(&folder);
     let (first, second) = (nodes[0].plan.host.clone(), nodes[1].plan.host.clone());
     within("the preview names the files", || {
-        let said = ctl(&nodes[2], &["recover", &first, &second]).1;
-        said.lines().any(|line| line.contains("set aside") && line.contains(&first) && line.contains(&second))
+        let printed = ctl(&nodes[2], &["recover", &first, &second]).1;
+        printed.lines().any(|line| line.contains("set aside") && line.contains(&first) && line.contains(&second))
     });
     done(&nodes[2], &["recover", &first, &second, "--yes", "--wait", "60"]);
     within("the status says why the files stay", || {
@@ -94,10 +94,10 @@ fn whole_files_are_taken_back_with_all_their_writes() {
     assert_refused(&plans[0], &[], "are not whole");
     plans.iter().for_each(|plan| flip_head(plan, JOURNAL_ASIDE));
     assert_refused(&plans[0], &[], &format!("--stopped {}", plans[1].host));
-    assert_refused(&plans[0], &["--stopped", "nobody"], "no other node");
+    assert_refused(&plans[0], &["--stopped", "node9"], "no other node");
     for (plan, other) in plans.iter().zip(plans.iter().rev()) {
-        let (code, said) = take_back(plan, &["--stopped", &other.host]);
-        assert!(code == 0 && plan.data().join("displaced-1.store.redb").exists(), "{said}");
+        let (code, printed) = take_back(plan, &["--stopped", &other.host]);
+        assert!(code == 0 && plan.data().join("displaced-1.store.redb").exists(), "{printed}");
     }
     nodes.extend(plans.iter().map(Plan::start));
     nodes.iter_mut().for_each(Node::wait_until_ready);

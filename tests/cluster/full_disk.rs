@@ -123,8 +123,8 @@ fn verify_fails_while_a_wrong_block_waits_for_space() {
         file.write_all_at(b"?", at as u64).unwrap();
     }
     for command in ["verify", "verify", "status"] {
-        let (code, said, _) = ctl(&node, &[command]);
-        assert!(code != 0 && said.contains("store.redb has a wrong block"), "{command}: {said}");
+        let (code, printed, _) = ctl(&node, &[command]);
+        assert!(code != 0 && printed.contains("store.redb has a wrong block"), "{command}: {printed}");
     }
     filler.set_len(0).unwrap();
     within("the file is rewritten", || ctl(&node, &["verify"]).0 == 0);

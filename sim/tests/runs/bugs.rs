@@ -132,7 +132,7 @@ fn each_bug_of_real_processes_fails_its_test() {
             .env("MATRIXKV_PLANT", bug.name())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(said.contains(&format!("test {test} ... FAILED")), "{} is not noticed: {said}", bug.name());
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(&format!("test {test} ... FAILED")), "{} is not noticed: {printed}", bug.name());
     }
 }

@@ -38,7 +38,7 @@ impl Epoch {
         self.conf_ver >> LOSS_BITS
     }
 
-    /// Whether some of the shard's keys have been through a recovery. A merge passes on only the other shard's `version`.
+    /// Whether some of the shard's keys have been through a recovery. A merge passes only `version` on.
     pub fn follows_loss(self) -> bool {
         self.conf_ver.max(self.version) >> LOSS_BITS > 0
     }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use crate::{
+    config::Limits,
     types::{CallId, ClusterId, Incarnation, NodeToken, StoreId},
     wire::Body,
 };
@@ -110,6 +111,18 @@ pub struct NetworkLimits {
     pub events_max: usize,
     /// Accepted connections, over all addresses.
     pub connections_max: usize,
+}
+
+impl From<&Limits> for NetworkLimits {
+    fn from(limits: &Limits) -> Self {
+        NetworkLimits {
+            queue_messages_max: limits.peer_queue_messages_max,
+            queue_bytes_max: limits.queue_bytes_max(),
+            frame_bytes_max: limits.frame_bytes_max,
+            events_max: limits.inbox_messages_max,
+            connections_max: limits.connections_max,
+        }
+    }
 }
 
 /// The options of a network.

@@ -23,7 +23,7 @@ use crate::{
 const AFTER_RECOVERY: &str = "they may have the only copy of writes that `ctl recover` has lost";
 const OF_UNKNOWN_CLUSTER: &str = "it cannot tell that they are of this cluster";
 
-/// Ends when no files are left, whoever has removed them.
+/// Ends when no files are left. An administrator may remove them too.
 pub(super) async fn remove_when_replaced<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
     let files = DamagedFiles::new(&parts.env, &parts.config);
     let (mut backoff, mut next_try) = (Backoff::new(LOOK_EVERY, PAUSE_MAX), parts.env.now());

@@ -1,25 +1,19 @@
-//! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and says
-//! whom to ask when the engines cannot be opened. Releases up to 0.1.3 leave it empty, and look only for its name.
+//! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and
+//! names the nodes to ask when the engines cannot be opened. Release 0.1.3 leaves it empty, and reads only its name.
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use super::{NodeError, damaged_files::DamagedFiles, parts::Parts, refill::LOOK_EVERY};
+use super::{
+    NodeError,
+    damaged_files::{Contacts, DamagedFiles},
+    parts::Parts,
+    refill::LOOK_EVERY,
+};
 use crate::{
     env::{Env, Identity},
     health::REDUNDANT,
-    types::{ClusterId, ClusterVersion, StoreId},
+    types::ClusterVersion,
 };
-
-/// The content of the file, as JSON.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Contacts {
-    pub cluster: ClusterId,
-    pub store: StoreId,
-    /// The `addr-client` of the stores in use.
-    pub addresses: Vec<String>,
-}
 
 pub(super) async fn keep<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
     let files = DamagedFiles::new(&parts.env, &parts.config);

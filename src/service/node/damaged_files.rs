@@ -14,12 +14,15 @@
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 
-use super::{NodeError, contacts::Contacts, folder::STORE_FILE, mark::Mark};
+use serde::{Deserialize, Serialize};
+
+use super::{NodeError, mark::Mark};
 use crate::{
     config::Config,
     env::{Disk, Env, File},
     log,
     probe::probe,
+    types::{ClusterId, StoreId},
 };
 
 const PEERS: &str = "store.peers";
@@ -32,6 +35,15 @@ const DISPLACED: &str = "displaced-";
 /// The parts of the names of the files that are set aside.
 const STEMS: [&str; 2] = ["store", "prophet"];
 const KINDS: [&str; 6] = ["redb", "journal", "values", "new", "peers", "damaged"];
+
+/// The content of `store.peers`, as JSON.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Contacts {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    /// The `addr-client` of the stores in use.
+    pub addresses: Vec<String>,
+}
 
 /// A user may keep other files in the folder, such as prophet.toml.
 fn is_of_engine(name: &str) -> bool {
@@ -190,7 +202,7 @@ impl<D: Disk> DamagedFiles<D> {
             (format!("{ASIDE}{number}."), format!("{DISPLACED}{}.", next_number(&names, DISPLACED)));
         let pattern = format!("{displaced}*");
         // A repeat could not open the store's file without the others, and so could not tell whose it is.
-        names.sort_by_key(|name| name != STORE_FILE);
+        names.sort_by_key(|name| name != "store.redb");
         self.change(move |files| {
             let rename =
                 |from: &str, to: &str| files.rename(from, to).and_then(|()| files.disk.sync_dir(&files.folder));

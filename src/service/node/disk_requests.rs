@@ -34,7 +34,7 @@ pub(super) fn ask<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, request: Dis
         DiskRequest::Report | DiskRequest::Hashes => {}
     }
     if !parts.inboxes.to_store(store::Input::Examine(store::Ticket(ticket), wants_hashes)) {
-        // Without Prophet a node that has set its files aside gets no store, and the preview of a recovery asks for them.
+        // Without Prophet a node that has set files aside gets no store, and a recovery's preview asks for them.
         state.report().has_files_aside =
             DamagedFiles::new(&parts.env, &parts.config).has_files_aside().unwrap_or(false);
         let report = DiskReport { store: parts.identity.get().store, ..DiskReport::default() };

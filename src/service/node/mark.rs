@@ -1,19 +1,11 @@
-//! The mark of a folder whose node has met a bad page, and the check whether it still holds.
+//! The mark of a folder whose node has met a bad page.
 
-use std::sync::Arc;
-
-use super::{NodeError, parts::Parts};
-use crate::{
-    engine::{Blocks, Engine, ZEROED},
-    env::{DAMAGED, Disk, Env, File, ReadFault},
-};
+use crate::{engine::ZEROED, env::DAMAGED};
 
 /// A read error counts as lasting when so many runs of the node, or so many checks of its files, have met one.
 pub(super) const TRIES: usize = 3;
 /// Errors that a mark keeps.
 const ERRORS_MAX: usize = 256;
-/// Bytes that a check reads at once.
-const STEP_BYTES: u64 = 1 << 20;
 
 /// The content of `store.damaged`: the errors that have ended runs of the node, a line each, the last one first.
 /// Releases up to 0.1.3 write and read these lines too, so their kinds are known only by their texts.
@@ -47,7 +39,7 @@ impl Mark {
     }
 
     /// Whether a run has met wrong bytes, and not only errors of the system.
-    fn has_proof(&self) -> bool {
+    pub fn has_proof(&self) -> bool {
         self.0.is_empty() || self.0.lines().any(|line| !line.contains("(os error "))
     }
 
@@ -57,59 +49,10 @@ impl Mark {
         self.has_proof() || self.runs() > 1
     }
 
-    /// Reads all files again, past the engines, which an error would end. Gives the fault that is still there.
-    pub async fn check<E: Env>(&self, parts: &Parts<E>) -> Result<Option<ReadFault>, NodeError> {
-        if self.0.contains(ZEROED) {
-            return Ok(Some(ReadFault::WrongBytes));
-        }
-        for (name, engine) in parts.disk_state.engines(&parts.engine) {
-            if let Some(fault) = self.check_blocks(parts, engine, name).await? {
-                return Ok(Some(fault));
-            }
-            if engine.is_format_raised() && !are_values_readable(parts, name).await? {
-                return Ok(Some(ReadFault::Unreadable));
-            }
-        }
-        Ok(None)
+    /// Whether a run has met a zeroed block, which only the engine can tell from a block that was never written.
+    pub fn has_zeroed_block(&self) -> bool {
+        self.0.contains(ZEROED)
     }
-
-    async fn check_blocks<E: Env>(
-        &self,
-        parts: &Parts<E>,
-        engine: &Engine,
-        name: &str,
-    ) -> Result<Option<ReadFault>, NodeError> {
-        let mut offset = Some(0);
-        while let Some(at) = offset {
-            let (engine, disk, path) = (engine.clone(), parts.env.disk().clone(), parts.config.dir_data.join(name));
-            let read = parts.env.disk().offload(move || engine.read_blocks(&disk, &path, at, STEP_BYTES));
-            let Blocks { next, fault } = read.await?;
-            match fault.as_ref().and_then(ReadFault::of) {
-                // A run that ends in a flush leaves free blocks without their checksums.
-                Some(ReadFault::WrongBytes) if !self.has_proof() => {}
-                Some(fault) => return Ok(Some(fault)),
-                None => {}
-            }
-            offset = next;
-        }
-        Ok(None)
-    }
-}
-
-/// Wrong values need no mark, since they are repaired one by one.
-async fn are_values_readable<E: Env>(parts: &Parts<E>, name: &str) -> Result<bool, NodeError> {
-    let (disk, path) = (parts.env.disk(), parts.config.dir_data.join(name).with_extension("values"));
-    let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
-    let length = file.len().map_err(NodeError::disk)?;
-    for at in (0..length).step_by(STEP_BYTES as usize) {
-        let file = file.clone();
-        let read = disk.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
-        // A flush may have shortened the file since, which is another fault.
-        if read.is_err_and(|error| ReadFault::of(&error) == Some(ReadFault::Unreadable)) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 #[cfg(test)]

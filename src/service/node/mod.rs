@@ -40,6 +40,7 @@ mod peer_list;
 mod peers;
 mod prophet;
 mod ranges;
+mod recheck;
 mod refill;
 mod repair;
 mod scans;

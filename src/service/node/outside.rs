@@ -11,7 +11,6 @@ use std::{
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use super::start::network_limits;
 use crate::{
     config::Config,
     env::{Channel, Env, Identity, NetworkEvent, NetworkSetup, Restricted, SharedIdentity},
@@ -40,7 +39,7 @@ impl<E: Env> Outside<E> {
     /// last incarnation, not as a new one that it never saves.
     pub async fn connect_as(env: &E, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
-        let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: network_limits(config) };
+        let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
         let (network, mut events) = env.network(setup).await.map_err(|error| error.to_string())?;
         // Calls to the node's own address fail at once, since nothing receives them.
         let rpc =

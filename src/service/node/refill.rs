@@ -14,6 +14,7 @@ use super::{
     damaged_files::DamagedFiles,
     mark::{Mark, TRIES},
     parts::Parts,
+    recheck,
 };
 use crate::{
     coordinator::{health::HealthChecker, verify::Verifier},
@@ -89,7 +90,7 @@ pub(super) async fn mend<E: Env>(parts: Arc<Parts<E>>, mark: Mark) -> Result<(),
             continue;
         }
         if parts.env.now() >= next_check {
-            let fault = mark.check(&parts).await?;
+            let fault = recheck::fault_left(&mark, &parts).await?;
             let fault = if planted(Bug::KeepDamageMark) { Some(ReadFault::WrongBytes) } else { fault };
             failed_checks = match fault {
                 None => return unmark(&parts, &files, &mark).await,

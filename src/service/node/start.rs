@@ -292,15 +292,5 @@ fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
         listen.push(Listen { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
         listen.push(Listen { address: config.peer_bind_address(), channels: vec![Channel::Member] });
     }
-    NetworkSetup { identity: identity.clone(), listen, limits: network_limits(config) }
-}
-
-pub(super) fn network_limits(config: &Config) -> NetworkLimits {
-    NetworkLimits {
-        queue_messages_max: config.limits.peer_queue_messages_max,
-        queue_bytes_max: config.limits.queue_bytes_max(),
-        frame_bytes_max: config.limits.frame_bytes_max,
-        events_max: config.limits.inbox_messages_max,
-        connections_max: config.limits.connections_max,
-    }
+    NetworkSetup { identity: identity.clone(), listen, limits: NetworkLimits::from(&config.limits) }
 }
