@@ -421,7 +421,7 @@ bugs! {
     RefillEndsDrain = "refill-ends-drain",
     /// A witness asks for a read index, and so applies entries.
     WitnessServesReads = "witness-serves-reads",
-    /// The nodes of a cluster and of its copy take each other for peers.
+    /// A copy of a data folder calls the nodes of its original.
     TalkToCopies = "talk-to-copies",
     /// A node deletes the files that it set aside, although a recovery may have lost their writes.
     RemoveFilesAfterRecovery = "remove-files-after-recovery",

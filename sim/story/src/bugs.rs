@@ -369,10 +369,20 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::RemoveFilesAfterRecovery | Bug::TakeBackUnchecked => {
             (ANY, &[Processes("aside::files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it")])
         }
-        Bug::ReadErrorIsDamage => {
-            (ANY, &[Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs")])
-        }
-        Bug::KeepDamageMark => (ANY, &[Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark")]),
+        Bug::ReadErrorIsDamage => (
+            NOT_COPING,
+            &[
+                Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs"),
+                Scenario("damage::read_errors_meet_the_starts_of_all_nodes"),
+            ],
+        ),
+        Bug::KeepDamageMark => (
+            NOT_COPING,
+            &[
+                Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark"),
+                Scenario("damage::read_errors_meet_all_running_nodes"),
+            ],
+        ),
         Bug::VerifyPassesDamage => (ANY, &[Core("a_wrong_block_counts_until_its_file_is_rewritten")]),
 
         // Regressions: each takes back the fix of a fault that lost data or service.

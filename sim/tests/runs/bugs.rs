@@ -103,7 +103,7 @@ fn the_table_names_tests_that_exist() {
 }
 
 #[test]
-#[ignore = "takes two minutes: run by `.ci/run`"]
+#[ignore = "takes minutes: run by `just soak`"]
 fn each_bug_breaks_its_scenario() {
     let only = std::env::var("BUGS").unwrap_or_default();
     let is_wanted = |bug: &Bug| only.is_empty() || only.split(',').any(|name| name == bug.name());
