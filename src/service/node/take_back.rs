@@ -5,7 +5,10 @@
 //! - their store has no successor and was not given up. Either may have voted or served in its place;
 //! - no file is removed, and a refusal changes no file of an engine but as the next start would.
 
-use std::path::Path;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use super::{
     copies,
@@ -18,7 +21,6 @@ use crate::{
     engine::{Engine, EngineError},
     env::{Disk, Env, Identity},
     planted::{Bug, planted},
-    router::AddressBook,
     store::Scrub,
     types::{ClusterVersion, StoreId},
     wire::{Knowledge, Request, Response, StoreInfo},
@@ -26,6 +28,9 @@ use crate::{
 
 /// Bytes that a step of the check reads.
 const STEP_BYTES: u64 = 1 << 20;
+
+/// The names of the other nodes by their `addr-client`. That address stands for a name that is not known.
+type Others = BTreeMap<String, String>;
 
 /// The result of [`take_back`].
 pub struct TakenBack {
@@ -68,8 +73,14 @@ pub async fn take_back<E: Env>(
     read_all(&engine, Scrub::of_store(&engine.view(), Vec::new())).map_err(not_whole)?;
     prophet.iter().try_for_each(|prophet| read_all(prophet, Ok(Scrub::of_tables()))).map_err(not_whole)?;
     record.begin_version(&engine, prophet.as_ref());
+    // The address book reaches the disk some seconds after the contacts.
+    let addresses = files.contacts_aside(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let mut known: Others = addresses.into_iter().map(|address| (address.clone(), address)).collect();
+    for store in book.stores.into_values() {
+        learn(&mut known, store, record.store);
+    }
     let allowed = match check_present_files(reader, folder) {
-        Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, &book, stopped).await,
+        Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, known, stopped).await,
         refused => refused,
     };
     let allowed = if planted(Bug::TakeBackUnchecked) { Ok::<(), String>(()) } else { allowed };
@@ -121,27 +132,39 @@ fn check_present_files(reader: &impl Disk, folder: &Path) -> Result<(), String> 
     }
 }
 
+/// Begins with the nodes that the files know.
 async fn ask_others<E: Env>(
     env: &E,
     config: &Config,
     record: &Record,
-    book: &AddressBook,
+    mut known: Others,
     stopped: &[String],
 ) -> Result<(), String> {
-    let own =
-        book.stores.get(&record.store).ok_or("these files have no addresses of other nodes, so none can be asked")?;
-    let is_other = |store: &&StoreInfo| !store.state.is_gone() && store.seat() != own.seat();
-    let others: Vec<_> = book.stores.values().filter(is_other).collect();
-    if let Some(name) = stopped.iter().find(|name| others.iter().all(|store| store.name != **name)) {
-        return Err(format!("--stopped: these files know no other node {name:?}"));
-    }
     let outside = Outside::connect(env, config, record.cluster).await?;
-    let addresses: Vec<_> = others.iter().map(|store| store.client_address.clone()).collect();
-    let (knowledge, answered) = outside.ask_all(&addresses).await;
-    check_knowledge(&knowledge, own)?;
-    let silent =
-        others.iter().find(|store| !answered.contains(&store.client_address) && !stopped.contains(&store.name));
-    if let Some(StoreInfo { name, .. }) = silent {
+    let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
+    // The files may lack stores that the other nodes know.
+    loop {
+        let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();
+        if new.is_empty() {
+            break;
+        }
+        let (knowledge, more) = outside.ask_all(&new).await;
+        check_knowledge(&knowledge, config, record.store)?;
+        answered.extend(more);
+        for store in knowledge.stores {
+            learn(&mut known, store, record.store);
+        }
+    }
+    known.remove(&config.addr_advertise_client);
+    if known.is_empty() {
+        return Err("these files have no addresses of other nodes, so none can be asked".into());
+    }
+    if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
+        return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
+    }
+    if let Some((_, name)) =
+        known.iter().find(|(at, name)| !answered.contains(*at) && !stopped.contains(name) && !stopped.contains(at))
+    {
         return Err(format!(
             "{name} does not answer, and may know of a recovery. Start it; or if no `ctl recover --yes` has run since the \
              files were set aside, add `--stopped {name}`"
@@ -149,10 +172,9 @@ async fn ask_others<E: Env>(
     }
     let Record { cluster, node, store, incarnation, .. } = *record;
     let folder = Outside::connect_as(env, config, Identity { cluster, node, store, incarnation }).await?;
-    for StoreInfo { name, client_address, .. } in others.iter().filter(|store| answered.contains(&store.client_address))
-    {
+    for (address, name) in known.iter().filter(|(address, _)| answered.contains(*address)) {
         // A node that has seen a later incarnation refuses the connection.
-        match folder.ask(client_address, Request::LastVersion).await {
+        match folder.ask(address, Request::LastVersion).await {
             Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| copies::holds(&record.versions, heard)) => {}
             _ => {
                 return Err(format!(
@@ -165,12 +187,16 @@ async fn ask_others<E: Env>(
 }
 
 /// The other nodes must know of nothing that has happened to the store `own`.
-fn check_knowledge(knowledge: &Knowledge, own: &StoreInfo) -> Result<(), String> {
-    if knowledge.stores.iter().any(|store| store.id == own.id && store.state.is_gone()) {
-        return Err(format!("{} was given up or removed, and its shards have gone on without it", own.id));
+fn check_knowledge(knowledge: &Knowledge, config: &Config, own: StoreId) -> Result<(), String> {
+    if knowledge.stores.iter().any(|store| store.id == own && store.state.is_gone()) {
+        return Err(format!("{own} was given up or removed, and its shards have gone on without it"));
     }
-    if let Some(store) = knowledge.stores.iter().find(|store| store.seat() == own.seat() && store.id > own.id) {
-        return Err(has_successor(&store.id.to_string()));
+    let is_successor = |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own;
+    knowledge.stores.iter().find(is_successor).map_or(Ok(()), |store| Err(has_successor(&store.id.to_string())))
+}
+
+fn learn(known: &mut Others, store: StoreInfo, own: StoreId) {
+    if store.id != own && !store.state.is_gone() {
+        known.insert(store.client_address, store.name);
     }
-    Ok(())
 }
