@@ -105,3 +105,21 @@ fn one_read_error_on_each_running_node_leaves_no_mark() {
     within("the cluster is healthy, and scrubs run", || is_healthy(&nodes[0]) && ctl(&nodes[0], &["verify"]).0 == 0);
     assert!(nodes.iter().all(|node| has_all_keys(node) && !node.log().contains("returns as a new store")));
 }
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn an_unreadable_value_is_neither_lost_nor_verified() {
+    let folder = Folder::new();
+    let mut nodes: Vec<_> = stopped_cluster(&folder).iter().map(Plan::start).collect();
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    within("the cluster is healthy", || is_healthy(&nodes[0]));
+    nodes.iter().for_each(|node| fail(&node.plan, "store.values"));
+    let (code, printed, _) = ctl(&nodes[0], &["verify", "--delete-lost"]);
+    assert!(code != 0 && !printed.contains("deleting"), "{printed}");
+    nodes.iter().for_each(|node| fs::remove_file(orders(&node.plan).join("store.values")).unwrap());
+    within("all values are read again", || ctl(&nodes[0], &["verify"]).0 == 0);
+    assert!(nodes.iter().all(has_all_keys));
+
+    fail(&nodes[2].plan, "store.values");
+    assert_ne!(ctl(&nodes[0], &["verify"]).0, 0, "a value that is written again is not readable yet");
+}

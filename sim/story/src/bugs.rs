@@ -373,6 +373,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             NOT_COPING,
             &[
                 Processes("read_errors::read_errors_at_a_start_cost_no_files_that_the_cluster_needs"),
+                Processes("read_errors::an_unreadable_value_is_neither_lost_nor_verified"),
                 Scenario("damage::read_errors_meet_the_starts_of_all_nodes"),
             ],
         ),

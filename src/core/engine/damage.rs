@@ -15,7 +15,10 @@ use super::{
     layers,
     values::{Outline, Place},
 };
-use crate::probe::probe;
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 /// A damaged value of [`Table::Data`].
 #[derive(Clone, Debug)]
@@ -71,6 +74,15 @@ impl Engine {
         let is_changed = layers::find(&layers, Table::Data, &damaged.key).is_some();
         let place = tables.place(Table::Data, &Key::new(&damaged.key))?;
         Ok(!is_changed && place.is_some_and(|place| place.offset == damaged.offset()))
+    }
+
+    /// Whether a new read proves that the value is gone from this disk. It is also listed after a mere read error.
+    pub fn is_destroyed(&self, damaged: &DamagedValue) -> bool {
+        if planted(Bug::ReadErrorIsDamage) {
+            return true;
+        }
+        let values = self.memory().tables().values.clone();
+        values.is_some_and(|values| values.has_wrong_bytes(&damaged.key, &damaged.place))
     }
 
     /// Takes a value off the list, until it is read again.

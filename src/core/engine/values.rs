@@ -267,8 +267,19 @@ impl Values {
         self.file
             .write_at(offset, &record)
             .and_then(|()| self.file.sync())
+            // A disk that takes the write may still be unable to read it.
+            .and_then(|()| self.file.read_at(offset, &mut record))
             // The system reads a page before it changes a part of it, so a bad sector fails this write too.
             .map_err(|error| self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
+    }
+
+    /// Whether the file has other bytes at `place` than the value of `key`. A read error leaves that open.
+    pub fn has_wrong_bytes(&self, key: &[u8], place: &Place) -> bool {
+        let mut value = vec![0; place.bytes as usize];
+        match self.file.read_at(place.offset, &mut value) {
+            Ok(()) => !place.is_of(key, &value),
+            Err(error) => ReadFault::of(&error) == Some(ReadFault::WrongBytes),
+        }
     }
 
     /// Gives the space of these bytes back to the disk. `end` is that of the last extent that is still needed.

@@ -62,7 +62,8 @@ fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
     let sought: Vec<_> = disk.keys.iter().filter(|(_, fate)| *fate < Fate::Lost).map(|(key, _)| &key[..]).collect();
     (!sought.is_empty()).then(|| {
         let what = format!("{name} has {} damaged values, such as those of {}", disk.damaged, quoted(sought));
-        let remedy = "if it lasts, start the nodes with the other replicas, or repair their connections";
+        let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
+                      errors of their disks";
         problem(Severity::Risk, what, "it fetches them from other replicas", remedy.into())
     })
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{aside_values::Lookup, damaged_files::DamagedFiles, parts::Parts, tickets::ReplyTo};
 use crate::{
-    engine::{Engine, EngineError, Table},
+    engine::{DamagedValue, Engine, EngineError, Table},
     env::{Disk, Env},
     store::{self, StoredReplica},
     types::ShardId,
@@ -81,7 +81,14 @@ fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8
     let is_also_damaged = match engine.find_copy(key, hash) {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
-        Err(EngineError::DamagedValue(_)) => true,
+        Err(error @ EngineError::DamagedValue(_)) => {
+            // After a mere read error this node may still have the last copy.
+            let is_sought = |value: &DamagedValue| value.key == key && value.hash() == hash;
+            if engine.damaged_values().into_iter().find(is_sought).is_some_and(|value| !engine.is_destroyed(&value)) {
+                return Err(error);
+            }
+            true
+        }
         Err(error) => return Err(error),
     };
     // The view follows the search, so its index shows each replacement that has hidden the row from it.

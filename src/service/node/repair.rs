@@ -2,7 +2,7 @@
 //! and it works while every replica has some damage.
 //!
 //! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
-//! [files that it has set aside](super::aside_values). A replica's copy that cannot be reached is not lost.
+//! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -162,7 +162,10 @@ impl<E: Env> Repairer<E> {
                     return Ok(None);
                 }
                 // A node that still searches, or that is silent, may have the last copy.
-                if replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_)))) {
+                let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
+                // So may this one, if its disk only fails to read it.
+                let (engine, damaged) = (self.parts.engine.clone(), value.clone());
+                if is_undecided || !self.parts.env.disk().offload_read(move || engine.is_destroyed(&damaged)).await {
                     fate = Fate::Sought;
                 }
             }
