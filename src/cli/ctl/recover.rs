@@ -289,8 +289,13 @@ fn print_files_aside(preview: &Recovery, toll: &Toll) {
     toll.recovered.iter().for_each(|(start, end)| {
         print_line!("  they may have the only copy of acknowledged writes to the keys {}", span(start, end));
     });
-    print_line!("  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery");
-    print_line!("  otherwise `matrixkv inspect DIR/damaged-N.store.redb --rows` rescues the rows that can be read");
+    // Beside a working Prophet such a node has registered a successor at once.
+    if !preview.prophet_keeps_majority {
+        print_line!(
+            "  if they are whole, `matrixkv take-back` on a stopped node loses no write; not after this recovery"
+        );
+    }
+    print_line!("  `matrixkv inspect DIR/damaged-N.store.redb --rows` rescues the rows that can be read");
     print_line!("  the files stay until you remove them");
 }
 

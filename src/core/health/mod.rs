@@ -283,10 +283,13 @@ impl Observed {
                 true => String::new(),
                 false => format!("first start {}, which may have newer replicas. Then ", self.names(&others)),
             };
+            let take_back = match missing.iter().any(|store| self.successor(*store).is_none()) {
+                true => ". First try `matrixkv take-back` on files that were set aside, which loses no write",
+                false => "",
+            };
             recover = format!(
                 "{first}start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
-                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md. First try `matrixkv take-back` on files \
-                 that were set aside, which loses no write"
+                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md{take_back}"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {

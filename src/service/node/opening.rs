@@ -59,5 +59,8 @@ async fn can_be_spared<E: Env>(env: &E, config: &Config, files: &DamagedFiles<E:
     )?;
     let outside = Outside::connect(env, config, contacts.cluster).await?;
     let (knowledge, _) = outside.ask_all(&contacts.addresses).await;
+    if knowledge.members.is_empty() {
+        return Err("no node that knows the cluster answers".into());
+    }
     refill::can_be_spared(&outside.router(config, knowledge, contacts.store), contacts.store).await
 }
