@@ -1,7 +1,7 @@
 //! Probes: rare situations, declared in one line where they occur. A check can only judge what a run reaches, so the
 //! simulator counts how often each probe was reached, and a sweep fails over one that never was.
 //!
-//! A probe changes nothing and no code of a node reads it. Counts are kept for one thread, since the simulator runs each seed on
+//! A probe changes nothing and no node reads it. Counts are kept for one thread, since the simulator runs each seed on
 //! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
 //! evaluated.
 //!

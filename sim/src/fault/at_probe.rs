@@ -108,6 +108,6 @@ impl FaultType for AtProbe {
             return Injected::Skipped;
         };
         pause(self.delay).await;
-        self.harm.strike(site, (node + self.further) % world.knobs().nodes, self.lasts).await
+        self.harm.inflict(site, (node + self.further) % world.knobs().nodes, self.lasts).await
     }
 }

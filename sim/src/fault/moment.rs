@@ -39,7 +39,7 @@ pub enum Harm {
 
 impl Harm {
     /// Harms the node with this `number`.
-    pub(super) async fn strike(self, site: &Site<World>, number: usize, lasts: Duration) -> Injected {
+    pub(super) async fn inflict(self, site: &Site<World>, number: usize, lasts: Duration) -> Injected {
         let node = Target::Node(number);
         match self {
             Harm::Kill => Kill { node, down: lasts }.simulate(site).await,
@@ -171,7 +171,7 @@ impl FaultType for AtMoment {
         let Some(number) = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))) else {
             return Injected::Skipped;
         };
-        self.harm.strike(site, number, self.lasts).await
+        self.harm.inflict(site, number, self.lasts).await
     }
 }
 

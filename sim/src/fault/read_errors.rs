@@ -1,5 +1,5 @@
-//! Read errors that pass, on several nodes at once, as shared storage gives them. No byte is harmed, so no node may give
-//! its files up, and the cluster must be healthy again without an administrator.
+//! Read errors that pass, on several nodes at once, as shared storage gives them. No byte is harmed, so no node may
+//! give its files up, and the cluster must be healthy again without an administrator.
 
 use std::time::Duration;
 
