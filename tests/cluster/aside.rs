@@ -96,7 +96,8 @@ fn whole_files_are_taken_back_with_all_their_writes() {
     assert_refused(&plans[0], &[], &format!("--stopped {}", plans[1].host));
     assert_refused(&plans[0], &["--stopped", "node9"], "no other node");
     for (plan, other) in plans.iter().zip(plans.iter().rev()) {
-        let (code, printed) = take_back(plan, &["--stopped", &other.host]);
+        // Nodes that are killed this young may not have saved each other's names.
+        let (code, printed) = take_back(plan, &["--stopped", &format!("{}:20002", other.host)]);
         assert!(code == 0 && plan.data().join("displaced-1.store.redb").exists(), "{printed}");
     }
     nodes.extend(plans.iter().map(Plan::start));
