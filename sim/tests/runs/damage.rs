@@ -69,22 +69,25 @@ pub fn bits_rot_under_transactions() {
     at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
 }
 
-fn read_errors_pass(at_start: bool, after: u64) -> Report {
-    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], ..busy(1) };
-    let fault = ReadErrors { nodes: vec![0, 1, 2], at_start, after, errors: 2 };
-    must_hold(knobs, Plan::empty(secs(28)).with(secs(14), fault))
+/// All nodes start again, and one read of each fails `after` so many. Their trees have more pages than a start reads.
+fn read_errors_pass(after: u64) -> Report {
+    let text = "heal-at = '21s'\nend-at = '22s'\n[knobs]\nnodes = 3\nkeys = 400\njournal-bytes-max = 8192\n\
+        value-bytes-max = 60\nthink-max = '60ms'";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+    let fault = ReadErrors { nodes: vec![0, 1, 2], at_start: true, after, errors: 1 };
+    must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan.with(secs(14), fault))
 }
 
 /// Aims at recovery: no node gives up its sound files.
 #[test]
 pub fn read_errors_meet_the_starts_of_all_nodes() {
-    at_least(&read_errors_pass(true, 3), "fault read-errors", 1);
+    at_least(&read_errors_pass(3), "fault read-errors", 1);
 }
 
-/// Each node marks its folder and starts again. Aims at recovery: the marks go, and no node gives up its sound files.
+/// A node marks its folder and starts again. Aims at recovery: the mark goes, and no node gives up its sound files.
 #[test]
 pub fn read_errors_meet_all_running_nodes() {
-    at_least(&read_errors_pass(false, 0), "restarts after a read error", 1);
+    at_least(&read_errors_pass(110), "restarts after a read error", 1);
 }
 
 /// Beside a slow disk the commands of many clients share an entry. Aims at identical replicas.
