@@ -378,7 +378,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             ],
         ),
         Bug::KeepDamageMark => (
-            NOT_COPING,
+            &[Stopped, Recovery],
             &[
                 Processes("read_errors::one_read_error_on_each_running_node_leaves_no_mark"),
                 Scenario("damage::read_errors_meet_all_running_nodes"),
