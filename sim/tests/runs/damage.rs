@@ -69,6 +69,18 @@ pub fn bits_rot_under_transactions() {
     at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
 }
 
+/// The engine opens, and in most of these runs the store does not. Its node must still ask Prophet whether it can be
+/// spared. Aims at recovery.
+#[test]
+fn a_node_whose_store_cannot_open_is_refilled() {
+    let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '10s', fault = 'bit-flip', part = 'log' }]\n[knobs]\n\
+        nodes = 3\nshards = 1\nclients = 2";
+    for seed in 1..5 {
+        let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+        at_least(&must_hold(Knobs { seed, ..knobs }, plan), "fault bit-flip", 1);
+    }
+}
+
 /// All nodes start again, and one read of each fails `after` so many. Their trees have more pages than a start reads.
 fn read_errors_pass(after: u64) -> Report {
     let text = "heal-at = '21s'\nend-at = '22s'\n[knobs]\nnodes = 3\nkeys = 400\njournal-bytes-max = 8192\n\

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     coordinator::{health::HealthChecker, verify::Verifier},
     engine::EngineError,
-    env::{Backoff, Env, ReadFault},
+    env::{Backoff, Env, Identity, ReadFault},
     health::REDUNDANT,
     log,
     planted::{Bug, planted},
@@ -140,7 +140,9 @@ async fn may_leave<E: Env>(parts: &Parts<E>, has_verified: &mut bool) -> Result<
 }
 
 async fn prepare_to_leave<E: Env>(parts: &Parts<E>, has_verified: &mut bool) -> Result<(), String> {
-    let own = parts.identity.get().store;
+    let Identity { cluster, store: own, .. } = parts.identity.get();
+    // The damage may have kept the store from opening, and a router without a store does not ask Prophet.
+    parts.router.set_store(own, cluster);
     can_be_spared(&parts.router, own).await?;
     *has_verified = true;
     Verifier::new(parts.router.clone()).verify_all().await?;
