@@ -8,7 +8,8 @@ use crate::{
     support::{Folder, Node, Plan, ctl, within},
 };
 
-const KEYS: usize = 100;
+/// Their places fill more pages than a start reads.
+const KEYS: usize = 600;
 
 /// Three stopped nodes with flushed keys, which will start with `tests/support/read_errors.c`.
 fn stopped_cluster(folder: &Folder) -> Vec<Plan> {
@@ -100,8 +101,11 @@ fn one_read_error_on_each_running_node_leaves_no_mark() {
     nodes.iter().for_each(|node| fail(&node.plan, "store.redb.once"));
     // The scrubs read pages that no start needs.
     nodes[0].request("POST", "/verify", b"{}");
-    nodes.iter_mut().for_each(|node| node.wait_for_log("this node starts again"));
+    within("each has met its error", || nodes.iter().all(|node| !orders(&node.plan).join("store.redb.once").exists()));
+    // A node with all pages in its cache meets it in the check of its blocks instead, and only rewrites the file.
+    within("a node has marked its folder", || nodes.iter().any(|node| node.log().contains("this node starts again")));
     within("no mark is left", || nodes.iter().all(|node| !has_file(node, "store.damaged")));
+    nodes.iter_mut().for_each(Node::wait_until_ready);
     within("the cluster is healthy, and scrubs run", || is_healthy(&nodes[0]) && ctl(&nodes[0], &["verify"]).0 == 0);
     assert!(nodes.iter().all(|node| has_all_keys(node) && !node.log().contains("returns as a new store")));
 }
