@@ -2,21 +2,22 @@
 //! limits. All is small or short, so that a simulated minute is eventful: few keys, so that clients meet on them; short
 //! logs, so that snapshots happen; short heartbeats, so that repairs are seen.
 //!
+//! The knobs of a single workload are declared in its folder, and kept here as the keys of [`Knobs::of_workloads`].
+//!
 //! Invariants:
 //! - the same seed draws the same knobs;
 //! - each purpose has a generator of its own ([`seeded_rng`]), so that adding or removing a knob leaves the others as
 //!   they were.
 
+mod clients;
 mod config;
 mod draw;
-mod focus;
 mod last_fault;
 mod lasting_fault;
 mod mistaken;
 mod saved;
 mod show;
 pub(crate) mod thresholds;
-mod workload;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,26 +25,18 @@ use std::{
 };
 
 use matrixkv::types::{ClusterVersion, Rng};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use toml::Table;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub use clients::{Clients, Mix, USUAL_ANSWER};
 pub use last_fault::LastFault;
 pub use lasting_fault::LastingFault;
-pub use workload::{
-    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, TIDE_KEYS, TRANSACTION_KEYS, USUAL_ANSWER, Workload,
-    elements_of_set, leases,
-};
 
 use crate::span;
 
 /// The usual number of Prophet nodes; each of them is a store too. They are the first nodes.
 pub const PROPHET_NODES: usize = 3;
-
-/// Keys of the client that asks with the tokens of users who change.
-pub const TENANT_KEYS: usize = 8;
-
-/// Keys that the administrator writes before a backup.
-pub const BACKUP_KEYS: usize = 4;
 
 /// Machines after the clients' that read everything at the end of a run; the watcher's comes after them.
 pub const READERS: usize = 2;
@@ -69,6 +62,9 @@ const TURN_MAX: Duration = Duration::from_micros(200);
 /// The keys of `[limits]` for [`Knobs::short_queues`].
 const SHORT_QUEUES: &str =
     "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\nmemory-max = \"64MB\"\n";
+
+/// The smallest journal with which transactions keep their deadline.
+const TRIAL_JOURNAL_BYTES: u64 = 128 << 10;
 
 /// A generator for one purpose of `seed`, independent of all others.
 pub fn seeded_rng(seed: u64, purpose: &str) -> Rng {
@@ -98,13 +94,13 @@ pub struct Links {
     pub late_by: Duration,
 }
 
-/// How messages between nodes travel.
+/// The level at which the faults of a link act. Nodes run the server's network code on byte streams either way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Transport {
-    /// Envelopes one by one, each with a fate of its own.
+    /// Each envelope may be lost, late or doubled by itself, and a cut loses it.
     Datagrams,
-    /// The link over byte streams, as on real sockets.
+    /// Lost or late bytes hold their stream up, and a cut does so until it is mended, as with TCP.
     Streams,
 }
 
@@ -135,7 +131,7 @@ const ODD: [&str; 14] =
 
 /// The knobs of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default = "usual_knobs")]
+#[serde(rename_all = "kebab-case", default = "usual_knobs")]
 pub struct Knobs {
     /// The seed.
     pub seed: u64,
@@ -163,9 +159,6 @@ pub struct Knobs {
     /// Whether a node's other tasks run while its work on the disk is half done.
     #[serde(default)]
     pub interleaves: bool,
-    /// Keys that one client writes and reads in bursts, beside those of the other clients.
-    #[serde(default)]
-    pub bulk_keys: usize,
     /// Clients.
     pub clients: usize,
     /// Shards that the key space is cut into from the start.
@@ -262,30 +255,12 @@ pub struct Knobs {
     /// `[limits] disk-stall-max`.
     #[serde(with = "span")]
     pub disk_stall_max: Duration,
-    /// The workloads beside the registers.
+    /// The groups of clients beside those of the registers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub workloads: BTreeSet<Workload>,
-    /// The time between two rounds of the workload `transactions`.
-    #[serde(with = "span", default = "usual_transaction_round")]
-    pub transaction_round: Duration,
+    pub workloads: BTreeSet<Clients>,
     /// Which of the registers' clients read, and which write.
     #[serde(default)]
     pub mix: Mix,
-    /// Whether those clients export shards too.
-    #[serde(default)]
-    pub exports: bool,
-    /// Whether they delete ranges of keys too.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub deletes_ranges: bool,
-    /// Clients that watch the keys of the others.
-    #[serde(default)]
-    pub watches: usize,
-    /// Whether an administrator backs the cluster up during the faults, and restores it into a new one in the end.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub backs_up: bool,
-    /// Incremental backups that follow that backup, 2 at most. The last one is restored.
-    #[serde(default)]
-    pub increments: usize,
     /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. An older build knows none of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
@@ -293,15 +268,6 @@ pub struct Knobs {
     /// upgrade near the healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_upgrade: bool,
-    /// Whether a cluster of data format 6 is migrated under power cuts in the end.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub migrates: bool,
-    /// Whether those clients stop pausing for a moment at splits, snapshots and elections.
-    #[serde(default)]
-    pub bursts: bool,
-    /// Whether one client goes on alone for twelve minutes after a run of the usual length.
-    #[serde(default)]
-    pub ages: bool,
     /// Whether the nodes begin with an older build. Each has the new one from its second start on, but for the third.
     #[serde(default)]
     pub old_builds: bool,
@@ -311,16 +277,7 @@ pub struct Knobs {
     /// Whether the cluster has a user, whose token all clients send.
     #[serde(default)]
     pub has_users: bool,
-    /// Whether further users are added, changed and removed, where the cluster has users. A client asks with their
-    /// tokens.
-    #[serde(default)]
-    pub changes_users: bool,
-    /// Whether an administrator asks for all routes of the API during the run. The nodes then learn where all shards
-    /// are, so that they have few stale routes.
-    #[serde(default)]
-    pub is_inspected: bool,
-    /// The faults after the last reads, up to the first that does not pass. Without any, a leader is killed or loses
-    /// power.
+    /// The faults of a leader after the last reads, up to the first that does not pass.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_faults: Vec<LastFault>,
     /// A fault that comes in place of the last faults, and never ends.
@@ -329,13 +286,16 @@ pub struct Knobs {
     /// The [thresholds](matrixkv::threshold) of the server that have another value than usual.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub thresholds: BTreeMap<String, u64>,
-    /// How messages between nodes travel.
+    /// Whether the faults of links lose, delay and repeat single messages, or hold up byte streams as with TCP.
     pub transport: Transport,
     /// How envelopes travel while no fault says otherwise.
     pub links: Links,
     /// When each node is started for the first time.
     #[serde(with = "span::many")]
     pub starts: Vec<Duration>,
+    /// All other keys. Each workload reads its own with [`Self::get`].
+    #[serde(flatten)]
+    pub of_workloads: Table,
 }
 
 /// Where a node is.
@@ -423,11 +383,7 @@ fn usual_requests() -> u64 {
     4096
 }
 
-fn usual_transaction_round() -> Duration {
-    millis(1500)
-}
-
-fn millis(n: u64) -> Duration {
+pub(crate) fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
@@ -443,6 +399,34 @@ impl Knobs {
     /// The knobs of a plan that names none.
     pub fn usual() -> Self {
         toml::from_str("").expect("each knob has a default")
+    }
+
+    /// The knobs of one workload. Those of a plan's file are checked when it is read.
+    pub fn get<K: DeserializeOwned>(&self) -> K {
+        self.of_workloads.clone().try_into().expect("the knobs of each workload are valid")
+    }
+
+    /// Replaces the knobs of one workload. Those that have their default are left out.
+    pub fn set<K: Serialize + Default>(&mut self, own: K) {
+        let [usual, own] = [K::default(), own].map(|knobs| Table::try_from(knobs).expect("knobs fit into TOML"));
+        self.of_workloads.retain(|key, _| !usual.contains_key(key));
+        self.of_workloads.extend(own.into_iter().filter(|(key, value)| usual.get(key) != Some(value)));
+    }
+
+    /// These knobs with those of one workload.
+    pub fn with<K: Serialize + Default>(mut self, own: K) -> Self {
+        self.set(own);
+        self
+    }
+
+    /// Whether the limits of the nodes are such that a calm cluster does every request in time. Where a batch is larger
+    /// than the journal, each commit in the wait queue of a lock takes several syncs.
+    pub fn has_usual_limits(&self) -> bool {
+        let has_short_commits = !self.has_transactions() || self.journal_bytes_max >= TRIAL_JOURNAL_BYTES;
+        has_short_commits
+            && !thresholds::has_tiny(&self.thresholds)
+            && !self.is_overloaded_on_purpose()
+            && !self.old_builds
     }
 
     /// Whether the nodes serve the Redis protocol. An older build does not know that section of the configuration.
@@ -479,14 +463,14 @@ impl Knobs {
     /// The keys at which the first shard is cut.
     pub fn split_keys(&self) -> Vec<String> {
         let mut keys: Vec<_> = (1..self.shards).map(|shard| self.key(shard * self.keys / self.shards)).collect();
-        keys.extend(self.has_transactions().then(|| workload::TRANSACTION_BORDER.to_owned()));
+        keys.extend(self.has_transactions().then(|| clients::TRANSACTION_BORDER.to_owned()));
         keys.sort();
         keys
     }
 
     /// Whether the workload `transactions` runs.
     pub fn has_transactions(&self) -> bool {
-        self.workloads.contains(&Workload::Transactions)
+        self.workloads.contains(&Clients::Transactions)
     }
 
     /// The longest time that a message usually takes between two nodes.
@@ -531,15 +515,6 @@ impl Knobs {
         self.cut_pause_max() + self.sync_max() * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
     }
 
-    /// Keys that are used beside the registers, at most.
-    pub fn keys_beside(&self) -> usize {
-        let tenant = if self.changes_users { TENANT_KEYS } else { 0 };
-        let backup = if self.backs_up { BACKUP_KEYS } else { 0 };
-        // Hundreds of them share a shard.
-        let bulk = self.bulk_keys / 100;
-        tenant + backup + bulk + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
-    }
-
     /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next
     /// one so many further on.
     pub fn lanes(&self) -> usize {
@@ -549,8 +524,16 @@ impl Knobs {
     /// The number of the client that asks while a minority has failed. It follows those of the registers, the last
     /// readers, the watcher and the other workloads.
     pub fn prober(&self) -> usize {
-        let beside: usize = self.workloads.iter().map(|workload| workload.clients()).sum();
+        let beside: usize = self.workloads.iter().map(|group| group.count()).sum();
         self.clients + READERS + 1 + beside
+    }
+
+    /// The numbers of the clients of `group`; none if the run lacks it. They follow those of the last readers and the
+    /// watcher.
+    pub fn numbers_of(&self, group: Clients) -> std::ops::Range<usize> {
+        let before: usize = self.workloads.range(..group).map(|other| other.count()).sum();
+        let first = self.clients + READERS + 1 + before;
+        first..first + if self.workloads.contains(&group) { group.count() } else { 0 }
     }
 
     /// The build with which nodes begin if there are older ones.
@@ -602,13 +585,13 @@ pub fn redis_address(http: &str) -> String {
 }
 
 /// The longest pause of each of so many clients that are sparse together.
-fn sparse_pause(clients: usize) -> Duration {
+pub(crate) fn sparse_pause(clients: usize) -> Duration {
     (Duration::from_secs(1) * clients as u32 / SPARSE_REQUESTS).saturating_sub(USUAL_ANSWER) * 2
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{draw::draw_workloads, *};
+    use super::*;
 
     #[test]
     fn every_node_of_many_seeds_has_a_valid_configuration() {
@@ -631,12 +614,6 @@ mod tests {
             let keys: Vec<_> = (0..30).map(|index| knobs.key(index)).collect();
             assert!(keys.is_sorted_by(|before, after| before < after), "{keys:?}");
         }
-    }
-
-    #[test]
-    fn half_of_the_seeds_have_the_counter_alone_and_few_have_everything() {
-        let seeds = |count: usize| (0..1000).filter(|seed| draw_workloads(*seed, true).len() == count).count();
-        assert!((400..600).contains(&seeds(1)) && (30..100).contains(&seeds(4)));
     }
 
     #[test]

@@ -10,6 +10,7 @@
 pub mod chaos;
 #[doc(hidden)]
 pub mod check;
+mod client;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
@@ -28,6 +29,8 @@ mod orders;
 #[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
+pub mod plan_file;
+#[doc(hidden)]
 pub mod prophet;
 #[doc(hidden)]
 pub mod record;
@@ -40,6 +43,8 @@ pub mod scale;
 #[doc(hidden)]
 pub mod script;
 #[doc(hidden)]
+pub mod seed;
+#[doc(hidden)]
 pub mod shrink;
 #[doc(hidden)]
 pub mod steer;
@@ -48,6 +53,7 @@ pub mod sweep;
 #[doc(hidden)]
 pub mod target;
 pub mod testing;
+mod trial;
 #[doc(hidden)]
 pub mod workload;
 #[doc(hidden)]

@@ -6,23 +6,22 @@ use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex, time::Duration};
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use matrixkv::planted::Bug;
 
-pub use crate::bugs::expected;
 use crate::{
     check::{Invariant, Violation},
-    knobs::Workload,
     run::{Options, Report, Until, run},
     shrink::{self, Case, Progress, Shrunk, shrink},
     steer::Source,
     sweep::for_each,
 };
 
+pub use crate::bugs::expected;
+
 /// Seeds that run before a source learns from them. It is fixed, so that the number of jobs changes no result.
 const ROUND: u64 = 4;
 
-/// Whether `bug` may violate this invariant. A wrong register also means wrong keys in the other workloads.
+/// Whether `bug` may violate this invariant. A wrong register also means wrong transactions and backups.
 pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
-    let is_of_a_workload = Workload::ALL.iter().any(|workload| workload.invariant() == invariant);
-    let is_of_a_workload = is_of_a_workload || invariant == Invariant::Backup;
+    let is_of_a_workload = matches!(invariant, Invariant::Transactions | Invariant::Backup | Invariant::Durable);
     expected(bug).contains(&invariant) || is_of_a_workload && expected(bug).contains(&Invariant::Linearizable)
 }
 

@@ -15,9 +15,8 @@ use madsim::{
 use crate::{
     cluster::Cluster,
     env::KillKind,
-    fault::{Drained, Injected, Network, Site, heal_links, post},
+    fault::{Drained, Fault, Injected, Network, Site, heal_links, post},
     plan::{Change, Timed},
-    record::Excuse,
     world::{State, World},
 };
 
@@ -58,6 +57,9 @@ impl Nemesis for Tasks {
     type Cluster = World;
 
     fn add(&mut self, world: &World, number: usize, timed: Timed) {
+        if matches!(timed.fault, Fault::OldMessages(_)) {
+            world.net().keep_old_envelopes();
+        }
         let (cluster, network, drained) = (world.clone(), self.network.clone(), self.drained.clone());
         self.tasks.push(spawn(inject(Site { cluster, network, drained, number, name: timed.fault.name() }, timed)));
     }
@@ -98,7 +100,7 @@ async fn inject(site: Site<World>, timed: Timed) {
         Some(fault) => fault.simulate(&site).await == Injected::Skipped,
         None => true,
     };
-    if site.cluster.record().excuse(Excuse::SkippedFault, is_skipped) {
+    if is_skipped {
         site.cluster.record().skip(site.name);
     }
 }

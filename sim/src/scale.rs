@@ -44,7 +44,7 @@ pub fn measure(nodes: usize) -> Result<Served, String> {
     let course = move |world: World| {
         Box::pin(async move {
             sender.send(serve(&world).await).expect("the caller waits");
-            let end = End { simulated: world.now(), reads_from: None };
+            let end = End { simulated: world.now() };
             world.abandon().await;
             end
         }) as _

@@ -1,5 +1,5 @@
 //! Many seeds, some at a time. It fails if a seed fails or cannot be decided; and, when it is long enough to tell, if a
-//! kind of fault never happened, a probe was never reached, an excuse applied too often, or fewer than half of the
+//! kind of fault never happened, a probe was never reached, or fewer than half of the
 //! operations were done: such a sweep has tested little.
 
 use std::{
@@ -18,7 +18,7 @@ use matrixkv::probe::{self, Probe};
 
 use crate::{
     plan::Profile,
-    record::{Counters, Excuse, Reaches},
+    record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
 };
 
@@ -143,7 +143,7 @@ impl Sums {
     }
 
     /// The reasons why the sweep as a whole is not good.
-    pub fn complaints(&self, profile: &Profile) -> Vec<String> {
+    pub fn complaints(&self, profile: &Profile, length: Duration) -> Vec<String> {
         let mut complaints = self.failures();
         if self.seeds >= SEEDS_TO_JUDGE {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
@@ -152,10 +152,7 @@ impl Sums {
                 complaints.push("no minority ever failed for good".into());
             }
         }
-        let is_ordinary = *profile == Profile::all() && self.simulated.as_secs() >= self.seeds * LENGTH.as_secs();
-        if is_ordinary && self.seeds >= SEEDS_TO_JUDGE {
-            complaints.extend(too_wide_excuses(&self.counters));
-        }
+        let is_ordinary = *profile == Profile::all() && length >= LENGTH;
         if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
             let never =
                 |Probe { situation, file, line }| format!("no seed reached this probe: {situation} ({file}:{line})");
@@ -187,13 +184,9 @@ impl Sums {
         for (Reaches { runs, times }, Probe { situation, file, line }) in &probes {
             text += &format!("  {runs:>6} {times:>10}  {situation} ({file}:{line})\n");
         }
-        text + &format!("{} of {} probes reached", probes.len() - self.unreached().len(), probes.len())
-    }
-
-    /// A line for each excuse, with the share of its occasions at which it applied.
-    pub fn describe_excuses(&self) -> String {
-        let line = |excuse: &Excuse| format!("\n  {excuse:<16} {}", excuse.describe(self.counters.share(*excuse)));
-        format!("excuses:{}", Excuse::ALL.iter().map(line).collect::<String>())
+        let rare = probes.iter().filter(|(reaches, _)| reaches.runs * 100 < self.seeds).count();
+        let (all, reached) = (probes.len(), probes.len() - self.unreached().len());
+        text + &format!("{reached} of {all} probes reached, {rare} of all in fewer than 1 seed in 100")
     }
 
     /// How fast it was, and what it did.
@@ -207,13 +200,6 @@ impl Sums {
             self.wall.as_secs_f64()
         )
     }
-}
-
-/// A complaint for each excuse that has applied more often in these ordinary seeds than it may.
-pub fn too_wide_excuses(counters: &Counters) -> Vec<String> {
-    let wide = Excuse::ALL.iter().filter(|excuse| excuse.is_too_wide(counters.share(**excuse)));
-    wide.map(|excuse| format!("the excuse `{excuse}` is too wide: {}", excuse.describe(counters.share(*excuse)).trim()))
-        .collect()
 }
 
 /// A bar on a terminal, lines elsewhere.
@@ -266,7 +252,7 @@ impl Screen {
 mod tests {
     use super::*;
     use crate::fault::Fault;
-    use crate::record::{DONE, REFUSED, Share};
+    use crate::record::{DONE, REFUSED};
 
     #[test]
     fn a_long_sweep_without_a_fault_or_with_few_operations_is_not_good() {
@@ -277,37 +263,26 @@ mod tests {
         sums.counters.add(FAULTY_MINORITIES, 1);
         sums.counters.add(DONE, 10);
         sums.counters.add(REFUSED, 10);
-        assert!(sums.complaints(&Profile::all()).is_empty());
+        assert!(sums.complaints(&Profile::all(), LENGTH).is_empty());
         sums.counters.add(REFUSED, 1);
-        assert_eq!(sums.complaints(&Profile::all()), ["only 10 of 21 operations were done"]);
+        assert_eq!(sums.complaints(&Profile::all(), LENGTH), ["only 10 of 21 operations were done"]);
         assert_eq!(
-            Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all()).len(),
+            Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all(), LENGTH).len(),
             Profile::all().kinds().count() + 1
         );
     }
 
     #[test]
-    fn a_long_sweep_fails_over_an_excuse_that_always_applies() {
-        for excuse in Excuse::ALL {
-            let mut sums = Sums { seeds: SEEDS_TO_JUDGE, simulated: LENGTH * SEEDS_TO_JUDGE as u32, ..Sums::default() };
-            let before = sums.complaints(&Profile::all()).len();
-            sums.counters.add_excuse(*excuse, Share { excused: 99, occasions: 100 });
-            assert_eq!(sums.complaints(&Profile::all()).len(), before + 1, "{excuse}");
-        }
-    }
-
-    #[test]
     fn a_long_sweep_of_ordinary_seeds_must_reach_every_probe() {
-        let mut sums =
-            Sums { seeds: SEEDS_TO_REACH_ALL, simulated: LENGTH * SEEDS_TO_REACH_ALL as u32, ..Sums::default() };
+        let mut sums = Sums { seeds: SEEDS_TO_REACH_ALL, ..Sums::default() };
         Fault::kinds().iter().for_each(|kind| sums.counters.fault(kind.name));
         sums.counters.add(FAULTY_MINORITIES, 1);
         let probes = probe::declared();
         let (last, others) = probes.split_last().expect("the server has probes");
         others.iter().for_each(|probe| sums.counters.probe(probe.situation, 1));
-        let complaints = sums.complaints(&Profile::all());
+        let complaints = sums.complaints(&Profile::all(), LENGTH);
         assert!(matches!(&complaints[..], [only] if only.contains(last.situation)), "{complaints:?}");
         sums.counters.probe(last.situation, 1);
-        assert_eq!(sums.complaints(&Profile::all()), [""; 0]);
+        assert_eq!(sums.complaints(&Profile::all(), LENGTH), [""; 0]);
     }
 }

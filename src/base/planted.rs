@@ -487,6 +487,15 @@ bugs! {
     RepeatUnknownCommand = "repeat-unknown-command",
     /// The removal of a destroyed replica's rows fails at a locked row whose value is damaged.
     SweepNeedsValue = "sweep-needs-value",
+    /// A full follower takes a snapshot that leaves just the space of one flush, and soon can neither flush nor take
+    /// one.
+    SnapshotLeavesOneFlush = "snapshot-leaves-one-flush",
+    /// A node whose store cannot be opened does not ask Prophet whether it can be spared, and restarts for ever.
+    RefillNeedsStore = "refill-needs-store",
+    /// A router whose only known replica of a shard is silent asks for no newer route while its reads wait there.
+    KeepLoneRoute = "keep-lone-route",
+    /// A router does not learn a leader from a list, so each poll of a watch may go to a replica that has left.
+    ForgetListingLeader = "forget-listing-leader",
 }
 
 /// Whether this build can plant bugs.

@@ -39,8 +39,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 pub use cpu::Cpu;
 pub use disk::{Among, DiskCounters, Image, SimDisk, SimFile};
-pub use net::{KillKind, NameTrouble, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
-pub use network::{EitherNetwork, TappedNetwork};
+pub use net::{KillKind, NameTrouble, Net, NetCounters, Policy, SimListener, SimStream};
+pub use network::TappedNetwork;
 #[cfg(not(test))]
 pub use node::run_node;
 pub use recording::{NodeState, Recording};
@@ -53,17 +53,8 @@ const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 /// Receives every fact that the state machines of one node report.
 pub type FactSink = Arc<dyn Fn(&Fact) + Send + Sync>;
 
-/// Sees every message that one node hands to its network.
-pub type Tap = Arc<dyn Fn(&Body) + Send + Sync>;
-
-/// How envelopes travel.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NetworkKind {
-    /// One by one: each may be lost, late, doubled or overtaken.
-    Datagrams,
-    /// By the real network's own code, over simulated byte streams.
-    Streams,
-}
+/// Sees every message that one node hands to its network, with the address of its receiver.
+pub type Tap = Arc<dyn Fn(&str, &Body) + Send + Sync>;
 
 /// The parts of a node's world.
 pub struct SimEnvSetup {
@@ -79,8 +70,6 @@ pub struct SimEnvSetup {
     pub trace: Trace,
     /// The receiver of its facts.
     pub facts: FactSink,
-    /// How its envelopes travel.
-    pub kind: NetworkKind,
 }
 
 /// The world of one incarnation of a node. Made on its madsim node, at the start of that incarnation: the machine is
@@ -96,7 +85,6 @@ struct Inner {
     clock: Clock,
     trace: Trace,
     facts: FactSink,
-    kind: NetworkKind,
     machine: NodeHandle,
     cpu: Cpu,
     tap: Option<Tap>,
@@ -110,25 +98,13 @@ impl SimEnv {
 
     /// As [`Self::new`], where work takes the time of `cpu`, and `tap` sees the messages.
     pub fn of_server(setup: SimEnvSetup, cpu: Cpu, tap: Option<Tap>) -> Self {
-        let SimEnvSetup { node, seed, disk, net, trace, facts, kind } = setup;
+        let SimEnvSetup { node, seed, disk, net, trace, facts } = setup;
         assert_eq!(seed, net.seed(), "one seed decides a world");
         let (disk, clock) = (disk.mount(), net.start_host(node));
         let losing = net.clone();
         disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
-        SimEnv(Arc::new(Inner {
-            node,
-            disk,
-            net,
-            names: Names::default(),
-            clock,
-            trace,
-            facts,
-            kind,
-            machine,
-            cpu,
-            tap,
-        }))
+        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, facts, machine, cpu, tap }))
     }
 }
 
@@ -195,16 +171,10 @@ impl Env for SimEnv {
     }
 
     async fn network(&self, setup: NetworkSetup) -> io::Result<(TappedNetwork, mpsc::Receiver<NetworkEvent>)> {
-        let (network, events) = match self.0.kind {
-            NetworkKind::Datagrams => {
-                let (network, events) = SimNetwork::start(&self.0.net, self.0.node, setup)?;
-                (EitherNetwork::Datagrams(network), events)
-            }
-            NetworkKind::Streams => {
-                let (network, events) = StreamNetwork::start(self.clone(), setup).await?;
-                (EitherNetwork::Streams(network), events)
-            }
-        };
+        let identity = setup.identity.clone();
+        let (network, incoming) = StreamNetwork::start(self.clone(), setup).await?;
+        let (events, moving) = self.0.net.intercept(self.0.node, identity, incoming);
+        self.spawn("faults of envelopes", moving);
         Ok((TappedNetwork { network, disk: self.0.disk.clone(), tap: self.0.tap.clone() }, events))
     }
 

@@ -1,44 +1,17 @@
-//! The recording of a run, from which pages and pictures are drawn: messages with their fate or the bytes of their
-//! streams, facts, cuts, and when nodes lived. It is kept beside the trace, adds nothing to its hash, and only where it
-//! is asked for.
+//! The recording of a run, from which pages and pictures are drawn: the bytes of its streams, the fates of envelopes,
+//! facts, cuts, and when nodes lived. It is kept beside the trace, adds nothing to its hash, and only where it is asked
+//! for.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matrixkv::types::Fact;
-
-/// Messages that are kept; later ones are only counted.
-pub const MESSAGES_MAX: usize = 500_000;
+use matrixkv::types::{Fact, Incarnation, NodeToken};
 
 /// Pieces of streams that are kept, one for each write and each arrival; later ones are only counted.
-pub const PIECES_MAX: usize = 2 * MESSAGES_MAX;
+pub const PIECES_MAX: usize = 1_000_000;
 
 /// Facts that are kept; later ones are only counted.
 pub const FACTS_MAX: usize = 500_000;
-
-/// The content of a message.
-#[derive(Clone, Debug)]
-pub enum Payload {
-    /// An envelope, encoded.
-    Envelope(Bytes),
-    /// Something of the connection itself.
-    Handshake(&'static str),
-}
-
-/// A message on its way.
-#[derive(Clone, Debug)]
-pub struct Flight {
-    /// When it was sent, in nanoseconds.
-    pub at: u64,
-    /// The sender.
-    pub from: usize,
-    /// The receiver.
-    pub to: usize,
-    /// When it arrives, if it does.
-    pub arrives: Option<u64>,
-    /// The fate of the message, in a word.
-    pub fate: &'static str,
-    /// The content.
-    pub payload: Payload,
-}
 
 /// Something of a stream: bytes that one end wrote, or the other one got.
 #[derive(Clone, Debug)]
@@ -76,8 +49,8 @@ pub enum NodeState {
 /// All of it, in the order in which it happened.
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
-    /// Messages.
-    pub flights: Vec<Flight>,
+    /// The envelopes that a fault has met behind their streams, by sender and number, each with its fate in words.
+    pub fates: BTreeMap<(NodeToken, Incarnation, u64), &'static str>,
     /// Bytes that were written to streams between nodes, and bytes that arrived.
     pub pieces: Vec<Piece>,
     /// Facts: when, on which node.
@@ -86,14 +59,17 @@ pub struct Recording {
     pub states: Vec<(u64, usize, NodeState)>,
     /// When one direction was cut (true) or mended.
     pub cuts: Vec<(u64, (usize, usize), bool)>,
-    /// Messages, pieces and facts beyond the limits.
+    /// Pieces and facts beyond the limits.
     pub missing: usize,
 }
 
 impl Recording {
-    /// A message is sent.
-    pub fn flight(&mut self, flight: Flight) {
-        keep(&mut self.flights, MESSAGES_MAX, flight, &mut self.missing);
+    /// Forgets all machines but the first `nodes`.
+    pub fn keep_nodes(&mut self, nodes: usize) {
+        self.pieces.retain(|Piece { direction: (from, to), .. }| *from.max(to) < nodes);
+        self.facts.retain(|(_, node, _)| *node < nodes);
+        self.states.retain(|(_, node, _)| *node < nodes);
+        self.cuts.retain(|(_, (from, to), _)| *from.max(to) < nodes);
     }
 
     /// Bytes of a stream are written, or arrive.

@@ -190,16 +190,19 @@ struct Outcome {
 }
 
 /// Three such nodes for some seconds, with faults of all kinds.
-fn small_world(seed: u64, kind: NetworkKind, simulated: Duration) -> (Outcome, NetCounters) {
+fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcome, NetCounters) {
     run_seed(seed, move || async move {
         let trace = Trace::with_text();
         let net = Net::new(seed, trace.clone());
+        if harms_envelopes {
+            net.harm_envelopes();
+        }
         let late_by = Duration::from_millis(50);
         net.set_default_policy(Policy { loss: 0.02, duplicate: 0.02, late: 0.05, late_by, ..Policy::GOOD });
         let disks: Vec<_> = (0..3).map(|node| SimDisk::new(seed, node, trace.clone())).collect();
         let facts = Arc::new(AtomicU64::new(0));
         let machines: Vec<_> =
-            (0..3).map(|node| machine(seed, kind, node, (&net, &trace, &disks[node]), facts.clone())).collect();
+            (0..3).map(|node| machine(seed, node, (&net, &trace, &disks[node]), facts.clone())).collect();
         disturb(&net, &disks, &machines, simulated, &mut rng_for(seed, "test", &[])).await;
         // The tasks of nodes that live to the end are never dropped otherwise, and their memory is not given back.
         machines.iter().for_each(|machine| Handle::current().kill(*machine));
@@ -210,13 +213,7 @@ fn small_world(seed: u64, kind: NetworkKind, simulated: Duration) -> (Outcome, N
     })
 }
 
-fn machine(
-    seed: u64,
-    kind: NetworkKind,
-    node: usize,
-    (net, trace, disk): (&Net, &Trace, &SimDisk),
-    facts: Arc<AtomicU64>,
-) -> NodeId {
+fn machine(seed: u64, node: usize, (net, trace, disk): (&Net, &Trace, &SimDisk), facts: Arc<AtomicU64>) -> NodeId {
     let (net, trace, disk) = (net.clone(), trace.clone(), disk.clone());
     let incarnations = Arc::new(AtomicU64::new(0));
     let start = move || {
@@ -226,7 +223,7 @@ fn machine(
             let facts: FactSink = Arc::new(move |_: &Fact| {
                 facts.fetch_add(1, Ordering::Relaxed);
             });
-            let env = SimEnv::new(SimEnvSetup { node, seed, disk, net, trace, facts, kind });
+            let env = SimEnv::new(SimEnvSetup { node, seed, disk, net, trace, facts });
             live(env, node, 3, incarnation).await.ok();
         }
     };
@@ -262,18 +259,18 @@ async fn disturb(net: &Net, disks: &[SimDisk], machines: &[NodeId], simulated: D
 
 #[test]
 fn the_same_seed_gives_the_same_world_and_another_seed_another() {
-    for kind in [NetworkKind::Datagrams, NetworkKind::Streams] {
+    for harms_envelopes in [false, true] {
         let simulated = Duration::from_secs(10);
-        let (first, counters) = small_world(1, kind, simulated);
-        let (again, _) = small_world(1, kind, simulated);
+        let (first, counters) = small_world(1, harms_envelopes, simulated);
+        let (again, _) = small_world(1, harms_envelopes, simulated);
         if let Some((a, b)) = first.text.lines().zip(again.text.lines()).find(|(a, b)| a != b) {
-            panic!("{kind:?}: the traces differ\n{a}\n{b}");
+            panic!("the traces differ\n{a}\n{b}");
         }
         assert!(first == again);
-        let (other, _) = small_world(2, kind, simulated);
+        let (other, _) = small_world(2, harms_envelopes, simulated);
         assert_ne!(first.trace, other.trace);
         assert!(first.facts > 500 && first.recorded > 5000, "{} facts, {} entries", first.facts, first.recorded);
-        if kind == NetworkKind::Datagrams {
+        if harms_envelopes {
             let NetCounters { lost, duplicated, late, cut, delivered, .. } = counters;
             assert!(lost > 10 && duplicated > 10 && late > 10 && cut > 10 && delivered > 500, "{counters:?}");
         }

@@ -63,7 +63,7 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
                 cluster.record().violation(Invariant::Program, cluster.now(), message);
             }
             cluster.look_for_panics();
-            Ok(report(cluster, options, None))
+            Ok(report(cluster, options))
         },
     )
 }

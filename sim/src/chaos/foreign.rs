@@ -43,7 +43,7 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
     cluster.kill_all().await;
     keeper.finish().await;
     let takes_writes = harmed?;
-    let report = report(cluster, options, None);
+    let report = report(cluster, options);
     // Reads that never find a value show a wrong target file rather than a wrong store.
     let least = if report.verdict() == Verdict::Failed { 1 } else { DONE_MIN };
     demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(
@@ -100,7 +100,7 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
         println!("{} after the last request {why}", show::time(LAST_READS_MAX));
     }
     let until = cluster.since() + store.file.ready_within;
-    let written = workload::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;
+    let written = workload::keys::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;
     store.nonsense().map_or(Ok(written.is_ok()), Err)
 }
 
@@ -108,7 +108,7 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
     let limit = store.file.ready_within;
     let until = Instant::now() + limit;
     for node in 0..store.file.nodes {
-        while let Err(why) = workload::answers(cluster.clone(), cluster.knobs().prober(), node).await {
+        while let Err(why) = crate::client::foreign::answers(cluster.clone(), cluster.knobs().prober(), node).await {
             let has_ended = cluster.has_ended(node);
             if has_ended || Instant::now() > until {
                 let what = if has_ended {

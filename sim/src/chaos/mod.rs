@@ -1,6 +1,6 @@
 //! Chaos: a plan against real processes on loopback, each the server itself on the real disk and the real clock. The
 //! clients, the checkers and the page are those of the simulator; what is recorded is what clients saw, so of the
-//! invariants only those are checked that a history or the admin API can show: L, D, S, O, C, V, and that no node
+//! invariants only those are checked that a history or the admin API can show: L, T, V, and that no node
 //! stops or panics. [`mirror`] judges watches. [`foreign`] runs other stores in the same way.
 //!
 //! Invariants:
@@ -26,20 +26,14 @@ mod wires;
 use std::{
     path::PathBuf,
     sync::{Mutex, MutexGuard},
-    time::Duration,
 };
 
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{cluster::ProcessCluster, mirror::Mirror};
-pub use self::{
-    command::{plan_for_command, run_command},
-    places::server,
-    software::{Server, Software},
-};
 use crate::{
-    check::{Invariant, converge},
+    check::Invariant,
     cluster::Cluster,
     fault::Breakable,
     knobs::Knobs,
@@ -48,9 +42,11 @@ use crate::{
     target::Target,
 };
 
-/// The time that real machines may need beyond the simulator's bound for convergence: nodes and clients share two
-/// cores, and syncs take as long as the disk likes.
-const SLACK: Duration = Duration::from_secs(30);
+pub use self::{
+    command::{plan_for_command, run_command},
+    places::server,
+    software::{Server, Software},
+};
 
 /// The options of a run.
 pub struct Options {
@@ -120,10 +116,9 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     cluster.begin_plan();
     cluster.begin();
     let mirror = (!knobs.old_builds).then(|| Mirror::start(cluster, plan.heal_at));
-    let convergence = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK);
+    let convergence = demand_full_replication(cluster);
     let converged = under_faults::<nemesis::Tasks, _>(cluster, plan, convergence).await?;
-    let reads_from = if converged { read_all(cluster, 0, "all nodes are up").await } else { None };
-    if reads_from.is_some() {
+    if converged && read_all(cluster, 0, "all nodes are up").await {
         if let Some(mirror) = &mirror {
             mirror.reshape().await;
         }
@@ -134,7 +129,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     }
     cluster.stop_all().await;
     cluster.look_for_panics();
-    Ok(report(cluster, options, reads_from))
+    Ok(report(cluster, options))
 }
 
 /// V, third part, as in the simulator: with a leader gone, every key still answers from every other node. Shards with
@@ -149,7 +144,7 @@ async fn lose_a_leader(cluster: &ProcessCluster) {
     }
 }
 
-fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Duration>) -> Report {
+fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     let Options { knobs, plan, software, .. } = options;
     let bug = match software {
         Software::Own(server) => server.bug,
@@ -157,7 +152,7 @@ fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Durati
     };
     let (record, simulated) = (cluster.record_of(), cluster.since());
     let history = record.take_history();
-    let undecided = judge(knobs, plan, record, &history, End { simulated, reads_from });
+    let undecided = judge(knobs, plan, record, &history, End { simulated });
     let (violations, story) = record.observer.finish();
     Report {
         knobs: knobs.clone(),

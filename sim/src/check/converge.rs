@@ -1,42 +1,15 @@
 //! V: after healing, every shard has min(`max-replicas`, live stores) voters on different live stores, in as many zones
-//! as there are for them, and one leader. Each node must show that over HTTP, within a bound that is computed before.
+//! as there are for them, and one leader. Each node must show that over HTTP.
 //!
 //! If a plan loses a folder and the down-times are longer than the run, replicas on that store are never replaced. Then
 //! its voter counts as if it were alive. A leader on that store, or a second missing voter, is still a violation.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{ReplicaId, ShardId, StoreId};
 use serde::Deserialize;
 
-use crate::{
-    knobs::{Knobs, LONG_DOWN_TIME, zone},
-    show,
-};
-
-/// Steps that bring a shard, or Prophet's group, from one voter to three: a learner and its promotion, twice.
-const STEPS_TO_FULL: u32 = 4;
-
-/// The slowest reconnect after a peer was away, the start of a node, and the recovery of its files.
-pub const RECONNECT: Duration = Duration::from_secs(5);
-
-/// Within what time after healing a run must converge: the time that its longest fault lasts, the moves
-/// that may be needed at one each two heartbeats, ten election time-outs, and a reconnect.
-pub fn bound(knobs: &Knobs, longest_fault: Duration) -> Duration {
-    let heartbeat = knobs.shard_heartbeat.max(knobs.store_heartbeat);
-    // Prophet's own members come first, then all shards; a slow disk or link makes each shard's snapshot wait for
-    // the one before.
-    let shards =
-        if knobs.splits() { knobs.keys_beside() + knobs.keys.max(knobs.shards) } else { knobs.split_keys().len() + 1 };
-    let moves = heartbeat * 2 * (2 * STEPS_TO_FULL + shards as u32);
-    // A store that is silent for good must be noticed first.
-    let down = [knobs.peer_down_time, knobs.store_down_time].into_iter().filter(|time| *time < LONG_DOWN_TIME).max();
-    let waits = longest_fault + down.unwrap_or_default() + knobs.membership_check + knobs.founding_wait;
-    waits + moves + knobs.election_timeout() * 10 + RECONNECT
-}
+use crate::{knobs::zone, show};
 
 /// The state that every node must show.
 #[derive(Clone, Debug)]

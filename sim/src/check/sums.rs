@@ -25,6 +25,9 @@ pub const JOURNAL: &str = "/data/matrixkv/store.journal";
 /// Its long values.
 pub const VALUES: &str = "/data/matrixkv/store.values";
 
+/// A node has met damage, and has not read its files again since.
+pub const DAMAGE_MARK: &str = "/data/matrixkv/store.damaged";
+
 /// The next start sets the files of the node aside.
 pub const GIVEN_UP: &str = "/data/matrixkv/store.given-up";
 

@@ -12,9 +12,10 @@ use matrixkv_sim::{
     chaos::{self, Options, Server, Software},
     fault::Fault,
     foreign::{ForeignStore, TargetFile},
-    knobs::{Knobs, Workload},
+    knobs::{Clients, Knobs},
     linear::write_events,
-    plan::{Plan, Profile, file::PlanFile},
+    plan::{Plan, Profile},
+    plan_file::PlanFile,
     replay,
     run::{Report, Verdict},
     show::shell_word,
@@ -197,7 +198,7 @@ impl Chaos {
             knobs.speaks_redis = false;
             knobs
                 .workloads
-                .retain(|workload| !matches!(workload, Workload::Counter | Workload::Leases | Workload::Commands));
+                .retain(|workload| !matches!(workload, Clients::Counter | Clients::Leases | Clients::Commands));
         }
         // The real processes have no users.
         knobs.has_users = false;

@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use matrixkv_sim::{
-    plan::file::PlanFile,
+    plan_file::PlanFile,
     run::{LENGTH, Report, Verdict, run},
     steer::Source,
     sweep::for_each,

@@ -21,7 +21,8 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use matrixkv_sim::{
-    plan::{Profile, file::PlanFile},
+    plan::Profile,
+    plan_file::PlanFile,
     run::{self, Options, Verdict},
     show,
     steer::Source,
@@ -62,7 +63,7 @@ enum Command {
         /// How many at a time
         #[arg(long, default_value_t = cores())]
         jobs: usize,
-        /// Simulated seconds per seed
+        /// Simulated seconds of the longest seeds
         #[arg(long, default_value_t = 60)]
         seconds: u64,
         /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
@@ -237,13 +238,17 @@ fn run_one(arguments: Run) -> Result<bool, String> {
 
 fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
     let Sweep { seeds, jobs, length, profile } = sweep;
-    println!("seeds {}..{}, {jobs} at a time, {} of simulated time each", seeds.start, seeds.end, show::time(*length));
+    println!(
+        "seeds {}..{}, {jobs} at a time, up to {} of simulated time each",
+        seeds.start,
+        seeds.end,
+        show::time(*length)
+    );
     println!("profile {profile}");
     let sums = sweep.run();
     println!("{}", sums.describe_probes());
-    println!("{}", sums.describe_excuses());
     println!("{}", sums.describe());
-    let complaints = sums.complaints(profile);
+    let complaints = sums.complaints(profile, *length);
     complaints.iter().for_each(|complaint| println!("{complaint}"));
     output.write(&sums.results)?;
     Ok(complaints.is_empty())

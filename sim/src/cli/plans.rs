@@ -12,7 +12,8 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::{
     knobs::Knobs,
     mutants::Mutant,
-    plan::{Plan, Profile, file::PlanFile},
+    plan::{Plan, Profile},
+    plan_file::PlanFile,
     replay,
     run::{Options, Verdict, run, simulator},
     script::Script,
@@ -117,8 +118,7 @@ pub struct Shrink {
 
 impl Expand {
     fn of_seed(&self, seed: u64) -> PlanFile {
-        let knobs = self.profile.knobs(seed);
-        let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds), &self.profile);
+        let (knobs, plan) = matrixkv_sim::seed::draw(seed, Duration::from_secs(self.seconds), &self.profile);
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 }

@@ -34,6 +34,11 @@ pub fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
+/// The elements of a list; none if it is no list.
+pub fn elements(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
 impl Call {
     /// A request without a further header.
     pub fn new(method: &'static str, path: impl Into<String>, body: impl Into<String>) -> Call {
@@ -59,11 +64,8 @@ impl Call {
     pub async fn to(&self, world: &World, node: usize) -> Called {
         let began = world.now();
         let called = self.at(world, world.client_address(node), PATIENCE).await;
-        // Only a fault of that node or of its links can keep a body from its head for so long.
-        let was_held_up = || {
-            world.now() - began >= world.knobs().request_deadline && !world.record().observer.is_unharmed(node, began)
-        };
-        if called.status() == Some(408) && !was_held_up() {
+        // Only a fault can keep a body from its head for so long.
+        if called.status() == Some(408) && world.record().observer.is_calm_since(began) {
             world.misleads(format!("node{node} answers {self} with {called}, although nothing has delayed it"));
         }
         called

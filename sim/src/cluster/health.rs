@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{ReplicaId, ShardId};
 
-use super::{
-    call::{Call, Called},
-    views::elements,
-};
+use super::call::{Call, Called, elements};
 use crate::{
     knobs::Knobs,
     world::{State, World},
@@ -81,7 +78,7 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
              with {called}"
         ));
     }
-    let is_whole = world.truth().is_calm_since(began) && !world.lost_a_folder();
+    let is_whole = world.record().observer.is_calm_since(began) && !world.lost_a_folder();
     if let Some(problem) = troubles(&called).into_iter().find(|what| is_whole && !what.contains(" shards ")) {
         world.misleads(format!("node{node} reports of a calm cluster that {problem}"));
     }

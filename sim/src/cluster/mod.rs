@@ -3,34 +3,28 @@
 
 pub mod call;
 pub mod health;
-pub mod inspector;
-mod mistakes;
+pub mod login;
 pub mod probe;
-pub mod users;
-pub mod views;
+pub mod verification;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
     client::http::{Answer, Connection},
     env::{Env, within},
-    types::ClusterVersion,
 };
 
 use crate::{
     env::SimEnv,
     foreign::ForeignStore,
     knobs::{Knobs, redis_address},
-    record::{Excuse, Record},
+    record::Record,
     show,
     world::{FIRST_CLIENT, State, World, client_machine},
 };
 
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-
-/// The heartbeats of a store after which it knows a new version of its healed cluster.
-const NEWS_HEARTBEATS: u32 = 3;
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A request of the simulator itself, which the history does not record.
 pub struct Question {
@@ -47,8 +41,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// The world of the clients' connections.
     type Env: Env;
 
-    /// Whether time is simulated, so that no stall of this machine delays an answer.
-    const IS_SIMULATED: bool = false;
+    /// The time within which a healed cluster must come to each part of its settled state. It is generous, since no
+    /// check is to know how the product gets there.
+    const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 
     /// The world of client `number`.
     fn client_env(&self, number: usize) -> Self::Env;
@@ -99,7 +94,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// Where `node` serves HTTP, with the token that its clients send.
     fn client_address(&self, node: usize) -> String {
         let address = self.http_address(node);
-        if self.knobs().has_users { users::with_token(&address) } else { address }
+        if self.knobs().has_users { login::with_token(&address) } else { address }
     }
 
     /// The answer of `node`, which serves at `address`, to a request of the simulator itself, or why there is none.
@@ -129,26 +124,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         self.lost_a_folder()
     }
 
-    /// A write of `key` that was sent to `node` at `asked` is done now.
-    fn note_write(&self, _key: &[u8], _node: usize, _asked: Duration) {}
-
-    /// The time since which no fault or change has concerned the shard of `key` or `node`, if the cluster knows one.
-    fn steady_since(&self, _key: &[u8], _node: Option<usize>) -> Option<Duration> {
-        None
-    }
-
-    /// Whether the cluster has been fully replicated and without faults since `at`, overloaded on purpose or not.
-    fn is_healed_since(&self, at: Duration) -> bool {
-        self.record().observer.is_calm_since(at)
-    }
-
-    /// Whether a node may have refused a request at `asked` since it did not know that the cluster has `version`. In a
-    /// healed cluster a few heartbeats bring a version to every node.
-    fn may_lack(&self, version: ClusterVersion, asked: Duration) -> bool {
-        let before = asked.saturating_sub(self.knobs().store_heartbeat * NEWS_HEARTBEATS);
-        let was_raised = || self.record().observer.version_since(version).is_some_and(|since| since <= before);
-        self.record()
-            .excuse(Excuse::OldVersion, self.knobs().old_builds && !(was_raised() && self.is_healed_since(before)))
+    /// Whether the cluster has been fully replicated and without faults since `at`, as far as that is known.
+    fn is_healed_since(&self, _at: Duration) -> bool {
+        false
     }
 
     /// Whether the settings of the cluster may differ from those of the knobs.
@@ -170,7 +148,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 impl Cluster for World {
     type Env = SimEnv;
 
-    const IS_SIMULATED: bool = true;
+    const SETTLES_WITHIN: Duration = Duration::from_secs(300);
 
     fn client_env(&self, number: usize) -> SimEnv {
         self.env(FIRST_CLIENT + number)
@@ -227,16 +205,8 @@ impl Cluster for World {
         self.lost_its_folder(node)
     }
 
-    fn note_write(&self, key: &[u8], node: usize, asked: Duration) {
-        self.note_write(key, node, asked);
-    }
-
-    fn steady_since(&self, key: &[u8], node: Option<usize>) -> Option<Duration> {
-        self.steady_since(key, node)
-    }
-
     fn is_healed_since(&self, at: Duration) -> bool {
-        self.truth().is_calm_since(at)
+        self.truth().is_settled_since(at)
     }
 
     fn has_changed_settings(&self) -> bool {

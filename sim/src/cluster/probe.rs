@@ -4,17 +4,20 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::config::parse_duration;
 
-use super::{Cluster, users};
+use super::{Cluster, login};
 use crate::{
     check::{
+        Invariant,
         converge::{self, Demand},
         settings,
     },
     knobs::{Knobs, LONG_DOWN_TIME},
+    show,
 };
 
 /// How long until the cluster is looked at again.
 const PERIOD: Duration = Duration::from_millis(200);
+const PERIOD_MAX: Duration = Duration::from_secs(5);
 
 /// The settings that decide where the replicas of a converged cluster are.
 struct Wanted {
@@ -78,7 +81,7 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
         converge::judge_health(&get(cluster, someone, "/status").await?)?;
     }
     if knobs.has_users {
-        users::are_strangers_refused(cluster).await?;
+        login::are_strangers_refused(cluster).await?;
     }
     cluster.record().observer.lingering().map_or(Ok(()), Err)
 }
@@ -140,4 +143,20 @@ pub async fn wait_until_fully_replicated(cluster: &impl Cluster, until: Duration
             Err(_) => cluster.sleep(PERIOD).await,
         }
     }
+}
+
+/// The judge of progress: tries `reach` until it succeeds, within [`Cluster::SETTLES_WITHIN`]. Otherwise it reports the
+/// last obstacle as a violation. Whether it has succeeded.
+pub async fn eventually<G: Cluster>(cluster: &G, mut reach: impl AsyncFnMut() -> Result<(), String>) -> bool {
+    let began = cluster.now();
+    while let Err(why) = reach().await {
+        let waited = cluster.now() - began;
+        if waited >= G::SETTLES_WITHIN {
+            let message = format!("all faults are healed, and for {} {why}", show::time(G::SETTLES_WITHIN));
+            cluster.record().violation(Invariant::Converged, cluster.now(), message);
+            return false;
+        }
+        cluster.sleep((waited / 10).clamp(PERIOD, PERIOD_MAX)).await;
+    }
+    true
 }

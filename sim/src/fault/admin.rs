@@ -247,19 +247,27 @@ impl FaultType for Drain {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let (cluster, drained) = (&site.cluster, &site.drained);
-        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
-        drained.0.lock().expect("no holder panics").insert(site.number, store);
-        let is_done = post(cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await;
+        let Some(store) = store_of(&site.cluster, self.node).await else { return Injected::Skipped };
+        let is_done = begin_drain(site, store).await;
         if is_done {
             site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
-            cluster.sleep(self.lasts).await;
+            site.cluster.sleep(self.lasts).await;
         }
-        // A command without an answer may have been decided all the same.
-        undrain(cluster.clone(), store).await;
-        drained.0.lock().expect("no holder panics").remove(&site.number);
+        end_drain(site, store).await;
         if is_done { Injected::Yes } else { Injected::Skipped }
     }
+}
+
+/// Drains `store` until [`end_drain`] or the healing. Whether that was acknowledged.
+pub(super) async fn begin_drain<C: Breakable>(site: &Site<C>, store: u64) -> bool {
+    site.drained.0.lock().expect("no holder panics").insert(site.number, store);
+    post(&site.cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await
+}
+
+/// Follows each [`begin_drain`], since a command without an answer may have been decided all the same.
+pub(super) async fn end_drain<C: Breakable>(site: &Site<C>, store: u64) {
+    undrain(site.cluster.clone(), store).await;
+    site.drained.0.lock().expect("no holder panics").remove(&site.number);
 }
 
 /// Ends the drain of `store`, and of each store that has inherited it because its node came back with a new folder.
@@ -287,7 +295,7 @@ async fn undrain_store(world: &impl Cluster, store: u64) {
 }
 
 /// A later store of the same node that is being drained, by a fresh answer of Prophet.
-async fn drained_successor(world: &impl Cluster, store: u64) -> Option<u64> {
+pub(super) async fn drained_successor(world: &impl Cluster, store: u64) -> Option<u64> {
     let mut number = 0;
     loop {
         if let Some(node) = running_node(world, number)

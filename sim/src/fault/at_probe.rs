@@ -70,12 +70,13 @@ impl FaultType for AtProbe {
         let (mut probes, requests) = (probe::declared(), probe::requests());
         probes.retain(|probe| !requests.contains(probe));
         let crash = Harm::ArmedCrash(rng.between(1, 4));
+        let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash];
         AtProbe {
             probe: pick(rng, &probes).situation.into(),
             hit: pick(rng, &[1, 1, 1, 2, 5]),
             delay: draw_soon(rng, 5),
             further: if rng.chance(0.7) { 0 } else { rng.below(knobs.nodes as u64) as usize },
-            harm: pick(rng, &[Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, crash]),
+            harm: if rng.chance(0.1) { pick(rng, &[Harm::SyncError, Harm::ReadError]) } else { pick(rng, &usual) },
             lasts: draw_span(rng, 100, 4000),
         }
     }

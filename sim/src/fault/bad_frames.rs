@@ -26,7 +26,7 @@ use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running};
 use crate::{
     check::Invariant,
     env::{SimEnv, SimStream},
-    knobs::{Knobs, Transport},
+    knobs::Knobs,
     target::Target,
     world::{FIRST_CLIENT, World},
 };
@@ -81,8 +81,7 @@ impl FaultType for BadFrames {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = site.cluster.clone();
-        let has_streams = world.knobs().transport == Transport::Streams;
-        let Some(node) = running(&world, Target::Node(self.node)).filter(|_| has_streams) else {
+        let Some(node) = running(&world, Target::Node(self.node)) else {
             return Injected::Skipped;
         };
         site.report(Duration::ZERO, &self.words());

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Drawn, FaultType, GLANCE, Injected, Site,
-    admin::{post, store_of},
+    admin::{begin_drain, drained_successor, end_drain, post, store_of},
     draw_node,
     power::lose_power_everywhere,
 };
@@ -55,6 +55,9 @@ pub struct EmptyFolder {
     /// quiet then. Random plans leave it out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<usize>,
+    /// Whether an administrator drains the node just before. Its new store must be drained too.
+    #[serde(default, rename = "is-drained", skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
 }
 
 impl EmptyFolder {
@@ -114,7 +117,13 @@ impl FaultType for EmptyFolder {
     /// Most often the first one, which is where a second cluster could come from.
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let node = if rng.chance(0.4) { 0 } else { draw_node(knobs, rng) };
-        EmptyFolder { node, down, ahead: Duration::ZERO, also: Vec::new() }
+        EmptyFolder {
+            node,
+            down,
+            ahead: Duration::ZERO,
+            also: Vec::new(),
+            is_drained: !knobs.old_builds && rng.chance(0.6),
+        }
     }
 
     fn lasts(&self) -> Duration {
@@ -140,6 +149,8 @@ impl FaultType for EmptyFolder {
         }
         let store = store_of(world, node).await;
         let member = world.record().observer.prophet_members().remove(&node);
+        let drained = store.filter(|_| self.is_drained);
+        let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
         if !world.kill(node, KillKind::Power).await {
             return Injected::Skipped;
         }
@@ -151,6 +162,13 @@ impl FaultType for EmptyFolder {
         world.restart(node);
         self.start_others(world, others).await;
         world.sleep(world.knobs().founding_wait + CONTACT_MARGIN).await;
+        if let Some(old) = drained {
+            let is_back = store_of(world, node).await.is_some_and(|new| new != old);
+            if is_drained && is_back && drained_successor(world, old).await.is_none() {
+                world.misleads(format!("node{node} was drained, and takes replicas again as a new store"));
+            }
+            end_drain(site, old).await;
+        }
         if let Some(member) = member {
             demand_another_member(world, node, member).await;
         }

@@ -14,7 +14,7 @@ use super::{
     draw_node, draw_span,
 };
 use crate::{
-    cluster::{Cluster, probe, views::elements},
+    cluster::{Cluster, call::elements, probe},
     knobs::Knobs,
     show, span,
     target::Target,

@@ -6,7 +6,8 @@ use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArmedCrash, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, Site, draw_span, pick,
+    Access, ArmedCrash, DiskError, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, ReadErrors,
+    Site, draw_span, pick,
 };
 use crate::{
     check::Moment,
@@ -35,7 +36,16 @@ pub enum Harm {
     Deaf,
     /// It loses power inside this one of its next disk operations.
     ArmedCrash(u64),
+    /// Its next sync fails.
+    SyncError,
+    /// Its next read fails, once.
+    ReadError,
+    /// It stays sound, and all clients ask at once.
+    Rush,
 }
+
+/// The requests that clients make without a pause in a rush.
+const RUSH_REQUESTS: u64 = 30;
 
 impl Harm {
     /// Harms the node with this `number`.
@@ -49,6 +59,16 @@ impl Harm {
             Harm::DiskStall => DiskStall { node, lasts }.simulate(site).await,
             Harm::Deaf => site.deafen(number, lasts).await,
             Harm::ArmedCrash(operation) => ArmedCrash { node, operation, down: lasts }.simulate(site).await,
+            Harm::SyncError => DiskError { node, on: Access::Sync, operation: 1, down: lasts }.simulate(site).await,
+            Harm::ReadError if site.cluster.knobs().old_builds => Injected::Skipped,
+            Harm::ReadError => {
+                ReadErrors { nodes: vec![number], at_start: false, after: 0, errors: 1 }.simulate(site).await
+            }
+            Harm::Rush => {
+                site.cluster.burst(RUSH_REQUESTS);
+                site.report(Duration::ZERO, &format!("all clients ask at once, beside node{number}"));
+                Injected::Yes
+            }
         }
     }
 }
@@ -63,6 +83,9 @@ impl fmt::Display for Harm {
             Harm::DiskStall => "disk stall",
             Harm::Deaf => "deaf",
             Harm::ArmedCrash(_) => "power loss inside a disk operation",
+            Harm::SyncError => "failed sync",
+            Harm::ReadError => "read error",
+            Harm::Rush => "rush of clients",
         })
     }
 }

@@ -6,13 +6,7 @@ use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site, draw_span, pick, running};
-use crate::{
-    cluster::Cluster,
-    knobs::{Knobs, Transport},
-    show, span,
-    target::Target,
-    world::World,
-};
+use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// How often old messages arrive in one fault.
 const BURSTS: u32 = 6;
@@ -30,8 +24,7 @@ pub enum Meanwhile {
 }
 
 /// A node gets copies of messages that it got before, in several bursts, each just after all clients have asked. Some
-/// messages may have been held back for that, and come for the first time. Streams neither repeat nor reorder, so this
-/// needs datagrams.
+/// messages may have been held back for that, and come for the first time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OldMessages {
@@ -90,8 +83,7 @@ impl FaultType for OldMessages {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let has_datagrams = world.knobs().transport == Transport::Datagrams;
-        let Some(node) = running(world, self.node).filter(|_| has_datagrams) else { return Injected::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped };
         site.report(self.lasts(), &self.at(&format!("node{node}")));
         if !self.holds.is_zero() {
             world.net().hold(node, self.share);

@@ -44,7 +44,8 @@ impl FaultType for ReadErrors {
         ReadErrors {
             nodes,
             at_start,
-            after: rng.below(if at_start { 80 } else { 4 }),
+            // A start makes about a hundred reads, and later ones are those of a running node.
+            after: rng.below(if at_start { 160 } else { 4 }),
             errors: rng.between(1, ERRORS_MAX),
         }
     }

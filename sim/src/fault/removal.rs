@@ -1,5 +1,5 @@
-//! An administrator takes a member out of Prophet's group, or a whole node out of the cluster, as docs/operations.md
-//! describes it. Other faults go on meanwhile.
+//! An administrator takes a voter out of a shard, a member out of Prophet's group, or a whole node out of the cluster,
+//! as docs/operations.md describes it, or rashly. Other faults go on meanwhile.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::{
     Drawn, FaultType, Injected, Site,
     admin::store_of,
+    damage::wait_for_all_voters,
     draw_node,
     procedure::{LASTS, Procedure, state_of},
 };
@@ -20,11 +21,79 @@ use crate::{
     knobs::Knobs,
     span,
     target::Target,
-    world::World,
+    world::{State, World},
 };
 
 /// After so many election time-outs Prophet's leader knows that a dead member is not in touch.
 const MISSED_AFTER: u32 = 4;
+
+/// The time for which an order to remove a voter is watched.
+const ORDER_WATCHED: Duration = Duration::from_secs(2);
+
+/// One of a shard's three voters dies, and an administrator asks for the removal of another one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveVoter {
+    /// The number picks the shard and the voters.
+    #[serde(default)]
+    pub group: u64,
+}
+
+impl FaultType for RemoveVoter {
+    const NAMES: &'static [&'static str] = &["remove-voter"];
+    const WAITS: bool = true;
+    const TAKES_A_VOTER: bool = true;
+
+    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        RemoveVoter { group: rng.below(64) }
+    }
+
+    fn lasts(&self) -> Duration {
+        LASTS
+    }
+
+    fn words(&self) -> String {
+        "beside a dead one".into()
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let (world, group) = (&site.cluster, self.group as usize);
+        let dead = group % world.knobs().nodes;
+        let is_whole = wait_for_all_voters(world).await;
+        let Some(store) = store_of(world, dead).await.map(StoreId) else { return Injected::Skipped };
+        let mut shards = world.record().observer.descriptors();
+        shards.retain(|shard| shard.peers.len() == 3 && shard.voters().count() == 3 && shard.peer_on(store).is_some());
+        if !is_whole || shards.is_empty() || world.truth().procedure.is_some() {
+            return Injected::Skipped;
+        }
+        let shard = shards.swap_remove(group % shards.len());
+        let leaving = shard.voters().filter(|peer| peer.store != store).nth(group / 8 % 2).expect("two are left").store;
+        site.report(
+            Duration::ZERO,
+            &format!("node{dead} dies, and an administrator removes {} from {leaving}", shard.id),
+        );
+        Procedure::begin(world, async move |mut procedure| {
+            let world = procedure.world.clone();
+            world.end(dead, KillKind::Process);
+            let incarnation = world.incarnation(dead);
+            world.sleep(world.knobs().election_timeout() * MISSED_AFTER).await;
+            world.record().observer.may_shrink(shard.id);
+            let order = json!({ "command": "remove-replica", "shard": shard.id.0, "store": leaving.0 });
+            procedure.send(&Call::post("/operators", order)).await;
+            world.sleep(ORDER_WATCHED).await;
+            let is_still_dead = world.incarnation(dead) == incarnation && world.state(dead) == State::Down;
+            let now = world.record().observer.descriptors().into_iter().find(|now| now.id == shard.id);
+            if is_still_dead && now.is_some_and(|now| now.voters().count() == 2 && now.peer_on(store).is_some()) {
+                world.misleads(format!(
+                    "{} is left with two voters, and that on node{dead} has long been dead",
+                    shard.id
+                ));
+            }
+            world.restart(dead);
+        });
+        Injected::Yes
+    }
+}
 
 /// A member leaves Prophet's group for good, and its store goes on. The last member must be refused.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -70,8 +139,10 @@ impl FaultType for RemoveMember {
         Procedure::begin(world, async move |mut procedure| {
             let member = procedure.member_on(node).await;
             let is_last = procedure.world.truth().members.len() == 1;
-            let is_removed = (is_rash || is_last) && procedure.remove_rashly(node, member).await;
-            if !is_last && !is_removed {
+            let call = command("remove-member", "member", member);
+            if (is_rash || is_last) && procedure.remove_rashly(node, &call).await {
+                procedure.world.truth().members.remove(&node);
+            } else if !is_last {
                 procedure.remove_member(node, member).await;
             }
         });
@@ -89,6 +160,10 @@ pub struct RemoveStore {
     /// How long it is away.
     #[serde(with = "span")]
     pub down: Duration,
+    /// Whether the removal of the empty store is tried first while Prophet needs the member on its node. That must be
+    /// refused.
+    #[serde(default, rename = "is-rash")]
+    pub is_rash: bool,
 }
 
 impl FaultType for RemoveStore {
@@ -97,7 +172,7 @@ impl FaultType for RemoveStore {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        RemoveStore { node: draw_node(knobs, rng), down }
+        RemoveStore { node: draw_node(knobs, rng), down, is_rash: rng.chance(0.6) }
     }
 
     fn lasts(&self) -> Duration {
@@ -113,14 +188,14 @@ impl FaultType for RemoveStore {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let (world, RemoveStore { node, down }) = (&site.cluster, self.clone());
+        let (world, RemoveStore { node, down, is_rash }) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
         let is_only_member = world.truth().members.iter().eq([&node]);
         if is_only_member || world.knobs().replicas >= world.knobs().nodes {
             return Injected::Skipped;
         }
         site.report(Duration::ZERO, &format!("an administrator takes node{node} out, and brings it back empty"));
-        Procedure::begin(world, async move |mut procedure| procedure.take_out(node, down).await);
+        Procedure::begin(world, async move |mut procedure| procedure.take_out(node, down, is_rash).await);
         Injected::Yes
     }
 }
@@ -141,9 +216,9 @@ impl Procedure {
         id(&view, node).expect("the node is a member")
     }
 
-    /// Asks for the removal while the others are no healthy majority. Whether it was done: another fault may have
-    /// started a dead member.
-    async fn remove_rashly(&mut self, node: usize, member: u64) -> bool {
+    /// Sends the removal of `node` while the other members are no healthy majority. Whether it was done: another fault
+    /// may have started a dead member.
+    async fn remove_rashly(&mut self, node: usize, removal: &Call) -> bool {
         let world = self.world.clone();
         let mut dead: Vec<_> = world.truth().members.iter().copied().filter(|other| *other != node).collect();
         dead.truncate(dead.len().div_ceil(2));
@@ -151,16 +226,13 @@ impl Procedure {
         let incarnations = || dead.iter().map(|other| world.incarnation(*other)).collect::<Vec<_>>();
         let before = incarnations();
         world.sleep(world.knobs().election_timeout() * MISSED_AFTER).await;
-        let called = self.send(&command("remove-member", "member", member)).await;
+        let called = self.send(removal).await;
         let is_done = called.status() == Some(200);
         if is_done && incarnations() == before {
-            world.misleads(format!("node{node} is removed from Prophet, and the others are no majority in touch"));
+            world.misleads(format!("{removal} is done, and Prophet has no majority in touch without node{node}"));
         }
         world.record().count("removals of members that were refused", u64::from(called.status() == Some(400)));
         dead.iter().for_each(|other| world.restart(*other));
-        if is_done {
-            world.truth().members.remove(&node);
-        }
         is_done
     }
 
@@ -172,7 +244,7 @@ impl Procedure {
         self.world.record().count("members removed", 1);
     }
 
-    async fn take_out(&mut self, node: usize, down: Duration) {
+    async fn take_out(&mut self, node: usize, down: Duration, is_rash: bool) {
         let world = self.world.clone();
         let store = loop {
             match store_of(&world, node).await {
@@ -184,6 +256,12 @@ impl Procedure {
         let is_member = world.truth().members.contains(&node);
         if is_member {
             let member = self.member_on(node).await;
+            // If another fault lets the removal pass, the members that are left must still be a majority.
+            if is_rash && world.truth().members.len() >= 3 {
+                self.empty(store).await;
+                world.dismiss(node);
+                self.remove_rashly(node, &command("remove-store", "store", store)).await;
+            }
             self.remove_member(node, member).await;
         }
         world.dismiss(node);
@@ -198,6 +276,15 @@ impl Procedure {
         self.wipe(node).await;
         world.restart(node);
         self.watch("/stores", |stores| state_of(stores, store) == Some("removed")).await;
+    }
+
+    async fn empty(&mut self, store: u64) {
+        let world = self.world.clone();
+        while world.record().observer.descriptors().iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
+            // Another fault may have ended the drain.
+            let drained = self.send(&command("drain", "store", store)).await;
+            self.wait(format!("gets {drained} for the drain of {}", StoreId(store))).await;
+        }
     }
 
     async fn wait_for_end(&self, node: usize) {

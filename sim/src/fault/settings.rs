@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Drawn, FaultType, Injected, Site};
 use crate::{
     check::register::Fate,
-    cluster::{Cluster, call::Call, views},
+    cluster::{Cluster, call::Call},
     knobs::{Knobs, pick},
     world::World,
 };
@@ -138,7 +138,11 @@ impl FaultType for Configure {
             }
             site.report(Duration::ZERO, &format!("an administrator sets {}", self.words()));
             if let Some(node) = world.nodes_up().last() {
-                views::look(world, *node, "/config").await;
+                let (asked, shown) = (world.now(), Call::get("/config").to(world, *node).await);
+                let judged = world.truth().settings.judge_shown(&shown.text(), asked);
+                if let (Some(200), Err(why)) = (shown.status(), judged) {
+                    world.misleads(format!("{why}: node{node} answers GET /config with {shown}"));
+                }
             }
             return Injected::Yes;
         }

@@ -23,7 +23,7 @@ use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, pick};
 use crate::{
     check::Invariant,
     cluster::probe,
-    knobs::{Knobs, Transport},
+    knobs::Knobs,
     world::{FIRST_CLIENT, World},
 };
 
@@ -141,7 +141,7 @@ impl FaultType for Stranger {
     /// A node that is in no cluster yet may talk to any.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        if world.knobs().transport != Transport::Streams || probe::get(world, self.node, "/ready").await.is_err() {
+        if probe::get(world, self.node, "/ready").await.is_err() {
             return Injected::Skipped;
         }
         // It judges by itself: this task may be aborted before it ends.

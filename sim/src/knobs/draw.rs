@@ -8,31 +8,98 @@ use std::{
 use matrixkv::types::Rng;
 
 use super::{
-    KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, Transport, Workload, micros, millis, pick,
-    seeded_rng, sparse_pause, usual_journal_bytes, usual_log_bytes, usual_requests, usual_transaction_round,
+    Clients, KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
+    TRIAL_JOURNAL_BYTES, Transport, micros, millis, pick, seeded_rng, sparse_pause, thresholds, usual_journal_bytes,
+    usual_log_bytes, usual_requests,
 };
 
+/// The share of the seeds in which shards split, if their capacity is small.
+const SPLITTING: f64 = 0.6;
+
+/// Registers where each may get a shard of its own. Each shard's heartbeats cost as much as a client.
+const KEYS_IN_TINY_SHARDS: usize = 6;
+
+/// The commits for which a transaction may have to wait.
+const COMMITS_IN_LINE: u32 = 50;
+
 impl Knobs {
-    /// The knobs of `seed`.
+    /// The knobs of `seed` before it is aimed at its families: a cluster with few requests on short keys, and without
+    /// any further feature. A seed with all features would use each too thinly for its races.
     pub fn draw(seed: u64) -> Self {
-        Self::draw_plain(seed)
-            .with_drawn_load()
-            .focused()
-            .with_drawn_limits()
-            .with_drawn_operations()
-            .with_enough_time()
+        let (plain, mut rng) = (Self::draw_plain(seed), seeded_rng(seed, "cluster"));
+        let mut knobs = Knobs {
+            workloads: BTreeSet::new(),
+            old_builds: false,
+            has_users: false,
+            has_peers: rng.chance(0.2),
+            key_shape: pick(&mut rng, &[KeyShape::Short, KeyShape::Short, KeyShape::Short, KeyShape::Odd]),
+            large_value_bytes: 0,
+            think_max: plain.think_max.max(sparse_pause(plain.clients)),
+            requests_max: if rng.chance(0.7) { usual_requests() } else { plain.requests_max },
+            mix: pick(&mut rng, &[[Mix::Both; 4], [Mix::Both, Mix::Divided, Mix::Writes, Mix::Reads]].concat()),
+            cpu_slowdown: pick(&mut rng, &[0, 0, 1, 4]),
+            interleaves: rng.chance(0.4),
+            scrub_interval: millis(pick(&mut rng, &[0, 0, 0, 8_000, 40_000])),
+            zone_distance: millis(if plain.zones > 1 { pick(&mut rng, &[0, 1, 5]) } else { 0 }),
+            thresholds: thresholds::draw_tiny(seed).into_iter().chain(thresholds::draw_age(seed)).collect(),
+            ..plain
+        };
+        // Heartbeats that are rarer than elections and restarts, as they are by default.
+        if rng.chance(0.12) {
+            knobs.store_heartbeat = RARE_HEARTBEAT;
+            (knobs.peer_down_time, knobs.store_down_time) = (LONG_DOWN_TIME, LONG_DOWN_TIME);
+        }
+        knobs.draw_borders(&mut rng);
+        knobs
     }
 
-    /// These knobs with the ways in which an administrator sets the cluster up, upgrades it and backs it up.
-    fn with_drawn_operations(mut self) -> Self {
-        let mut rng = seeded_rng(self.seed, "operations");
-        self.has_peers = rng.chance(0.2) && !self.old_builds;
-        self.holds_upgrade = rng.chance(0.4) && self.old_builds;
-        self.increments = if self.backs_up && !self.old_builds { pick(&mut rng, &[0, 1, 2]) } else { 0 };
+    fn draw_borders(&mut self, rng: &mut Rng) {
+        if !rng.chance(SPLITTING) {
+            self.shard_capacity = 64 << 20;
+        } else if rng.chance(0.5) {
+            self.merge_after = Duration::from_secs(pick(rng, &[1, 1, 2, 3]));
+        }
+        if self.shard_capacity <= 1024 {
+            self.keys = self.keys.min(KEYS_IN_TINY_SHARDS);
+        }
+        self.shards = self.shards.div_ceil(2).min(self.keys);
+    }
+
+    /// Makes space for long values or thousands of keys, which tiny thresholds and a slow CPU would starve.
+    pub(crate) fn allow_heavy_load(&mut self) {
+        thresholds::remove_tiny(&mut self.thresholds);
+        (self.cpu_slowdown, self.scrub_interval) = (self.cpu_slowdown.min(1), Duration::ZERO);
+    }
+
+    /// Lets the nodes begin with an older build, and takes away what that build does not know.
+    pub(crate) fn begin_with_old_builds(&mut self) {
+        thresholds::remove_age(&mut self.thresholds);
+        (self.old_builds, self.has_peers, self.speaks_redis) = (true, false, false);
+        (self.merge_after, self.scrub_interval) = (Duration::ZERO, Duration::ZERO);
+    }
+
+    /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds
+    /// any request takes many turns.
+    pub(crate) fn with_enough_time(mut self) -> Self {
+        if self.has_transactions() || !self.thresholds.is_empty() {
+            let commit = self.latency_max() * 2 + self.sync_max();
+            self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
+        }
         self
     }
 
-    /// The same with the plain load that scenarios begin from: five keys at least, which each client reads and writes.
+    /// These knobs with the usual limits that a trial needs, and with its last faults.
+    pub(crate) fn for_trial(mut self) -> Self {
+        thresholds::remove_tiny(&mut self.thresholds);
+        if self.has_transactions() {
+            self.journal_bytes_max = self.journal_bytes_max.max(TRIAL_JOURNAL_BYTES);
+        }
+        let starts = self.starts.iter().map(|start| millis(200).min(*start)).collect();
+        Knobs { requests_max: usual_requests(), last_faults: LastFault::draw(self.seed), starts, ..self }
+    }
+
+    /// The knobs of `seed` with the plain load that scenarios begin from: five keys at least, which each client reads
+    /// and writes.
     pub fn draw_plain(seed: u64) -> Self {
         let mut world = seeded_rng(seed, "world");
         let nodes = PROPHET_NODES + world.between(1, 2) as usize;
@@ -64,7 +131,6 @@ impl Knobs {
             zone_distance: Duration::ZERO,
             cpu_slowdown: 0,
             interleaves: false,
-            bulk_keys: 0,
             thresholds: BTreeMap::new(),
             clients,
             shards: world.between(1, 8).min(keys as u64) as usize,
@@ -130,29 +196,19 @@ impl Knobs {
             scrub_interval: Duration::ZERO,
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
             workloads: draw_workloads(seed, !old_builds),
-            transaction_round: usual_transaction_round(),
             mix: Mix::Both,
-            exports: false,
-            deletes_ranges: false,
-            watches: 0,
-            backs_up: false,
-            increments: 0,
             has_peers: false,
             holds_upgrade: false,
-            migrates: false,
-            bursts: false,
-            ages: false,
             old_builds,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
             has_users,
-            changes_users: has_users,
-            is_inspected: seeded_rng(seed, "inspected").chance(0.4),
-            last_faults: LastFault::draw(seed),
+            last_faults: Vec::new(),
             lasting_fault: None,
-            transport: if net.chance(0.2) { Transport::Streams } else { Transport::Datagrams },
+            transport: if net.chance(0.5) { Transport::Streams } else { Transport::Datagrams },
             links: draw_links(&mut net),
             starts: draw_starts(seed, nodes),
+            of_workloads: Default::default(),
         }
     }
 
@@ -163,8 +219,6 @@ impl Knobs {
         Knobs {
             nodes: 5,
             prophet_nodes: PROPHET_NODES,
-            changes_users: false,
-            is_inspected: false,
             clients: 8,
             shard_capacity: drawn.shard_capacity.max(256),
             journal_bytes_max: drawn.journal_bytes_max.max(128 << 10),
@@ -172,10 +226,10 @@ impl Knobs {
             peer_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
             store_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
             disk_stall_max: millis(60_000),
-            workloads: Workload::ALL.iter().copied().collect(),
-            transaction_round: millis(200),
+            workloads: Clients::ALL.iter().copied().collect(),
+            // Real processes take many more transactions in a second.
+            of_workloads: toml::toml! { transaction-round = "200ms" },
             old_builds: false,
-            last_faults: Vec::new(),
             short_queues: false,
             transport: Transport::Streams,
             starts: draw_starts(seed, 5),
@@ -217,6 +271,7 @@ impl Knobs {
             large_value_bytes: 0,
             request_deadline: millis(1000),
             workloads: BTreeSet::new(),
+            of_workloads: Default::default(),
             speaks_redis: false,
             has_users: false,
             links: Links {
@@ -247,17 +302,17 @@ fn draw_links(rng: &mut Rng) -> Links {
 }
 
 /// The counter wherever the nodes know it. About every second seed has one more workload, and now and then all.
-pub(super) fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Workload> {
+fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Clients> {
     let mut rng = seeded_rng(seed, "workloads");
     let mut workloads = match rng.below(16) {
         0..8 => BTreeSet::new(),
-        15 => BTreeSet::from([Workload::Set, Workload::Monotonic, Workload::Churn]),
-        _ => BTreeSet::from([pick(&mut rng, &[Workload::Set, Workload::Monotonic, Workload::Churn])]),
+        15 => BTreeSet::from([Clients::Set, Clients::Monotonic, Clients::Churn]),
+        _ => BTreeSet::from([pick(&mut rng, &[Clients::Set, Clients::Monotonic, Clients::Churn])]),
     };
     if has_redis {
-        workloads.insert(Workload::Counter);
+        workloads.insert(Clients::Counter);
     } else {
-        workloads.remove(&Workload::Counter);
+        workloads.remove(&Clients::Counter);
     }
     workloads
 }

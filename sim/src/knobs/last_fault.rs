@@ -21,7 +21,7 @@ pub enum LastFault {
 }
 
 impl LastFault {
-    /// Every run loses a node in the end. In every second one a fault that passes comes before.
+    /// Every trial loses a node in the end. In every second one a fault that passes comes before.
     pub(super) fn draw(seed: u64) -> Vec<LastFault> {
         use LastFault::{Isolate, Kill, Pause, PowerLoss, Stop};
         let mut rng = seeded_rng(seed, "last faults");

@@ -1,4 +1,4 @@
-//! A fault that never ends, and the plain cluster that meets it. `run::lasting` injects and judges it.
+//! A fault that never ends, and the plain cluster that meets it. `trial::lasting` injects and judges it.
 
 use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
 
@@ -78,6 +78,8 @@ pub enum LastingFault {
         /// How many nodes.
         nodes: usize,
     },
+    /// A bit flips in a page of a running node, whose disk has no space for a copy of that file.
+    WrongBlock {},
     /// Bits flip in the same values on all nodes, so that no copy is left.
     LostValues {
         /// Whether a write needs one of them before any node knows of it, which stops its shard.
@@ -115,10 +117,11 @@ impl LastingFault {
         if seeded_rng(seed, "has lost values").chance(0.25) {
             return LastingFault::LostValues { stalls: rng.chance(0.5) };
         }
-        match rng.below(3) {
+        match rng.below(5) {
+            4 => LastingFault::WrongBlock {},
             0 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
             1 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
-            _ => LastingFault::DamagedFiles { nodes: rng.between(1, 2) as usize },
+            _ => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
         }
     }
 
@@ -195,9 +198,6 @@ impl Knobs {
             workloads: BTreeSet::new(),
             old_builds: false,
             has_users: false,
-            changes_users: false,
-            is_inspected: false,
-            last_faults: Vec::new(),
             transport: Transport::Streams,
             links: Links { latency: (micros(100), micros(500)), ..usual.links },
             ..usual
@@ -230,6 +230,7 @@ impl fmt::Display for LastingFault {
             }
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
             LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
+            LastingFault::WrongBlock {} => f.write_str("a bit flips in a page of a nearly full disk"),
             LastingFault::LostValues { stalls } => {
                 write!(f, "values are damaged on all nodes{}", if stalls { ", and a write needs one" } else { "" })
             }

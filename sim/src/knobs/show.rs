@@ -50,8 +50,8 @@ impl fmt::Display for Knobs {
             writeln!(f, "  lasting  {fault}")?;
         }
         let transport = match self.transport {
-            Transport::Datagrams => "messages one by one",
-            Transport::Streams => "byte streams",
+            Transport::Datagrams => "faults of single messages",
+            Transport::Streams => "faults of byte streams",
         };
         write!(f, "  network  {transport}, {}", self.links)
     }
@@ -76,30 +76,17 @@ impl Knobs {
             Mix::Writes => "; they only write",
             Mix::Reads => "; they soon only read",
         })?;
-        f.write_str(if self.bursts { "; bursts without pauses" } else { "" })?;
         if !self.workloads.is_empty() {
             write!(f, "; beside them {}", list(self.workloads.iter().map(|workload| workload.name().to_owned())))?;
         }
-        for (is_there, client) in [(self.changes_users, "users that change"), (self.is_inspected, "an inspector")] {
-            if is_there {
-                write!(f, "; {client}")?;
-            }
+        if let Some(bytes) = self.history_bytes {
+            write!(f, "; {bytes} bytes of history")?;
         }
-        f.write_str(if self.deletes_ranges { "; range deletions" } else { "" })?;
-        if self.watches > 0 {
-            let history = self.history_bytes.map_or(String::new(), |bytes| format!(" on {bytes} bytes of history"));
-            write!(f, "; {} watches{history}", self.watches)?;
-        }
-        if self.bulk_keys > 0 {
-            write!(f, "; bursts on {} more keys", self.bulk_keys)?;
-        }
-        f.write_str(if self.backs_up { "; a backup" } else { "" })?;
-        if self.backs_up && self.increments > 0 {
-            write!(f, " with {} increments", self.increments)?;
+        for (key, value) in &self.of_workloads {
+            write!(f, "; {key} = {value}")?;
         }
         f.write_str(if self.uses_peers() { "; a list of peers" } else { "" })?;
         f.write_str(if self.is_upgrade_held() { "; a held upgrade" } else { "" })?;
-        f.write_str(if self.migrates { "; a migration" } else { "" })?;
         writeln!(f)
     }
 

@@ -109,6 +109,21 @@ pub(super) fn draw_tiny(seed: u64) -> BTreeMap<String, u64> {
     tiny.map(|(name, value)| (name.to_string(), *value)).collect()
 }
 
+/// Whether one of these thresholds makes requests take more turns than usual.
+pub(super) fn has_tiny(thresholds: &BTreeMap<String, u64>) -> bool {
+    thresholds.keys().any(|name| name != FIRST_AGE)
+}
+
+/// Gives each tiny threshold its usual value.
+pub(super) fn remove_tiny(thresholds: &mut BTreeMap<String, u64>) {
+    thresholds.retain(|name, _| name == FIRST_AGE);
+}
+
+/// Lets the cluster begin young, as an older build needs it.
+pub(super) fn remove_age(thresholds: &mut BTreeMap<String, u64>) {
+    thresholds.remove(FIRST_AGE);
+}
+
 /// The threshold of a cluster that begins old, for some seeds.
 pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
     let mut rng = seeded_rng(seed, FIRST_AGE);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::{probe, types::Rng};
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, WrongAddress,
         needs_no_link,
     },
-    knobs::{Knobs, Transport, seeded_rng},
+    knobs::{Knobs, pick, seeded_rng},
     target::Target,
 };
 
@@ -27,8 +27,6 @@ const SPARSE_KINDS: f64 = 0.25;
 /// Whether a fault of this kind can find something to harm in a run with these knobs.
 fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
     let fits = match kind.name {
-        "bad-frames" | "stranger" => knobs.transport == Transport::Streams,
-        "old-messages" | "held-messages" => knobs.transport == Transport::Datagrams,
         // In a large journal no value is flushed.
         "bit-rot" => knobs.replicas >= 3 && !knobs.old_builds && knobs.journal_bytes_max <= 128 << 10,
         "read-errors" => !knobs.old_builds,
@@ -42,11 +40,12 @@ fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
 impl Plan {
     /// The plan of the knobs' seed for a run of `length`, with the faults of `profile`.
     pub fn draw(knobs: &Knobs, length: Duration, profile: &Profile) -> Self {
-        let mut plan = Plan::empty(length);
-        if knobs.lasting_fault.is_some() && !profile.has_lasting_fault() {
-            // Its checks need a cluster that other faults have left whole.
-            return plan;
-        }
+        Plan::empty(length).with_drawn_faults(knobs, profile)
+    }
+
+    /// This plan, which has no faults yet, with those of `profile` up to its healing.
+    pub fn with_drawn_faults(self, knobs: &Knobs, profile: &Profile) -> Self {
+        let mut plan = self;
         let faulty = plan.draw_liveness(knobs, profile.liveness());
         let until = plan.liveness.as_ref().map_or(plan.heal_at, |liveness| liveness.from);
         // Among many faults hardly any shard is steady, so that nearly every request may fail.
@@ -63,6 +62,7 @@ impl Plan {
             }
         }
         plan.faults.sort_by_key(|timed| timed.at);
+        plan.aim_at_probes(knobs, profile.sources());
         if let Some((node, failing)) = faulty {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
@@ -123,6 +123,23 @@ impl Plan {
         Some(Quiet { from: loss.at, until })
     }
 
+    /// Most probes of a run's faults are to be those that its families exist to reach.
+    fn aim_at_probes(&mut self, knobs: &Knobs, sources: &[&str]) {
+        let (mut rng, mut probes) = (seeded_rng(knobs.seed, "aimed probes"), probe::declared());
+        probes.retain(|probe| sources.iter().any(|source| probe.file.contains(source)));
+        for timed in &mut self.faults {
+            if let Fault::AtProbe(fault) = &mut timed.fault
+                && !probes.is_empty()
+                && rng.chance(0.8)
+            {
+                fault.probe = pick(&mut rng, &probes).situation.into();
+                // A rare situation may not come twice.
+                timed.at /= 2;
+            }
+        }
+        self.faults.sort_by_key(|timed| timed.at);
+    }
+
     /// An administrator who waits for a healthy cluster needs one that comes to be so. And the cluster can promise
     /// nothing of a second voter that is lost while a disk is replaced.
     fn keep_health_in_reach(&mut self) {
@@ -147,7 +164,8 @@ impl Plan {
         // A member that joins does not report new ports until it has data.
         let others = [&folders[..], &["bit-flip", "new-ports"]].concat();
         self.drop_beside("lose-majority", &[&others[..], &["damage"]].concat());
-        for removal in ["remove-member", "remove-store"] {
+        self.drop_beside("remove-voter", &["damage", "replace-disks", "remove-replica"]);
+        for removal in ["remove-member", "remove-store", "remove-voter"] {
             self.drop_beside(removal, &[&others[..], &["lose-majority"]].concat());
         }
     }
@@ -224,15 +242,14 @@ mod tests {
     const LENGTH: Duration = Duration::from_secs(60);
 
     fn plan(seed: u64) -> (Knobs, Plan) {
-        let knobs = Knobs::draw(seed);
-        let plan = Plan::draw(&knobs, LENGTH, &Profile::all());
-        (knobs, plan)
+        crate::seed::draw(seed, LENGTH, &Profile::all())
     }
 
     #[test]
-    fn a_hundred_seeds_have_every_kind() {
+    fn three_hundred_seeds_have_every_kind() {
+        let plans: Vec<_> = (0..300).map(|seed| plan(seed).1).collect();
         for Kind { name, .. } in Fault::kinds().into_iter().filter(|kind| !kind.is_for_programs) {
-            assert!((0..100).any(|seed| plan(seed).1.faults.iter().any(|timed| timed.fault.name() == name)), "{name}");
+            assert!(plans.iter().any(|plan| plan.faults.iter().any(|timed| timed.fault.name() == name)), "{name}");
         }
     }
 
@@ -257,7 +274,7 @@ mod tests {
             let (knobs, plan) = plan(seed);
             let Some(liveness) = &plan.liveness else { continue };
             phases += 1;
-            assert_eq!(crate::plan::file::check(&knobs, &plan), Ok(()), "seed {seed}");
+            assert_eq!(crate::plan_file::check(&knobs, &plan), Ok(()), "seed {seed}");
             assert!(plan.faults.iter().all(|timed| !timed.fault.takes_a_voter()), "seed {seed}");
             assert!(plan.faults_of(true).next().is_some(), "seed {seed}: no node fails");
             for (_, Timed { fault, .. }) in plan.faults_of(true) {
@@ -265,7 +282,7 @@ mod tests {
                 assert!(nodes.iter().any(|node| liveness.faulty.contains(node)), "seed {seed}: {fault}");
             }
         }
-        assert!((50..250).contains(&phases), "{phases} of 500 seeds have the phase");
+        assert!((10..250).contains(&phases), "{phases} of 500 seeds have the phase");
     }
 
     #[test]

@@ -20,7 +20,7 @@
 //!   names the old ones;
 //! - names and advertised addresses are right in a plan with a lost folder, and no names are swapped in one that loses
 //!   a majority;
-//! - an administrator's procedures (`RemoveMember`, `RemoveStore`, `LoseMajority`, `Upkeep`) go on beside other faults
+//! - an administrator's procedures (removals, `LoseMajority`, `Upkeep`) go on beside other faults
 //!   and beyond the healing, one at a time. They are not in a plan in which a node is lost or moves in another
 //!   way;
 //! - `max-replicas` is not set below three in a plan that takes a voter away, or in which a minority fails;
@@ -29,7 +29,6 @@
 //! - a fault on a node that is down has no effect, and is counted as skipped.
 
 mod draw;
-pub mod file;
 pub mod kinds;
 mod liveness;
 pub mod profile;
@@ -38,12 +37,13 @@ mod words;
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
+use crate::{check::serving::Serving, fault::Fault, knobs::Knobs, script::Script, span};
+
 pub use liveness::{Failing, Liveness};
 pub use profile::Profile;
-use serde::{Deserialize, Serialize};
 pub use timed::Timed;
-
-use crate::{check::serving::Serving, fault::Fault, script::Script, span};
 
 /// A stretch of time without any other fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,13 +145,14 @@ impl Plan {
         self.scripts.as_ref().map(|scripts| scripts.iter().map(|script| script.asks.len()).sum())
     }
 
+    /// Whether a run of this plan is a trial: at most one fault meets a cluster with usual limits. Only then are the
+    /// effects known well enough for bounds in time.
+    pub fn is_trial(&self, knobs: &Knobs) -> bool {
+        self.faults.len() <= 1 && self.liveness.is_none() && knobs.has_usual_limits()
+    }
+
     /// Whether a clock jumps or runs wrong.
     pub fn has_wrong_clocks(&self) -> bool {
         self.faults.iter().any(|timed| matches!(timed.fault, Fault::ClockJump(_) | Fault::ClockDrift(_)))
-    }
-
-    /// How long the longest fault lasts.
-    pub fn longest_down(&self) -> Duration {
-        self.faults.iter().map(|timed| timed.fault.lasts()).max().unwrap_or_default()
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 use serde::Deserialize;
 
 use crate::{
-    fault::Fault,
+    fault::{Fault, Kind},
     knobs::{Knobs, LastingFault, seeded_rng},
 };
 
@@ -35,7 +35,12 @@ pub struct Profile {
     has_lasting_fault: bool,
     lasting_disk_fault: f64,
     lasting_slow_fault: f64,
+    trial: f64,
+    short: f64,
+    aimed: f64,
     faults: BTreeMap<String, Frequency>,
+    /// Parts of the names of the files whose probes `at-probe` prefers.
+    sources: Vec<&'static str>,
 }
 
 /// How likely a kind of fault is.
@@ -62,8 +67,20 @@ struct Written {
     lasting_disk_fault: f64,
     #[serde(default, rename = "lasting-slow-fault")]
     lasting_slow_fault: f64,
+    #[serde(default)]
+    trial: f64,
+    #[serde(default)]
+    short: f64,
+    #[serde(default)]
+    aimed: f64,
     faults: BTreeMap<String, Frequency>,
 }
+
+/// The part of its usual chance that a kind has in an aimed seed whose families do not name it.
+const BESIDE_AIM: f64 = 0.5;
+
+/// The same for a kind that takes a voter away. It keeps many other kinds out of a plan.
+const VOTER_BESIDE_AIM: f64 = 0.1;
 
 impl Profile {
     /// The default profile.
@@ -121,17 +138,65 @@ impl Profile {
         self.has_lasting_fault
     }
 
-    /// The knobs of `seed` for a simulated run.
-    pub fn knobs(&self, seed: u64) -> Knobs {
+    /// The knobs of `seed`, if its run ends with a lasting fault.
+    pub fn lasting_knobs(&self, seed: u64) -> Option<Knobs> {
+        let with = |fault| Some(Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(seed) });
         if self.has_lasting_fault {
-            Knobs::draw_lasting(seed)
+            Some(Knobs::draw_lasting(seed))
         } else if seeded_rng(seed, "has a lasting disk fault").chance(self.lasting_disk_fault) {
-            Knobs { lasting_fault: Some(LastingFault::draw_of_disk(seed)), ..Knobs::draw_lasting(seed) }
+            with(LastingFault::draw_of_disk(seed))
         } else if seeded_rng(seed, "has a lasting slow fault").chance(self.lasting_slow_fault) {
-            Knobs { lasting_fault: Some(LastingFault::draw_slow(seed)), ..Knobs::draw_lasting(seed) }
+            with(LastingFault::draw_slow(seed))
         } else {
-            Knobs::draw(seed)
+            None
         }
+    }
+
+    /// The chance that a seed is a trial.
+    pub fn trial(&self) -> f64 {
+        self.trial
+    }
+
+    /// The chance that a seed takes half of the time.
+    pub fn short(&self) -> f64 {
+        self.short
+    }
+
+    /// The chance that a seed has the faults of its families.
+    pub fn aimed(&self) -> f64 {
+        self.aimed
+    }
+
+    /// This profile with each of its kinds that is among `kinds`, fewer of the others, and with `at-probe` aimed at the
+    /// probes of these `sources`. The other kinds are thinned by `density` too.
+    pub fn aimed_at(&self, kinds: &[&str], sources: Vec<&'static str>, density: f64) -> Profile {
+        let mut aimed = Profile { sparse: 0.0, sources, ..self.clone() };
+        for Kind { name, takes_a_voter, .. } in Fault::kinds() {
+            let Some(frequency) = aimed.faults.get_mut(name).filter(|frequency| frequency.chance > 0.0) else {
+                continue;
+            };
+            if !kinds.contains(&name) && name != "at-probe" {
+                frequency.chance *= density * if takes_a_voter { VOTER_BESIDE_AIM } else { BESIDE_AIM };
+                continue;
+            }
+            frequency.chance = 1.0;
+            // No voter may be lost before a minority fails for good.
+            if takes_a_voter {
+                aimed.liveness = 0.0;
+            }
+        }
+        aimed
+    }
+
+    /// This profile with one fault of this `kind` alone.
+    pub fn only(&self, kind: &str) -> Profile {
+        let faults = [(kind.to_owned(), Frequency { chance: 1.0, most: 1 })].into();
+        Profile { faults, liveness: 0.0, sparse: 0.0, ..self.clone() }
+    }
+
+    /// See [`Self::aimed_at`].
+    pub(super) fn sources(&self) -> &[&'static str] {
+        &self.sources
     }
 
     /// The kinds that it draws for the simulator's own clients.
@@ -144,13 +209,26 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written { about, liveness, sparse, has_lasting_fault, lasting_disk_fault, lasting_slow_fault, faults } =
-            toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
+        let Written {
+            about,
+            liveness,
+            sparse,
+            has_lasting_fault,
+            lasting_disk_fault,
+            lasting_slow_fault,
+            trial,
+            short,
+            aimed,
+            faults,
+        } = toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
         for (key, chance) in [
             ("liveness", liveness),
             ("sparse", sparse),
             ("lasting-disk-fault", lasting_disk_fault),
             ("lasting-slow-fault", lasting_slow_fault),
+            ("trial", trial),
+            ("short", short),
+            ("aimed", aimed),
         ] {
             if !(0.0..=1.0).contains(&chance) {
                 return Err(format!("{name}: {key}: {chance}, must be 0 to 1"));
@@ -175,7 +253,11 @@ impl Profile {
             has_lasting_fault,
             lasting_disk_fault,
             lasting_slow_fault,
+            trial,
+            short,
+            aimed,
             faults,
+            sources: Vec::new(),
         })
     }
 }
@@ -208,7 +290,7 @@ mod tests {
     #[test]
     fn all_profiles_are_sound_and_together_have_every_kind() {
         let profiles: Vec<Profile> = Profile::names().map(|name| name.parse().unwrap()).collect();
-        for crate::fault::Kind { name: kind, is_for_programs, .. } in Fault::kinds() {
+        for Kind { name: kind, is_for_programs, .. } in Fault::kinds() {
             let usual = if is_for_programs { Profile::program() } else { Profile::all() };
             assert!(usual.frequency(kind).is_some(), "{kind} is not in the usual profile");
             assert!(

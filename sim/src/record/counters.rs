@@ -2,14 +2,11 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use super::{Excuse, Share};
-
 /// Numbers by name, in the order of the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     numbers: BTreeMap<String, u64>,
     probes: BTreeMap<&'static str, Reaches>,
-    excuses: BTreeMap<Excuse, Share>,
 }
 
 /// How often a probe was reached.
@@ -37,21 +34,6 @@ impl Counters {
             reaches.runs += more.runs;
             reaches.times += more.times;
         }
-        for (excuse, more) in &other.excuses {
-            self.add_excuse(*excuse, *more);
-        }
-    }
-
-    /// Adds occasions of `excuse`.
-    pub fn add_excuse(&mut self, excuse: Excuse, more: Share) {
-        let share = self.excuses.entry(excuse).or_default();
-        share.excused += more.excused;
-        share.occasions += more.occasions;
-    }
-
-    /// How often `excuse` applied.
-    pub fn share(&self, excuse: Excuse) -> Share {
-        self.excuses.get(&excuse).copied().unwrap_or_default()
     }
 
     /// This run reached the probe of `situation` so many times.

@@ -2,7 +2,6 @@
 
 mod counters;
 mod exchange;
-mod excuse;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +11,15 @@ use std::{
 
 use matrixkv::probe;
 
-pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
-pub use exchange::Exchange;
-pub use excuse::{Excuse, Share};
-
 use crate::{
     check::{Finding, Invariant, Observer, ledger::Ledger},
-    history::{Event, EventType, Function, Value},
+    history::{Event, EventType},
     script::{Asked, Step},
     show,
 };
+
+pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
+pub use exchange::Exchange;
 
 /// Finds the fault in a history that grows, if it is time for a look and there is one.
 pub type Look = Box<dyn FnMut(&[Event]) -> Option<(Invariant, Finding)> + Send>;
@@ -41,8 +39,6 @@ pub struct Record {
     earlier: Arc<Mutex<Vec<Event>>>,
     /// Values with a lifetime: when each was acknowledged, and for how long it lives.
     lifetimes: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
-    /// The same of the last such value of each key, until the key is read after its end.
-    unseen_ends: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     look: Arc<Mutex<Option<Look>>>,
     asked: Arc<Mutex<Vec<Asked>>>,
     /// Prints a line, in a record that is aloud.
@@ -77,17 +73,6 @@ impl Record {
     /// Adds `n` to a counter.
     pub fn count(&self, name: &str, n: u64) {
         lock(&self.counters).add(name, n);
-    }
-
-    /// Counts an occasion of `excuse`, and gives `applies` back.
-    pub fn excuse(&self, excuse: Excuse, applies: bool) -> bool {
-        self.count_excuse(excuse, Share { excused: applies.into(), occasions: 1 });
-        applies
-    }
-
-    /// Counts several occasions of `excuse`.
-    pub fn count_excuse(&self, excuse: Excuse, share: Share) {
-        lock(&self.counters).add_excuse(excuse, share);
     }
 
     /// Adds how often the nodes reached each probe.
@@ -143,18 +128,6 @@ impl Record {
         lock(&self.lifetimes).insert(value.to_owned(), (now, lifetime));
     }
 
-    /// The same write was one of `key`.
-    pub fn await_end(&self, key: &str, now: Duration, lifetime: Duration) {
-        lock(&self.unseen_ends).insert(key.to_owned(), (now, lifetime));
-    }
-
-    /// Takes out the time and the lifetime of the last such write of `key`, if that lifetime is over by `now`.
-    pub fn take_end(&self, key: &str, now: Duration) -> Option<(Duration, Duration)> {
-        let mut ends = lock(&self.unseen_ends);
-        ends.get(key).filter(|(written, lifetime)| *written + *lifetime < now)?;
-        ends.remove(key)
-    }
-
     /// When this value was acknowledged, and its lifetime, if it has one.
     pub fn lifetime(&self, value: &str) -> Option<(Duration, Duration)> {
         lock(&self.lifetimes).get(value).copied()
@@ -163,24 +136,6 @@ impl Record {
     /// From now on the history is judged while it grows.
     pub fn judge_as_it_grows(&self, look: Look) {
         *lock(&self.look) = Some(look);
-    }
-
-    /// The number of events so far.
-    pub fn events(&self) -> usize {
-        lock(&self.history).len()
-    }
-
-    /// The first of `rows` that a client began to write after so many events. Each value but the empty one has one
-    /// write, which may be sent again with its id.
-    pub fn written_after(&self, events: usize, rows: &BTreeMap<String, String>) -> Option<String> {
-        let history = lock(&self.history);
-        let is_in_rows = |event: &&Event| {
-            let Value::Text(Some(value)) = &event.value else { return false };
-            let is_write = event.event_type == EventType::Invoke && event.f == Function::Set;
-            is_write && !value.is_empty() && rows.get(&event.key) == Some(value)
-        };
-        let is_first = |event: &&Event| !history[..events].iter().any(|old| is_in_rows(&old) && old.key == event.key);
-        history[events..].iter().filter(is_in_rows).find(is_first).map(|event| event.key.clone())
     }
 
     /// The keys that begin with `prefix` and were asked for so far.

@@ -10,7 +10,7 @@ use crate::{
 /// The lanes of a run, each named for the work of its client, in the order that [`Knobs::prober`] describes.
 pub fn of_run(knobs: &Knobs) -> Vec<String> {
     let first = repeat_n("client", knobs.clients).chain(["reader"; READERS]).chain(["watcher"]);
-    let beside = knobs.workloads.iter().flat_map(|workload| repeat_n(workload.name(), workload.clients()));
+    let beside = knobs.workloads.iter().flat_map(|workload| repeat_n(workload.name(), workload.count()));
     let names: Vec<_> = first.chain(beside).chain(["prober"]).zip(0..).map(|(work, n)| format!("{work} {n}")).collect();
     assert_eq!(names.len(), knobs.lanes(), "each lane has a name");
     names

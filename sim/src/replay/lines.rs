@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::{
     env::link::frame::Frame,
     types::{DiskFact, Fact},
-    wire::{self, Body, Envelope, RaftMessage, Request, Response},
+    wire::{Body, Envelope, RaftMessage, Request, Response},
 };
 use protobuf::Message as _;
 use raft::eraftpb::MessageType;
@@ -16,7 +16,7 @@ use super::{
     words::{Word, Words},
 };
 use crate::{
-    env::recording::{Flight, Payload, Recording},
+    env::recording::Recording,
     history::{Event, EventType, Function, Operation, Value},
     linear,
     record::Exchange,
@@ -57,30 +57,23 @@ fn named(value: &str) -> String {
     }
 }
 
-/// All messages between nodes: a run has datagrams or streams.
+/// All messages between nodes.
 pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
     let mut message = |at: u64, (from, to), arrives: Option<u64>, fate: &str, (kind, shard, text): Described| {
         let (fate, kind, text) = (words.of(fate), words.of(kind), words.of(cut(text)));
         Message(at / 1000, from, to, arrives.map(|at| at / 1000), fate, kind, shard, text)
     };
     let mut messages = Vec::new();
-    for Flight { at, from, to, arrives, fate, payload } in &recording.flights {
-        let described = match payload {
-            Payload::Handshake(word) => ("handshake", 0, (*word).to_owned()),
-            Payload::Envelope(bytes) => match wire::decode(bytes) {
-                Ok(envelope) => describe(&envelope),
-                Err(_) => ("unreadable", 0, format!("{} bytes", bytes.len())),
-            },
-        };
-        messages.push(message(*at, (*from, *to), *arrives, fate, described));
-    }
     for Framed { at, direction, arrives, frame } in frames(&recording.pieces) {
-        let described = match frame {
-            Frame::Hello(_) => ("handshake", 0, "hello".to_owned()),
-            Frame::Refusal(why) => ("handshake", 0, format!("refusal: {why}")),
-            Frame::Envelope(envelope) => describe(&envelope),
+        let (described, fate) = match frame {
+            Frame::Hello(_) => (("handshake", 0, "hello".to_owned()), None),
+            Frame::Refusal(why) => (("handshake", 0, format!("refusal: {why}")), None),
+            Frame::Envelope(envelope) => {
+                (describe(&envelope), recording.fates.get(&(envelope.from, envelope.from_incarnation, envelope.seq)))
+            }
         };
-        let fate = if arrives.is_some() { "arrives" } else { "does not arrive" };
+        let fate = fate.copied().unwrap_or(if arrives.is_some() { "arrives" } else { "does not arrive" });
+        let arrives = arrives.filter(|_| !matches!(fate, "cut" | "lost" | "held back"));
         messages.push(message(at, direction, arrives, fate, described));
     }
     messages

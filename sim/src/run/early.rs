@@ -4,19 +4,16 @@
 //! Invariant: up to the violation the run is what it would be otherwise. So a look at the history takes place where a
 //! client writes into it, takes no simulated time and wakes no task.
 
-use std::{collections::BTreeSet, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 
 use super::drive::End;
 use crate::{
-    check::model::FastClocks,
-    check::{Finding, Invariant, ledger::Ledger, linear},
+    check::{Finding, Invariant, ledger::Ledger, linear, model::FastClocks},
+    client::fast_clocks,
     history::Event,
-    knobs::Workload,
     plan::Plan,
-    record::Share,
-    workload::fast_clocks,
     world::World,
 };
 
@@ -25,15 +22,14 @@ const FIRST_LOOK: Duration = Duration::from_secs(6);
 
 /// Judges a history that grows.
 struct Looks {
-    workloads: BTreeSet<Workload>,
     ledger: Ledger,
     clocks: FastClocks,
     next: Duration,
 }
 
 impl Looks {
-    fn new(workloads: BTreeSet<Workload>, ledger: Ledger, clocks: FastClocks) -> Self {
-        Looks { workloads, ledger, clocks, next: FIRST_LOOK }
+    fn new(ledger: Ledger, clocks: FastClocks) -> Self {
+        Looks { ledger, clocks, next: FIRST_LOOK }
     }
 
     /// The fault in `history`, if it is time for a look and there is one.
@@ -46,27 +42,21 @@ impl Looks {
         if let linear::Judgement::Violated(finding) = linear::check(history) {
             return Some((Invariant::Linearizable, finding));
         }
-        if let Some((_, finding)) = self.ledger.judge(&self.clocks, &mut Share::default()) {
-            return Some((Invariant::Transactions, finding));
-        }
-        self.workloads.iter().find_map(|workload| {
-            let wrong = workload.check(history, None).expect("a recorded history is well-formed");
-            Some((workload.invariant(), wrong.into_iter().next()?))
-        })
+        self.ledger.judge(&self.clocks).map(|(_, finding)| (Invariant::Transactions, finding))
     }
 }
 
 /// Takes `course` until it ends, or until something is violated.
 pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = End>) -> End {
     let record = world.record();
-    let mut looks = Looks::new(world.knobs().workloads.clone(), record.ledger.clone(), fast_clocks(plan));
+    let mut looks = Looks::new(record.ledger.clone(), fast_clocks(plan));
     record.judge_as_it_grows(Box::new(move |history| looks.look(history)));
     let violated = record.observer.first_violation();
     match select(pin!(course), violated).await {
         Either::Left((end, _)) => end,
         Either::Right(_) => {
             world.abandon().await;
-            End { simulated: world.now(), reads_from: None }
+            End { simulated: world.now() }
         }
     }
 }

@@ -24,7 +24,7 @@ pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liven
 pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
     let (from, patience) = (cluster.now(), Liveness::patience(cluster.knobs()));
     let (number, nodes) = (cluster.knobs().prober(), liveness.healthy(cluster.knobs()));
-    let asking = cluster.spawn(number, workload::serve_all(cluster.clone(), number, nodes, from + patience));
+    let asking = cluster.spawn(number, workload::keys::serve_all(cluster.clone(), number, nodes, from + patience));
     match asking.await.unwrap_or_else(Err) {
         Ok(()) => {
             let took = (cluster.now() - from).as_millis() as u64;

@@ -5,23 +5,13 @@
 //! - a run ends with a report whatever happens in it, a panic of a node and an endless loop included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
-mod annex;
-mod borders;
 mod course;
-mod diagnosis;
 mod drive;
 mod early;
-mod healing;
-mod held_upgrade;
-mod last_faults;
-mod lasting;
 mod liveness;
-mod migration;
 mod report;
-mod restore;
 mod results;
-mod undo;
-mod verification;
+mod settle;
 mod watchdog;
 
 use std::{
@@ -38,24 +28,29 @@ use matrixkv::{
 };
 use matrixkv_story::panic;
 
+use self::watchdog::Watchdog;
+use crate::{
+    check::{
+        Invariant, Violation, linear,
+        reads::{Read, Write},
+        serving,
+    },
+    client::fast_clocks,
+    env::{Recording, Trace},
+    fault::witness_keys,
+    history::{Event, Function, Outcome, Value, operations},
+    knobs::Knobs,
+    linear::write_events,
+    plan::{Plan, Profile},
+    record::{Exchange, Record},
+    world::World,
+};
+
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub(crate) use drive::{End, start_nodes};
 pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict, simulator};
 pub use results::{RunResult, json_lines, junit};
-
-use self::watchdog::Watchdog;
-use crate::{
-    check::{Invariant, Violation, durable, linear, serving},
-    env::{Recording, Trace},
-    history::Event,
-    knobs::Knobs,
-    linear::write_events,
-    plan::{Plan, Profile},
-    record::{Exchange, Excuse, Record, Share},
-    workload::fast_clocks,
-    world::World,
-};
 
 /// Simulated seconds of a run by default.
 pub const LENGTH: Duration = Duration::from_secs(60);
@@ -112,8 +107,7 @@ impl Options {
 
     /// The same, with the faults of `profile`.
     pub fn of_profile(seed: u64, length: Duration, profile: &Profile) -> Self {
-        let knobs = profile.knobs(seed);
-        let plan = Plan::draw(&knobs, length, profile);
+        let (knobs, plan) = crate::seed::draw(seed, length, profile);
         Self::of_plan(knobs, plan)
     }
 
@@ -179,29 +173,30 @@ fn run_here(options: Options, course: Option<Course>, trace: Trace, watchdog: &W
     let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, course, &record, &trace)));
     let end = match outcome {
         Ok((end, contained)) => {
-            let (excused, unplanned): (Vec<_>, Vec<_>) =
-                contained.into_iter().partition(|message| record.observer.is_panic_of_damage(message));
-            record.excuse(Excuse::DamagedReplica, !excused.is_empty());
-            unplanned.into_iter().for_each(|message| record.violation(Invariant::Panic, end.simulated, message));
+            for message in contained.into_iter().filter(|message| !record.observer.is_panic_of_damage(message)) {
+                record.violation(Invariant::Panic, end.simulated, message);
+            }
             end
         }
         Err(message) => {
             let at = record.observer.last_seen();
             record.violation(Invariant::Panic, at, message);
-            End { simulated: at, reads_from: None }
+            End { simulated: at }
         }
     };
     record.count_probes(probe::take());
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.is_violated();
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };
+    if !is_cut_short {
+        compare_with_model(&record, &history);
+    }
     write_files(&options, &history, &trace);
     let (violations, story) = record.observer.finish();
-    let recorded = trace.take_recording().map(|recording| Recorded {
-        recording,
-        faults: record.observer.faults(),
-        history,
-        ..Recorded::default()
+    let recorded = trace.take_recording().map(|mut recording| {
+        // A page has lanes for the nodes of the cluster only.
+        recording.keep_nodes(options.knobs.nodes);
+        Recorded { recording, faults: record.observer.faults(), history, ..Recorded::default() }
     });
     let reached = record.observer.take_reached();
     record.observer.release();
@@ -243,10 +238,9 @@ fn simulate(options: &Options, other: Option<Course>, record: &Record, trace: &T
     end
 }
 
-/// The checks that need the complete history: L, D, those of the workloads, and the progress that the plan demands.
+/// The checks that need the complete history: L, T, and the progress that the plan demands.
 pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], end: End) -> Option<String> {
     let at = end.simulated;
-    // Before what only the reads at the end can show: a run that breaks both is shrunk by the one that shows early.
     let undecided = match linear::check(history) {
         linear::Judgement::Linearizable => None,
         linear::Judgement::Violated(finding) => {
@@ -255,23 +249,36 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
         }
         linear::Judgement::Undecided(message) => Some(message),
     };
-    if let Some(from) = end.reads_from {
-        let lost = durable::check(history, from.as_nanos() as u64).expect("a recorded history is well-formed");
-        lost.into_iter().for_each(|finding| record.observer.finding(Invariant::Durable, at, finding));
-    }
-    for workload in &knobs.workloads {
-        let wrong = workload.check(history, end.reads_from).expect("a recorded history is well-formed");
-        wrong.into_iter().for_each(|finding| record.observer.finding(workload.invariant(), at, finding));
-    }
-    let mut twins = Share::default();
-    if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan), &mut twins) {
+    if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan)) {
         record.observer.finding(Invariant::Transactions, seen, finding);
     }
-    record.count_excuse(Excuse::MissingTwin, twins);
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
     let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
     missing.into_iter().for_each(|finding| record.observer.finding(Invariant::Converged, at, finding));
     undecided
+}
+
+/// The judge of safety: the operations of the history, and those that workloads have noted, against the committed
+/// changes.
+fn compare_with_model(record: &Record, history: &[Event]) {
+    for operation in operations(history).expect("a recorded history is well-formed") {
+        let (key, asked) = (operation.key.as_bytes(), Duration::from_nanos(operation.invoke_time));
+        let ended = operation.return_time.map_or(asked, Duration::from_nanos);
+        match (operation.f, &operation.value) {
+            (Function::Get, Value::Text(found)) if operation.outcome == Outcome::Done => {
+                let what = format!("the read of client {}", operation.process);
+                record.observer.note_read(Read::of_key(what, asked..=ended, key, found.as_deref().map(str::as_bytes)));
+            }
+            // Each value but the empty one has one write.
+            (Function::Set, Value::Text(Some(value))) | (Function::Cas, Value::Pair([_, Some(value)]))
+                if !value.is_empty() =>
+            {
+                record.observer.note_write(Write::new(key, value.as_bytes(), operation.outcome, ended));
+            }
+            _ => {}
+        }
+    }
+    record.observer.judge_requests(&witness_keys());
 }
 
 /// If a file cannot be written, that is reported but fails nothing: the verdict is about the seed.

@@ -12,12 +12,14 @@ use matrixkv::planted::Bug;
 
 use super::Recorded;
 use crate::{
-    check::{Invariant, Line, Reached, Story, Violation, converge},
+    check::{Invariant, Line, Reached, Story, Violation},
     fault::Fault,
     knobs::Knobs,
-    plan::{Plan, Profile, file::PlanFile},
+    plan::{Plan, Profile},
+    plan_file::PlanFile,
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
+    seed,
 };
 
 /// Kinds of faults in a line of a brief report.
@@ -124,17 +126,20 @@ impl Report {
 
     /// The arguments with which one of our profiles draws just this run from its seed.
     fn seed_arguments(&self) -> Option<String> {
-        let (seed, length, is_real) = (self.knobs.seed, self.plan.end_at, self.trace_hash.is_none());
-        if length.subsec_nanos() != 0 {
-            return None;
-        }
-        let draws = |name: &&str| {
+        let (seed, is_real) = (self.knobs.seed, self.trace_hash.is_none());
+        let draws = |(name, length): &(&str, Duration)| {
             let profile: Profile = name.parse().expect("the built-in profiles are valid");
-            let knobs = if is_real { Knobs::draw_real(seed) } else { profile.knobs(seed) };
-            knobs == self.knobs && Plan::draw(&knobs, length, &profile) == self.plan
+            let (knobs, plan) = match is_real {
+                true => (Knobs::draw_real(seed), Plan::draw(&self.knobs, *length, &profile)),
+                false => seed::draw(seed, *length, &profile),
+            };
+            knobs == self.knobs && plan == self.plan
         };
         let usual = if is_real { "chaos" } else { "all" };
-        let name = Profile::names().find(draws)?;
+        // A seed may take a part of the length that it is given.
+        let lengths = seed::DIVISORS.map(|divisor| self.plan.end_at * divisor);
+        let runs = Profile::names().flat_map(|name| lengths.map(|length| (name, length)));
+        let (name, length) = runs.filter(|(_, length)| length.subsec_nanos() == 0).find(draws)?;
         let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
         Some(format!("--seed {seed} --seconds {}{profile}", length.as_secs()))
     }
@@ -243,9 +248,6 @@ impl fmt::Display for Report {
             return write!(f, "plan:\n{}\ncounters:\n{}again: {command}", self.plan, self.counters);
         }
         writeln!(f, "knobs:\n{}\nplan:\n{}", self.knobs, self.plan)?;
-        let bound = converge::bound(&self.knobs, self.plan.longest_down());
-        let latest = (self.plan.heal_at + bound).as_secs_f64();
-        writeln!(f, "  {latest:>9.3} s  all shards must be fully replicated again")?;
         write!(f, "counters:\n{}", self.counters)?;
         self.write_again(f)
     }

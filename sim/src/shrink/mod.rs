@@ -12,16 +12,10 @@ mod judge;
 mod passes;
 pub(crate) mod subsets;
 
+use judge::Judge;
 use matrixkv::planted::Bug;
 
-use crate::{
-    check::Invariant,
-    knobs::Knobs,
-    plan::{Plan, file::PlanFile},
-    run::Report,
-};
-
-use judge::Judge;
+use crate::{check::Invariant, knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Report};
 
 /// How hard to try.
 #[derive(Clone, Copy, Debug)]

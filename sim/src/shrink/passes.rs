@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Case, Failing, judge::Judge, subsets::minimise};
 use crate::{
     fault::{Fault, Isolate, Kill, PowerLossAll},
-    knobs::Workload,
-    knobs::{KeyShape, Knobs, Links, PROPHET_NODES, Transport},
+    knobs::{KeyShape, Knobs, Links, PROPHET_NODES},
     plan::{Liveness, Plan},
     script::{Act, Asked, Script},
     target::Target,
@@ -149,46 +148,31 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 /// Unusual knobs, which may have nothing to do with the failure.
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
-    let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 36] = [
+    let changes: [&dyn Fn(&mut Knobs); 17] = [
+        &|knobs| knobs.of_workloads.clear(),
         &|knobs| knobs.thresholds.clear(),
-        &|knobs| knobs.bulk_keys = 0,
         &|knobs| knobs.cpu_slowdown = 0,
         &|knobs| knobs.interleaves = false,
         &|knobs| knobs.zone_distance = Duration::ZERO,
-        &|knobs| knobs.changes_users = false,
-        &|knobs| knobs.is_inspected = false,
         &|knobs| knobs.workloads.clear(),
-        &without(Workload::Set),
-        &without(Workload::Monotonic),
-        &without(Workload::Churn),
-        &without(Workload::Counter),
-        &without(Workload::Leases),
-        &without(Workload::Commands),
-        &without(Workload::Transactions),
-        &without(Workload::Tide),
-        &|knobs| knobs.watches = 0,
         &|knobs| knobs.history_bytes = None,
-        &|knobs| knobs.deletes_ranges = false,
         &|knobs| knobs.split_load = 0,
         &|knobs| knobs.merge_after = Duration::ZERO,
-        &|knobs| knobs.bursts = false,
-        &|knobs| knobs.ages = false,
-        &|knobs| knobs.backs_up = false,
-        &|knobs| knobs.increments = 0,
         &|knobs| knobs.has_peers = false,
         &|knobs| knobs.holds_upgrade = false,
-        &|knobs| knobs.migrates = false,
-        &|knobs| knobs.exports = false,
         &|knobs| knobs.large_value_bytes = 0,
-        &|knobs| knobs.transport = Transport::Datagrams,
         &|knobs| knobs.links = good,
         &|knobs| knobs.key_shape = KeyShape::Short,
         &|knobs| knobs.shards = 1,
         &|knobs| knobs.shard_capacity = 64 << 20,
         &|knobs| knobs.starts.fill(Duration::ZERO),
     ];
-    for change in changes {
+    let Knobs { workloads, of_workloads, .. } = best.case.knobs.clone();
+    let groups = workloads.into_iter().map(|group| move |knobs: &mut Knobs| _ = knobs.workloads.remove(&group));
+    let keys = of_workloads.into_iter().map(|(key, _)| move |knobs: &mut Knobs| _ = knobs.of_workloads.remove(&key));
+    let (groups, keys): (Vec<_>, Vec<_>) = (groups.collect(), keys.collect());
+    let changes = changes.into_iter().chain(groups.iter().map(|change| change as _));
+    for change in changes.chain(keys.iter().map(|change| change as _)) {
         let mut case = best.case.clone();
         change(&mut case.knobs);
         if case.knobs != best.case.knobs {
@@ -249,7 +233,7 @@ mod tests {
             .with(lasts * 2, PowerLossAll { down: vec![lasts; 5] })
             .with(lasts * 3, Pause { node: Target::Node(3), lasts });
         let fewer = with_nodes(&Case { knobs, plan }, 4);
-        assert_eq!(crate::plan::file::check(&fewer.knobs, &fewer.plan), Ok(()));
+        assert_eq!(crate::plan_file::check(&fewer.knobs, &fewer.plan), Ok(()));
         assert_eq!(fewer.plan.faults.len(), 2);
     }
 }

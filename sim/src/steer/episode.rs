@@ -127,8 +127,6 @@ pub fn knobs(seed: u64) -> Knobs {
         key_shape: KeyShape::Short,
         value_bytes_max: 24,
         large_value_bytes: 0,
-        changes_users: false,
-        is_inspected: false,
         ..drawn
     }
 }

@@ -147,7 +147,7 @@ impl fmt::Display for Source {
 mod tests {
     use super::*;
     use crate::{
-        plan::file::{PlanFile, check},
+        plan_file::{PlanFile, check},
         run::LENGTH,
     };
 

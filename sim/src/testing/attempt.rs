@@ -42,7 +42,7 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
             if let Err(why) = drive(shared, program, &plan, time_limit).await {
                 world.record().violation(Invariant::Program, world.now(), why);
             }
-            let end = End { simulated: world.now(), reads_from: None };
+            let end = End { simulated: world.now() };
             *machines.lock().expect("no holder panics") = world.end_machines();
             world.abandon().await;
             end
@@ -53,10 +53,6 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
     report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
     report.violations.iter_mut().for_each(explain);
     if let Some(recorded) = &mut report.recorded {
-        // A page has bands for nodes only.
-        let nodes = case.knobs.nodes;
-        recorded.recording.states.retain(|(_, node, _)| *node < nodes);
-        recorded.recording.cuts.retain(|(_, (from, to), _)| *from.max(to) < nodes);
         // A run that loops may hold the lock for ever.
         recorded.exchanges = exchanges.try_lock().map(|mut own| std::mem::take(&mut own.kept)).unwrap_or_default();
         recorded.machines = std::mem::take(&mut *machines.lock().expect("no holder panics"));

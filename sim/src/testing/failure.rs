@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     history::Outcome,
-    plan::file::PlanFile,
+    plan_file::PlanFile,
     replay,
     run::{Recorded, Report},
     show::shell_word,

@@ -31,18 +31,17 @@ use self::{
     failure::{PLAN_VARIABLE, SEED_VARIABLE},
     search::Search,
 };
+use crate::{
+    knobs::Knobs,
+    plan::{Plan, Profile},
+    plan_file::{LENGTH_MAX, PlanFile},
+    shrink::Case,
+};
+
 pub use self::{
     env::{TestEnv, TestListener, TestStream},
     failure::TestFailure,
     sim::{Machine, Sim},
-};
-use crate::{
-    knobs::Knobs,
-    plan::{
-        Plan, Profile,
-        file::{LENGTH_MAX, PlanFile},
-    },
-    shrink::Case,
 };
 
 /// A test: its seeds, and where their faults come from.

@@ -8,11 +8,11 @@
 //!   world knows (it was asked to, its disk failed, its folder was lost). Otherwise that is a violation;
 //! - a fault on a node that is away has no effect.
 
+pub(crate) mod annex;
 mod counters;
 mod machines;
 mod places;
 mod processes;
-mod steady;
 mod tap;
 mod truth;
 
@@ -37,14 +37,15 @@ use matrixkv::{
 use tokio::sync::Notify;
 
 use self::machines::Machines;
-pub use self::{machines::ClientLinks, places::Advertised, truth::Truth};
 use crate::{
     check::Invariant,
-    env::{Clock, Cpu, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
+    env::{Clock, Cpu, Net, SimDisk, SimEnv, SimEnvSetup, Trace},
     knobs::{HTTP_PORT, Knobs, Links, READERS, Transport},
-    record::{Excuse, Record},
+    record::Record,
     target::Target,
 };
+
+pub use self::{machines::ClientLinks, places::Advertised, truth::Truth};
 
 /// Client `n` is the node `FIRST_CLIENT + n` of the network and of the trace.
 pub const FIRST_CLIENT: usize = 100;
@@ -137,6 +138,9 @@ impl World {
     pub fn new(knobs: Knobs, trace: Trace, record: Record) -> Self {
         let net = Net::new(knobs.seed, trace.clone());
         net.set_default_policy(knobs.links.policy());
+        if knobs.transport == Transport::Datagrams {
+            net.harm_envelopes();
+        }
         for (a, b) in knobs.distant_pairs() {
             net.set_distance(a, b, knobs.zone_distance);
         }
@@ -235,7 +239,6 @@ impl World {
 
     /// Breaks all connections between nodes; they are made anew at once.
     pub fn break_connections(&self) {
-        self.truth().broken_at = self.now();
         let nodes = self.0.knobs.nodes;
         let pairs = (0..nodes).flat_map(|a| (a + 1..nodes).map(move |b| (a, b)));
         pairs.for_each(|(a, b)| self.0.net.reset(a, b));
@@ -244,16 +247,6 @@ impl World {
     /// From now on the links lose nothing.
     pub fn end_losses(&self) {
         self.0.net.set_default_policy(Links { loss: 0.0, ..self.0.knobs.links }.policy());
-    }
-
-    /// The cluster is fully replicated: from now on the links lose nothing, and every request must be done. Where a
-    /// node takes few requests at a time on purpose, it refuses the others however calm it is.
-    pub fn calm_down(&self) {
-        self.end_losses();
-        self.truth().calm_since = Some(self.now());
-        if !self.0.knobs.is_overloaded_on_purpose() {
-            self.0.record.observer.set_calm(Some(self.now()));
-        }
     }
 
     /// Wakes all clients that pause between requests.
@@ -293,11 +286,11 @@ impl World {
     }
 
     /// Whether a lost folder has left a gap: a node that stays out, or a replica that is not replaced. A check that
-    /// needs a whole cluster is excused then.
+    /// needs a whole cluster is left out then.
     pub fn is_incomplete(&self) -> bool {
         let has_gap =
             || self.nodes_in(State::Up).len() < self.0.knobs.nodes || self.0.record.observer.misses_a_replica();
-        self.0.record.excuse(Excuse::LostFolder, self.lost_a_folder() && has_gap())
+        self.lost_a_folder() && has_gap()
     }
 
     /// Whether a merge waits for a member whose folder is lost, and that no other one has replaced.
@@ -344,6 +337,12 @@ impl World {
         self.env(FIRST_CLIENT + self.0.knobs.clients + READERS)
     }
 
+    /// An empty disk, and the trace of the run, for a machine that is no node of the cluster.
+    pub fn spare_disk(&self, node: usize) -> (SimDisk, Trace) {
+        assert!(node >= self.0.knobs.nodes, "node{node} has a disk");
+        (new_disk(&self.0.knobs, node, &self.0.trace), self.0.trace.clone())
+    }
+
     /// The number of the incarnation that `node` has, or had last.
     pub fn incarnation(&self, node: usize) -> u64 {
         self.nodes()[node].incarnation
@@ -360,16 +359,12 @@ impl World {
             net: self.0.net.clone(),
             trace: self.0.trace.clone(),
             facts: Arc::new(move |fact: &Fact| world.hear(node, fact)),
-            kind: match self.0.knobs.transport {
-                Transport::Datagrams => NetworkKind::Datagrams,
-                Transport::Streams => NetworkKind::Streams,
-            },
         };
         if node >= FIRST_CLIENT {
             return SimEnv::new(setup);
         }
         let world = self.clone();
-        SimEnv::of_server(setup, self.cpu(node), Some(Arc::new(move |body| world.tap(node, body))))
+        SimEnv::of_server(setup, self.cpu(node), Some(Arc::new(move |_, body| world.tap(node, body))))
     }
 
     fn hear(&self, node: usize, fact: &Fact) {

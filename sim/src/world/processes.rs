@@ -47,6 +47,12 @@ impl World {
         slot.spoiled
     }
 
+    /// The same for a node that runs, and may have these bytes in its cache.
+    pub fn spoil_running(&self, node: usize, file: &str, bytes: Range<u64>) {
+        let slot = &mut self.nodes()[node];
+        slot.spoiled |= slot.disk.flip_bit(file, Some(bytes));
+    }
+
     /// Changes a bit among these `bytes` of the long values of `node`. The node loses nothing by that, and may run.
     pub fn rot(&self, node: usize, bytes: Range<u64>) {
         self.truth().has_rot |= self.disk(node).flip_bit(VALUES, Some(bytes));

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
 use matrixkv::types::Fact;
 
-use super::{World, steady::Served, tap::Tapped};
+use super::{World, tap::Tapped};
 use crate::{
     check::{Invariant, beginning::Beginning, progress::Progress, rivals::Rivals, settings::Settings},
     knobs::{Knobs, Place},
@@ -38,14 +38,11 @@ pub struct Truth {
     /// The splits, snapshots and recoveries that gave replicas their rows in a run with a disaster, with time and node.
     pub row_sources: Vec<(Duration, usize, Fact)>,
     /// Since when the cluster is fully replicated and without faults, if it is.
-    pub calm_since: Option<Duration>,
+    pub settled_since: Option<Duration>,
     /// Until when clients begin no request.
     pub clients_wait_until: Duration,
     /// The raft messages of all nodes.
     pub(crate) tapped: Tapped,
-    pub(super) served: Served,
-    /// When the simulator has last broken all connections between nodes.
-    pub(super) broken_at: Duration,
 }
 
 impl Truth {
@@ -61,11 +58,9 @@ impl Truth {
             procedure: None,
             has_disaster: false,
             row_sources: Vec::new(),
-            calm_since: None,
+            settled_since: None,
             clients_wait_until: Duration::ZERO,
             tapped: Tapped::new(knobs.seed),
-            served: Served::new(),
-            broken_at: Duration::ZERO,
         }
     }
 
@@ -74,9 +69,9 @@ impl Truth {
         if self.rivals.is_current_since(began) { began } else { Duration::ZERO }
     }
 
-    /// Whether the cluster has been calm since `at`.
-    pub fn is_calm_since(&self, at: Duration) -> bool {
-        self.calm_since.is_some_and(|since| since <= at)
+    /// Whether the cluster has been fully replicated and without faults since `at`.
+    pub fn is_settled_since(&self, at: Duration) -> bool {
+        self.settled_since.is_some_and(|since| since <= at)
     }
 }
 

@@ -52,9 +52,6 @@ const ANY: &[Invariant] = &[
     Linearizable,
     Durable,
     Keys,
-    Set,
-    Order,
-    Comeback,
     Election,
     LogMatching,
     Applied,
@@ -70,6 +67,8 @@ const ANY: &[Invariant] = &[
     Answer,
     Transactions,
     Watch,
+    Backup,
+    Recovery,
 ];
 
 /// The cluster does not cope with a fault that lasts.
@@ -85,10 +84,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
     use Finder::*;
     match bug {
         Bug::PretendSync => (&[Durable], &[Test("causes.rs")]),
-        Bug::AcknowledgeBeforeCommit => (
-            &[Linearizable, Durable],
-            &[Scenario("crashes::leader_killed_with_proposals_in_flight"), Test("workloads.rs")],
-        ),
+        Bug::AcknowledgeBeforeCommit => {
+            (&[Linearizable, Durable], &[Scenario("crashes::leader_killed_with_proposals_in_flight")])
+        }
         Bug::ReadWithoutQuorum => {
             (&[Linearizable], &[Scenario("crashes::leader_cut_off_with_clients_on_its_side"), Explorer])
         }
@@ -124,9 +122,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ReadDuringInstall => (&[Linearizable, Durable], &[Story("no_read_sees_a_half_installed_snapshot")]),
         Bug::ReuseReadContext => (&[Linearizable, Durable], &[Story("a_duplicate_read_index_confirms_no_later_read")]),
         Bug::ApplyTwice => (&[Applied, Linearizable], &[Scenario("machines::crashes_between_data_and_applied_index")]),
-        Bug::RetryUnknown => {
-            (&[Linearizable], &[Scenario("links::writes_that_time_out_commit_late"), Test("workloads.rs")])
-        }
+        Bug::RetryUnknown => (&[Linearizable], &[Scenario("links::writes_that_time_out_commit_late")]),
         Bug::KeepWrongPeer => (&[Converged], &[Scenario("connections::names_lead_to_the_wrong_nodes")]),
         Bug::WaitForSlowName => (&[Converged], &[Scenario("connections::the_first_name_server_is_dead")]),
         Bug::NeverForward => (&[Converged], &[Scenario("connections::one_link_is_cut")]),
@@ -396,6 +392,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::WitnessApplies => (ANY, &[Story("a_witness_applies_nothing_that_was_committed_before")]),
         Bug::MissCopyInLog => (ANY, &[Story("a_value_is_found_in_entries_that_are_not_applied")]),
         Bug::SnapshotTakesLastSpace => (ANY, &[Story("a_full_follower_keeps_its_last_space_for_an_empty_snapshot")]),
+        Bug::SnapshotLeavesOneFlush => (ANY, &[Story("a_full_follower_keeps_more_than_the_space_of_a_flush")]),
         Bug::OverrateFlush => (
             ANY,
             &[
@@ -419,6 +416,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::RemoveMemberEarly => (ANY, &[Plan("member-removed-before-the-first-write.toml")]),
         Bug::ProposeCommandTwice => (ANY, &[Plan("doubled-command.toml")]),
         Bug::RepeatUnknownCommand => (ANY, &[Plan("drain-that-came-back.toml")]),
+        Bug::RefillNeedsStore => (ANY, &[Scenario("damage::a_node_whose_store_cannot_open_is_refilled")]),
+        Bug::KeepLoneRoute => (ANY, &[Plan("first-node-dies-with-the-only-known-replica.toml")]),
+        Bug::ForgetListingLeader => (ANY, &[Seeds]),
         Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
 
         // Their author had not read the simulator.

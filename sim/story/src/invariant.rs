@@ -9,11 +9,11 @@ pub enum Invariant {
     Linearizable,
     /// D: what was acknowledged is there after everything is healed.
     Durable,
-    /// S: what was added to the set is there through every node, and nothing else.
+    /// S, O and C are parts of L. No check reports them, and the plans of older releases may name them.
     Set,
-    /// O: numbers that ascend are seen to ascend.
+    /// See [`Self::Set`].
     Order,
-    /// C: what was deleted or replaced does not come back.
+    /// See [`Self::Set`].
     Comeback,
     /// E: at most one leader a term in each group, and no replica goes back on its term or its vote.
     Election,
@@ -25,7 +25,7 @@ pub enum Invariant {
     Repeatable,
     /// R: the key space is covered once, and no replica that was destroyed comes back; nor is there a second cluster.
     Ranges,
-    /// V: after healing the cluster is fully replicated within a bound.
+    /// V: after healing the cluster settles, and in a trial it keeps its bounds.
     Converged,
     /// No code of a node panics.
     Panic,

@@ -5,6 +5,7 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::Plan,
     target::Target,
+    workload::Backups,
 };
 
 use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
@@ -12,7 +13,8 @@ use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
 /// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
 #[test]
 pub fn a_restored_cluster_equals_its_backup() {
-    let knobs = Knobs { backs_up: true, has_users: true, shard_capacity: 1024, ..patient(splitting(3)) };
+    let knobs = Knobs { has_users: true, shard_capacity: 1024, ..patient(splitting(3)) }
+        .with(Backups { backs_up: true, increments: 0 });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };
     let mut plan = Plan::empty(secs(24)).with(secs(4), setting);
@@ -27,7 +29,7 @@ pub fn a_restored_cluster_equals_its_backup() {
 /// Aims at `backup`: two increments follow while shards split and a leader dies, and the last one is restored.
 #[test]
 pub fn a_chain_of_increments_restores_exactly() {
-    let knobs = Knobs { backs_up: true, increments: 2, shard_capacity: 1024, ..patient(splitting(4)) };
+    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) }.with(Backups { backs_up: true, increments: 2 });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let report =
         must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));

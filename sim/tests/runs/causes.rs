@@ -4,7 +4,7 @@
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     check::Invariant,
-    knobs::Knobs,
+    knobs::{Knobs, Mix},
     plan::Plan,
     run::{Options, Report, Until, run},
 };
@@ -46,6 +46,8 @@ fn replicas_that_differ_are_explained_by_the_key_the_odd_replica_and_its_flushes
     let knobs = Knobs { journal_bytes_max: 8 << 10, keys: 50, skew: 1, value_bytes_max: 20, ..busy(1) };
     // Without splits and moves no replica is destroyed, whose rows the bug could bring back first.
     let knobs = Knobs { shard_capacity: 64 << 20, replicas: knobs.nodes, ..knobs };
+    // Without reads no client sees the key before a replica does.
+    let knobs = Knobs { mix: Mix::Writes, ..knobs };
     let report = fails(Bug::FlushNoRemovals, knobs, Invariant::Applied, "is the odd replica");
     let message = &report.violations[0].message;
     assert!(message.contains(", key \"") && message.ends_with("has left no row"), "{report}");

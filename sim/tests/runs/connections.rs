@@ -3,11 +3,10 @@
 
 use crate::support::{at_least, everywhere, millis, must_hold, secs};
 use matrixkv_sim::{
-    fault::{BadNames, CutLink, Fault, NamesDo, WrongAddress},
+    fault::{BadNames, CutLink, Fault, NamesDo},
     knobs::{Knobs, Links, Transport},
     plan::Plan,
     target::Target,
-    world::Advertised,
 };
 
 /// Three nodes, each with a replica of each shard, and few requests.
@@ -46,18 +45,4 @@ pub fn one_link_is_cut() {
     let knobs = small(73, Transport::Datagrams);
     let knobs = Knobs { links: Links { duplicate: 0.3, ..knobs.links }, ..knobs };
     heals(knobs, CutLink { node: Target::ProphetLeader, other: 1, lasts: secs(3) });
-}
-
-#[test]
-#[ignore = "long: run by `just soak`"]
-fn each_fault_of_connections_heals_in_both_networks() {
-    for (seed, transport) in [(74, Transport::Streams), (75, Transport::Datagrams)] {
-        for kind in [NamesDo::Lag, NamesDo::Fail, NamesDo::Slow] {
-            heals(small(seed, transport), names(kind));
-        }
-        for address in [Advertised::Raft, Advertised::Client] {
-            heals(small(seed, transport), WrongAddress { node: Target::Node(1), address, lasts: secs(3) });
-        }
-        heals(small(seed, transport), CutLink { node: Target::Leader(1), other: 2, lasts: secs(3) });
-    }
 }

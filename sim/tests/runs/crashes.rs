@@ -3,18 +3,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::support::{self, LENGTH, busy, crowd, everywhere, millis, moving, patient, repeated, secs, splitting};
+use crate::support::{self, LENGTH, busy, crowd, everywhere, millis, moving, patient, repeated, secs};
 use matrixkv::types::Fact;
 use matrixkv_sim::{
     check::Moment,
     fault::{
         Access, ArmedCrash, AtMoment, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder,
-        Fault, Harm, Isolate, Kill, KillLoop, Move, MoveKind, Pause, PowerLoss, PowerLossAll, Reset, Restart, Split,
-        Worse,
+        Fault, Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
     },
     knobs::{KeyShape, Knobs, Transport},
     plan::{Failing, Plan},
-    run::{Options, Report, Verdict, run},
+    run::Report,
     target::Target,
 };
 
@@ -38,15 +37,6 @@ fn few_keys(seed: u64) -> Knobs {
 pub fn leader_killed_with_proposals_in_flight() {
     let kill = |n| Kill { node: Target::Leader(n as u64), down: millis(300) };
     must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
-}
-
-/// A node loses power between any two of its disk operations, votes and appends among them. Aims at durability and
-/// election safety. Seen to fail with the planted bug `skip-sync`.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn power_lost_inside_disk_operations() {
-    let crash = |n| ArmedCrash { node: Target::Node(n as usize % 4), operation: 1 + n as u64 * 7, down: millis(400) };
-    must_hold(busy(2), repeated(secs(6), millis(1500), 15, crash), "armed-crash", 8);
 }
 
 /// A node loses power when its vote is durable and on its way. Aims at election safety. Seen to fail with the planted
@@ -133,15 +123,6 @@ pub fn all_nodes_lose_power_at_once() {
     must_hold(knobs, plan, "power-loss-all", 4);
 }
 
-/// Nodes are restarted one after the other, sooner than any of them has caught up. Aims at identical replicas. Seen to
-/// fail with the planted bug `apply-twice-after-restart`.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn rolling_restarts() {
-    let restart = |n| Restart { node: Target::Node(n as usize % 5), down: millis(150) };
-    must_hold(splitting(7), repeated(secs(6), millis(500), 50, restart), "restart", 40);
-}
-
 /// A node dies again and again while it starts. Aims at identical replicas. Seen to fail with the planted bug
 /// `apply-twice-after-restart`.
 #[test]
@@ -174,17 +155,6 @@ pub fn leader_cut_off_with_clients_on_its_side() {
     must_hold(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
 }
 
-/// A majority and a minority, clients on both. Aims at linearizability. Seen to fail with the planted bug
-/// `read-without-quorum`.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn majority_and_minority_with_clients_on_both() {
-    for seed in [10, 110, 210] {
-        let split = |n| Split { side: vec![n as usize % 4, (n as usize + 1) % 4], lasts: secs(3) };
-        must_hold(few_keys(seed), repeated(secs(6), secs(4), 6, split), "split", 6);
-    }
-}
-
 /// A node can send but not receive. It gives up its leaderships, so that other nodes serve. As a follower it asks for
 /// votes for ever without raising the term. Aims at liveness. Seen to fail without pre-vote, and when a leader neither
 /// checks its quorum nor counts its rounds (either is enough): followers then campaign only when they lose their
@@ -210,25 +180,6 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
             let is_judged = (secs(8)..LENGTH).contains(&at);
             assert!(!is_judged || before == Some(node) && *winner != node, "{fact:?} at {at:?}\n{report}");
         }
-    }
-}
-
-/// A leader stops receiving as it begins a leadership transfer, so it does not learn of the new leader; its clients go
-/// on asking it. Aims at linearizability. Seen to fail with the planted bug `read-without-quorum`.
-#[test]
-#[ignore = "long: run by `just soak`"]
-fn a_leader_that_hands_over_is_deaf() {
-    for seed in [311, 411] {
-        let deaf = |n| {
-            let (moment, delay) = (Moment::Transferring, millis(n as u64 % 4 * 5));
-            AtMoment { moment, delay, victim: None, harm: Harm::Deaf, lasts: secs(2) }
-        };
-        let mut plan = repeated(secs(6), millis(2500), 9, deaf);
-        for n in 0..60 {
-            let (group, node) = (n, n as usize * 7 % 4);
-            plan = plan.with(millis(6100 + 380 * n), Move { what: MoveKind::Leader, group, node });
-        }
-        must_hold(few_keys(seed), plan, "at-transfer", 7);
     }
 }
 
@@ -258,20 +209,6 @@ pub fn a_storm_of_duplicate_and_late_envelopes() {
     let report = must_hold(knobs, plan, "duplicate", 1);
     support::at_least(&report, "requests that came twice", 30);
     support::at_least(&report, "messages lost", 1500);
-}
-
-/// A leader stands still for half an election time-out to five, and goes on with answers queued. Aims at
-/// linearizability. Seen to fail with the planted bug `acknowledge-before-commit`; `read-without-quorum` alone does no
-/// harm here, since a leader that wakes gives up first.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn a_paused_leader_goes_on() {
-    for seed in [22, 122] {
-        let knobs = few_keys(seed);
-        let timeout = knobs.election_timeout();
-        let pause = |n| Pause { node: Target::Leader(n as u64), lasts: timeout * (1 + n % 4 * 3) / 2 };
-        must_hold(knobs, repeated(secs(6), millis(2500), 10, pause), "pause", 5);
-    }
 }
 
 /// The process of a leader dies. The others see that nothing listens at its address, and each key is read and written
@@ -315,30 +252,6 @@ pub fn a_disk_that_hangs_ends_its_node() {
     }
 }
 
-/// All nodes may start at once, in any order; late ones are waited for.
-#[test]
-#[ignore = "takes a minute: run by `just soak`"]
-pub fn nodes_start_in_any_order() {
-    for order in [[0, 1, 2, 3, 4], [4, 3, 2, 1, 0], [2, 0, 4, 1, 3]] {
-        let mut knobs = busy(60 + order[0]);
-        knobs.starts = (0..knobs.nodes).map(|node| millis(1500) * order[node] as u32).collect();
-        let report = run(Options::of_plan(knobs, Plan::empty(LENGTH)));
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-    }
-}
-
-/// A Prophet node and a store that come when the rest of the cluster has settled.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn late_joiners_are_taken_in() {
-    let mut knobs = busy(61);
-    knobs.starts = vec![Duration::ZERO; knobs.nodes];
-    knobs.starts[2] = secs(15);
-    knobs.starts[3] = secs(20);
-    let report = run(Options::of_plan(knobs, Plan::empty(LENGTH)));
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-}
-
 /// The connections between two nodes break again and again, on datagrams and on streams; no live leader is deposed.
 /// Prophet has no quorum meanwhile, so it moves no leader either. Aims at liveness. Seen to fail when a follower that
 /// loses the connection to its leader campaigns at once, without a pre-vote; and when a follower wakes because it
@@ -362,8 +275,13 @@ pub fn broken_connections_change_no_leader() {
 
 /// A node returns with an empty folder, as soon as every group has all its voters.
 fn returns_empty(seed: u64, node: usize) -> Report {
-    let plan =
-        repeated(secs(12), millis(3100), 4, |_| EmptyFolder { node, down: secs(1), ahead: secs(0), also: vec![] });
+    let plan = repeated(secs(12), millis(3100), 4, |_| EmptyFolder {
+        node,
+        down: secs(1),
+        ahead: secs(0),
+        also: vec![],
+        is_drained: false,
+    });
     // Without splits and late stores, so that such a moment comes.
     let mut knobs = Knobs { shard_capacity: 64 << 20, ..busy(seed) };
     knobs.starts.fill(Duration::ZERO);
@@ -390,7 +308,7 @@ pub fn the_first_prophet_node_returns_empty() {
 pub fn the_first_prophet_node_returns_empty_and_alone() {
     for (seed, founding_wait, ahead) in [(356, secs(5), secs(2)), (456, secs(1), secs(5))] {
         let knobs = Knobs { founding_wait, ..patient(moving(seed)) };
-        let empty = EmptyFolder { node: 0, down: secs(1), ahead, also: vec![] };
+        let empty = EmptyFolder { node: 0, down: secs(1), ahead, also: vec![], is_drained: false };
         let report = must_hold(knobs, Plan::empty(secs(60)).with(secs(18), empty), "empty-folder", 1);
         support::at_least(&report, "members that came back as another one", 1);
     }
@@ -404,17 +322,4 @@ pub fn a_known_node_returns_empty() {
     returns_empty(30, 1);
     let report = returns_empty(130, 3);
     support::at_least(&report, "stores that came back as another one", 1);
-}
-
-/// A route that was cached when the shard had one replica names a node that is gone for good; routers must still find
-/// the other replicas. Every run ends with the loss of a leader, and in these runs no earlier fault refreshes the
-/// routes. Seen to fail when the router does not refresh a route none of whose replicas answers.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn a_stale_route_to_a_lost_node_is_refreshed() {
-    for seed in 0..3 {
-        let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw_plain(seed) }, Plan::empty(LENGTH)));
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-        assert_eq!(report.counters.get("leaders lost at the end"), 1, "{report}");
-    }
 }

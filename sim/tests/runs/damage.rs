@@ -2,8 +2,9 @@
 
 use matrixkv_sim::{
     fault::{BitRot, Kill, ReadErrors},
-    knobs::{KeyShape, Knobs, LastingFault, Workload},
-    plan::{Plan, file::PlanFile},
+    knobs::{Clients, KeyShape, Knobs, LastingFault},
+    plan::Plan,
+    plan_file::PlanFile,
     run::Report,
     target::Target,
 };
@@ -61,7 +62,7 @@ fn deleting_frees_the_disks_of_two_followers() {
 /// identical replicas and linearizability.
 #[test]
 pub fn bits_rot_under_transactions() {
-    let workloads = [Workload::Transactions].into();
+    let workloads = [Clients::Transactions].into();
     let knobs = Knobs { lasting_fault: None, workloads, journal_bytes_max: 8 << 10, ..Knobs::draw_lasting(3) };
     let away = |node| Kill { node: Target::Node(node), down: secs(2) };
     let plan = Plan::empty(secs(32)).with(secs(8), BitRot { lasts: secs(14) });
@@ -72,7 +73,7 @@ pub fn bits_rot_under_transactions() {
 /// The engine opens, and in most of these runs the store does not. Its node must still ask Prophet whether it can be
 /// spared. Aims at recovery.
 #[test]
-fn a_node_whose_store_cannot_open_is_refilled() {
+pub fn a_node_whose_store_cannot_open_is_refilled() {
     let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '10s', fault = 'bit-flip', part = 'log' }]\n[knobs]\n\
         nodes = 3\nshards = 1\nclients = 2";
     for seed in 1..5 {

@@ -1,12 +1,10 @@
 //! Most members of Prophet lose their disks, after the other one has been away. The administrator asks its node.
 
-use std::collections::BTreeSet;
-
 use matrixkv_sim::{
     fault::{Drain, LoseMajority, Loss, SplitAt},
     knobs::Knobs,
-    plan::{Plan, file::PlanFile},
-    run::{LENGTH, Options},
+    plan::Plan,
+    plan_file::PlanFile,
 };
 
 use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
@@ -37,19 +35,11 @@ pub fn the_last_member_has_missed_moves() {
     // their descriptors show a majority on the nodes that are left, while the shard before them keeps none.
     let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 4\nclients = 2\nkeys = 24\nthink-max = '400ms'";
     let knobs = patient(PlanFile::parse(usual).unwrap().knobs);
-    let drained = plan.clone().with(millis(8300), Drain { node: 2, lasts: secs(6) });
+    let drained = plan.with(millis(8300), Drain { node: 2, lasts: secs(6) });
     let split = |plan: Plan, key: usize| plan.with(millis(8600 + 100 * key as u64), SplitAt { key });
     let drained = (1..24).step_by(2).fold(drained, split);
     // Few seeds make such a half.
     for seed in seed - 3..=seed {
         at_least(&must_hold(Knobs { seed, ..knobs.clone() }, drained.clone()), "majorities lost: forgotten", 1);
     }
-
-    // With users, lossy links and the moves that Prophet makes by itself. About one seed in thirty leaves the absent
-    // member with routes that give a wrong preview, and 30 is one.
-    let Options { knobs, .. } = Options::of_seed(116, LENGTH);
-    let knobs = Knobs { seed: seed + 27, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
-    let knobs = Knobs { merge_after: millis(0), split_load: 0, deletes_ranges: false, watches: 0, ..knobs };
-    let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };
-    at_least(&must_hold(knobs, plan), "majorities lost: forgotten", 1);
 }

@@ -8,7 +8,8 @@ use std::{
 use matrixkv_sim::{
     foreign::TargetFile,
     linear::History,
-    plan::{Profile, file::PlanFile},
+    plan::Profile,
+    plan_file::PlanFile,
     run::{Options, Verdict, run},
 };
 

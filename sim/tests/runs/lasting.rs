@@ -5,7 +5,8 @@ use std::num::NonZeroU64;
 use matrixkv_sim::{
     invariant::Invariant,
     knobs::{Knobs, LastingFault},
-    plan::{Plan, Profile, file::PlanFile},
+    plan::{Plan, Profile},
+    plan_file::PlanFile,
     run::{Options, Report, run},
 };
 

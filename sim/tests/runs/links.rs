@@ -7,7 +7,7 @@ use crate::support::{
     LENGTH, at_least, busy, crowd, everywhere, millis, must_hold, patient, repeated, secs, splitting,
 };
 use matrixkv_sim::{
-    fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Move, MoveKind, Reset, Stranger, Swizzle, Who, Worse},
+    fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Reset, Stranger, Swizzle, Who, Worse},
     knobs::{Knobs, Transport},
     plan::Plan,
     target::Target,
@@ -99,18 +99,6 @@ pub fn writes_that_time_out_commit_late() {
     let late = |_| BadLinks { kind: Worse::Delay, links, lasts: secs(3) };
     let report = must_hold(knobs, repeated(secs(6), secs(5), 4, late));
     at_least(&report, "operations unknown", 50);
-}
-
-/// Writes are on their way to a leader that hands over, again and again. Aims at linearizability. Seen to fail with the
-/// planted bug `retry-unknown-write`.
-#[test]
-#[ignore = "long: run by `just soak`"]
-pub fn forwarded_writes_while_leaders_change() {
-    let moves = |n: u32| Move { what: MoveKind::Leader, group: n as u64, node: n as usize % 5 };
-    let knobs = Knobs { shards: 2, shard_capacity: 64 << 20, ..crowd(patient(splitting(20))) };
-    let report = must_hold(knobs, repeated(secs(6), millis(100), 230, moves));
-    at_least(&report, "fault transfer-leader", 60);
-    at_least(&report, "elections", 60);
 }
 
 /// Leaders die one after the other, on slow links: each new leader gets reads before it has committed anything. Aims at

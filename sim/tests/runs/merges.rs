@@ -6,9 +6,10 @@ use matrixkv::types::{Fact, ShardId};
 use matrixkv_sim::{
     check::Moment,
     fault::{AtMoment, Harm, LoseMajority, Loss, MergeAndSplit},
-    knobs::{KeyShape, Knobs, Links, Workload},
+    knobs::{Clients, KeyShape, Knobs, Links},
     plan::Plan,
     script::{Act, Script, Step},
+    workload::{Keys, Watches},
 };
 
 use crate::support::*;
@@ -41,7 +42,8 @@ pub fn merging(seed: u64) -> Knobs {
 /// members, versions and lifetimes.
 #[test]
 pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
-    let knobs = Knobs { workloads: [Workload::Tide].into(), deletes_ranges: true, watches: 1, ..merging(500) };
+    let knobs = Knobs { workloads: [Clients::Tide].into(), ..merging(500) }.with(Watches { watches: 1 });
+    let knobs = knobs.with(Keys { deletes_ranges: true, ..Keys::default() });
     let harm = |n: u32| AtMoment {
         moment: [Moment::Frozen, Moment::Absorbing, Moment::Merged][n as usize % 3],
         delay: Duration::ZERO,
@@ -59,7 +61,7 @@ pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
 /// and members, and at linearizability.
 #[test]
 pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
-    let knobs = Knobs { shards: 3, merge_after: Duration::ZERO, workloads: [Workload::Leases].into(), ..merging(501) };
+    let knobs = Knobs { shards: 3, merge_after: Duration::ZERO, workloads: [Clients::Leases].into(), ..merging(501) };
     let again =
         |n: u32| MergeAndSplit { group: n.into(), node: n as usize % 4, delay: millis(2) * n, lasts: millis(1200) };
     let plan = Plan { heal_at: secs(21), end_at: secs(24), ..repeated(secs(5), secs(2), 8, again) };
@@ -72,7 +74,8 @@ pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_majority_is_lost_in_the_midst_of_a_merge() {
     let met = (0..4).map(|pick| {
-        let knobs = Knobs { shards: 5, workloads: [Workload::Tide].into(), watches: 1, ..merging(510 + pick as u64) };
+        let knobs = Knobs { shards: 5, workloads: [Clients::Tide].into(), ..merging(510 + pick as u64) };
+        let knobs = knobs.with(Watches { watches: 1 });
         let disaster = LoseMajority { pick, loss: Loss::Merging, down: millis(500) };
         must_hold(knobs, Plan::empty(secs(30)).with(secs(6), disaster)).counters.get("majorities lost: merging")
     });

@@ -33,9 +33,6 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         old_builds: false,
         workloads: Default::default(),
         prophet_nodes: 3,
-        changes_users: false,
-        is_inspected: false,
-        last_faults: Vec::new(),
         ..Knobs::draw_plain(seed)
     }
 }

@@ -6,8 +6,10 @@ use std::{fs, path::Path};
 use matrixkv_sim::{
     fault::Fault,
     knobs::Knobs,
-    plan::{file::PlanFile, kinds},
+    plan::kinds,
+    plan_file::PlanFile,
     run::{Options, run},
+    workload,
 };
 use toml::{Table, Value};
 
@@ -15,12 +17,22 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this page from the sources. -->";
 
+const DECLARING: [&str; 5] = ["src/fault/", "src/knobs", "src/world/", "story/src/check/", "src/workload/"];
+
 /// The sources that declare the types of plans.
 fn sources() -> String {
-    let folders = ["sim/src/fault", "sim/src/fault/disaster", "sim/src/knobs", "sim/src/world", "sim/story/src/check"];
-    let files = folders.iter().flat_map(|folder| fs::read_dir(Path::new(ROOT).join(folder)).unwrap());
-    let files = files.map(|entry| entry.unwrap().path()).chain([Path::new(ROOT).join("sim/src/knobs.rs")]);
-    files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect()
+    let (mut paths, mut text) =
+        (vec![Path::new(ROOT).join("sim/src"), Path::new(ROOT).join("sim/story/src/check")], String::new());
+    while let Some(path) = paths.pop() {
+        match fs::read_dir(&path) {
+            Ok(entries) => paths.extend(entries.map(|entry| entry.unwrap().path())),
+            Err(_) if DECLARING.iter().any(|part| path.to_str().unwrap().contains(part)) => {
+                text += &fs::read_to_string(path).unwrap()
+            }
+            Err(_) => {}
+        }
+    }
+    text
 }
 
 /// The fields or variants of an item such as `struct Kill`, each as its line and its comment.
@@ -56,6 +68,9 @@ fn fields(sources: &str, name: &str, defaults: &Table) -> String {
     let mut table = "| field | default | meaning |\n|---|---|---|\n".to_owned();
     for (line, comment) in members(sources, &format!("struct {name}")).unwrap_or_else(|| panic!("no {name}")) {
         let (field, kind) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(": ")).unwrap();
+        if field == "of_workloads" {
+            continue;
+        }
         let field = kebab(field);
         let default = defaults.get(&field).map_or("none".into(), |value| format!("`{value}`"));
         let kind = kind.trim_end_matches('>').rsplit('<').next().unwrap();
@@ -108,13 +123,16 @@ fn the_reference_of_faults_is_up_to_date() {
 fn the_reference_of_knobs_is_up_to_date() {
     let (sources, mut defaults) = (sources(), Table::try_from(Knobs::usual()).unwrap());
     let links = defaults.remove("links").unwrap();
-    let page = format!(
+    let mut page = format!(
         "# Reference of knobs\n\n{MADE}\n\nThese are the keys of `[knobs]` in a [plan](simulation.md#write-a-plan). A name in \
          brackets is a key of the\n[configuration](../reference/configuration.md). [Your own program](your-program.md) has \
          other defaults, and no use for the knobs\nof the simulator's clients.\n\n{}\n## Links\n\n{}",
         fields(&sources, "Knobs", &defaults),
         fields(&sources, "Links", links.as_table().unwrap()),
     );
+    for (name, defaults) in workload::defaults().iter().filter(|(_, defaults)| !defaults.is_empty()) {
+        page += &format!("\n## Workload: {}\n\n{}", kebab(name), fields(&sources, name, defaults));
+    }
     compare("knobs.md", &page);
 }
 

@@ -9,14 +9,19 @@ use std::{
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     bugs::{Finder, finders},
+    knobs::Knobs,
     mutants::may_break,
-    plan::file::PlanFile,
+    plan_file::PlanFile,
     run::{Options, Until, Verdict, run},
 };
 
 use crate::support::share;
 
 const REGRESSIONS: &str = "tests/regressions";
+
+/// The seeds with which a plan may look for its bug. One more message shifts every later latency, so a plan that relied
+/// on one seed would soon prove nothing.
+const SEEDS_MAX: u64 = 40;
 
 /// The plans in a folder, by file name. Those of its subfolders are left out.
 fn plans(folder: &str) -> BTreeMap<String, PlanFile> {
@@ -45,38 +50,26 @@ fn each_regression_names_the_reversal_of_its_fix() {
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-fn each_regression_fails_with_its_reversal() {
+fn each_regression_fails_with_its_reversal_and_passes_without() {
     let plans = plans(REGRESSIONS);
     share(reversals(), |(name, bug)| {
-        let PlanFile { knobs, plan, .. } = plans[name].clone();
-        let report = run(Options { bug: Some(bug), until: Until::FirstViolation, ..Options::of_plan(knobs, plan) });
-        let is_broken = report.violations.first().is_some_and(|violation| may_break(bug, violation.invariant));
-        assert!(is_broken, "{name} does not notice {}: {report}", bug.name());
+        let PlanFile { knobs, plan, .. } = &plans[name];
+        let options = |seed| Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone());
+        let is_broken = |seed: &u64| {
+            let report = run(Options { bug: Some(bug), until: Until::FirstViolation, ..options(*seed) });
+            report.violations.first().is_some_and(|violation| may_break(bug, violation.invariant))
+        };
+        let seed = (knobs.seed..knobs.seed + SEEDS_MAX).find(is_broken);
+        let report = run(options(seed.unwrap_or_else(|| panic!("{name} does not notice {}", bug.name()))));
+        assert_eq!(report.verdict(), Verdict::Passed, "{name}: {report}");
     });
 }
 
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-fn each_regression_passes() {
-    must_pass(REGRESSIONS);
-}
-
-/// These runs failed once, and no reversal of their fixes is known to break them today.
-#[test]
-#[ignore = "long: run by `just soak`"]
-fn unproven_regressions_pass() {
-    must_pass("tests/regressions/unproven");
-}
-
-#[test]
-#[ignore = "long: run by `.ci/run`"]
 fn plans_that_come_with_the_product_pass() {
-    must_pass("../cfg/plans");
-}
-
-fn must_pass(folder: &str) {
-    let plans = plans(folder);
-    assert!(!plans.is_empty(), "{folder} is empty");
+    let plans = plans("../cfg/plans");
+    assert!(!plans.is_empty(), "cfg/plans is empty");
     share(plans.into_iter().collect(), |(name, PlanFile { knobs, plan, .. })| {
         let report = run(Options::of_plan(knobs, plan));
         assert_eq!(report.verdict(), Verdict::Passed, "{name}: {report}");

@@ -24,7 +24,8 @@ use std::{
 
 use matrixkv_sim::{
     foreign::TargetFile,
-    plan::{Profile, file::PlanFile},
+    plan::Profile,
+    plan_file::PlanFile,
     run::{Options, Verdict, run},
 };
 

@@ -16,19 +16,22 @@ type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
     [("all", 0..4), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
 
-/// Ordinary seeds alone, so that they show what those reach.
-const MORE_SEEDS: Range<u64> = 4..42;
-
 #[test]
 fn fixed_seeds_pass() {
     must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().map(|seed| (*profile, seed))));
 }
 
-/// A new route or command fails this test until a workload or a fault draws it.
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
-fn more_fixed_seeds_pass_and_draw_every_route_and_command() {
-    let counters = must_pass(MORE_SEEDS.map(|seed| ("all", seed)));
+fn more_fixed_seeds_pass() {
+    must_pass((4..28).map(|seed| ("all", seed)));
+}
+
+/// A new route or command fails this test until a workload or a fault draws it.
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn ordinary_seeds_draw_every_route_and_command() {
+    let counters = must_pass((32000..32400).map(|seed| ("all", seed)));
     let situations = probe::requests().into_iter().map(|probe| probe.situation);
     let unreached: Vec<_> = situations.filter(|situation| counters.reaches(situation).runs == 0).collect();
     assert_eq!(unreached, [""; 0], "no seed has drawn these");

@@ -31,8 +31,7 @@ pub fn busy(seed: u64) -> Knobs {
     let think_max = millis(if planted().is_some() { 10 } else { 80 });
     let (knobs, requests_max) = (Knobs::draw_plain(seed + LATER_SEED.get()), 4096);
     let knobs = Knobs { replicas: 3, clients: 8, think_max, large_value_bytes: 0, requests_max, ..knobs };
-    let knobs = Knobs { prophet_nodes: PROPHET_NODES, changes_users: false, is_inspected: false, ..knobs };
-    let knobs = Knobs { last_faults: Vec::new(), short_queues: false, ..knobs };
+    let knobs = Knobs { prophet_nodes: PROPHET_NODES, short_queues: false, ..knobs };
     Knobs { transport: Transport::Datagrams, workloads: BTreeSet::new(), old_builds: false, has_users: false, ..knobs }
 }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use matrixkv_sim::{
     check::Moment,
     fault::{AtMoment, BadLink, Harm, Reset},
-    knobs::{KeyShape, Knobs, Links, Mix, Workload},
+    knobs::{Clients, KeyShape, Knobs, Links, Mix},
     plan::Plan,
+    workload::Transactions,
 };
 
 use crate::support::*;
@@ -36,10 +37,10 @@ fn dense(seed: u64, latency: (u64, u64), request_deadline: Duration) -> Knobs {
         shard_heartbeat: millis(300),
         store_heartbeat: millis(300),
         request_deadline,
-        workloads: [Workload::Transactions].into(),
-        transaction_round: millis(20),
+        workloads: [Clients::Transactions].into(),
         ..usual
     }
+    .with(Transactions { transaction_round: millis(20) })
 }
 
 fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
@@ -61,7 +62,8 @@ pub fn hot_keys_over_slow_links() {
 /// other nodes commit.
 #[test]
 pub fn readers_reach_one_shard_late() {
-    let knobs = Knobs { mix: Mix::Divided, transaction_round: millis(100), ..dense(2, (1, 3), secs(2)) };
+    let knobs =
+        Knobs { mix: Mix::Divided, ..dense(2, (1, 3), secs(2)) }.with(Transactions { transaction_round: millis(100) });
     let links = Links { latency: (millis(100), millis(110)), ..knobs.links };
     let plan = repeated(secs(4), secs(5), 2, |n| BadLink { from: 1, to: 2 * n as usize, links, lasts: secs(5) });
     must_transact(knobs, plan, secs(14));

@@ -6,6 +6,7 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::Plan,
     target::Target,
+    workload::Upgrades,
 };
 
 use crate::support::{at_least, busy, fair, millis, moving, must_hold, must_hold_recorded, patient, requests, secs};
@@ -52,7 +53,8 @@ pub fn a_held_upgrade_waits_for_the_administrator() {
 /// Aims at durability and identical replicas, in the cluster that is migrated after the run.
 #[test]
 fn folders_of_format_6_are_migrated_under_power_cuts() {
-    let report = must_hold(Knobs { migrates: true, clients: 1, ..patient(moving(6)) }, Plan::empty(secs(6)));
+    let report =
+        must_hold(Knobs { clients: 1, ..patient(moving(6)) }.with(Upgrades { migrates: true }), Plan::empty(secs(6)));
     at_least(&report, "clusters migrated", 1);
     at_least(&report, "power cuts around a migration", 2);
 }

@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use matrixkv_sim::{
     fault::{BadLink, Fault, Isolate, Kill, MergeAt, Move, MoveKind, SplitAt},
-    knobs::{Knobs, Links, Mix, Workload},
+    knobs::{Clients, Knobs, Links, Mix},
     plan::Plan,
     target::Target,
+    workload::{Keys, Rights, Watches},
 };
 
 use crate::{merges::merging, support::*};
 
 /// Eight watchers of keys that change all the time, also by transactions, lifetimes and range deletions.
 fn watched(seed: u64) -> Knobs {
-    let workloads = [Workload::Tide, Workload::Leases].into();
-    Knobs { watches: 8, deletes_ranges: true, keys: 12, think_max: millis(100), workloads, ..merging(seed) }
+    let workloads = [Clients::Tide, Clients::Leases].into();
+    let knobs = Knobs { keys: 12, think_max: millis(100), workloads, ..merging(seed) };
+    knobs.with(Watches { watches: 8 }).with(Keys { deletes_ranges: true, ..Keys::default() })
 }
 
 /// Shards split and change their leaders, and no replica loses its history. So no watcher may be told to read again.
@@ -53,7 +55,8 @@ pub fn watchers_learn_of_lost_history() {
 pub fn watchers_are_ahead_of_their_nodes() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(603) };
     let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };
-    let knobs = Knobs { watches: 32, keys: 3, clients: 6, think_max: millis(40), mix: Mix::Writes, ..knobs };
+    let knobs =
+        Knobs { keys: 3, clients: 6, think_max: millis(40), mix: Mix::Writes, ..knobs }.with(Watches { watches: 32 });
     let late = |plan: Plan, from| plan.with(secs(2), BadLink { from, to: (from + 1) % 3, links, lasts: secs(5) });
     let report = must_hold(knobs, (0..3).fold(Plan { heal_at: secs(7), ..Plan::empty(secs(7)) }, late));
     at_least(&report, "watches resumed", 20);
@@ -64,7 +67,9 @@ pub fn watchers_are_ahead_of_their_nodes() {
 #[test]
 pub fn a_watch_ends_with_the_rights_of_its_user() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(604) };
-    let knobs = Knobs { watches: 1, has_users: true, changes_users: true, clients: 1, ..knobs };
+    let knobs = Knobs { has_users: true, clients: 1, ..knobs }
+        .with(Rights { changes_users: true })
+        .with(Watches { watches: 1 });
     at_least(&must_hold(knobs, Plan::empty(secs(6))), "watches that lost their rights", 1);
 }
 
@@ -72,7 +77,8 @@ pub fn a_watch_ends_with_the_rights_of_its_user() {
 #[test]
 pub fn slow_watchers_are_cut_off_and_miss_nothing() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(602) };
-    let knobs = Knobs { watches: 6, keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs };
+    let knobs =
+        Knobs { keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs }.with(Watches { watches: 6 });
     let report = must_hold(Knobs { history_bytes: Some(1 << 20), ..knobs }, Plan::empty(secs(16)));
     at_least(&report, "events of watches: slow", 1);
 }

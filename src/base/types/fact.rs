@@ -351,6 +351,8 @@ pub struct RowChange {
     pub after: RowState,
     /// Whether a transaction holds the key afterwards.
     pub is_held: bool,
+    /// The XXH3 hash of the value, if the change writes one. Only a simulation computes it.
+    pub value_hash: Option<u64>,
 }
 
 /// The command that changes a row.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Content, Head, Row, Sums,
@@ -14,7 +15,7 @@ use super::{
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
-    probe::probe,
+    probe::{self, probe},
     threshold::{Threshold, threshold},
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
     wire::{Changed, Happened},
@@ -301,6 +302,8 @@ impl KvMachine {
         }
         let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
         let value_bytes = new.content.as_ref().map_or(0, |content| content.value.len());
+        let written = new.content.as_ref().filter(|content| Some(content.version) != old.state.version);
+        let value_hash = written.filter(|_| probe::is_listening()).map(|content| xxh3_64(&content.value));
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
@@ -313,7 +316,8 @@ impl KvMachine {
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let (epoch, time) = (self.shard.epoch, self.time);
-        self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state, is_held });
+        let (before, after) = (old.state, new.state);
+        self.changes.push(RowChange { key, epoch, time, cause, before, after, is_held, value_hash });
         new.sums
     }
 

@@ -142,7 +142,9 @@ async fn may_leave<E: Env>(parts: &Parts<E>, has_verified: &mut bool) -> Result<
 async fn prepare_to_leave<E: Env>(parts: &Parts<E>, has_verified: &mut bool) -> Result<(), String> {
     let Identity { cluster, store: own, .. } = parts.identity.get();
     // The damage may have kept the store from opening, and a router without a store does not ask Prophet.
-    parts.router.set_store(own, cluster);
+    let store = own;
+    let store = if planted(Bug::RefillNeedsStore) { parts.router.store() } else { store };
+    parts.router.set_store(store, cluster);
     can_be_spared(&parts.router, own).await?;
     *has_verified = true;
     Verifier::new(parts.router.clone()).verify_all().await?;

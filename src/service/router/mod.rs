@@ -424,7 +424,9 @@ impl<E: Env> Router<E> {
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
             lock(&self.state).answers.note(peer.store, now);
         }
-        if matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. }))) {
+        let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
+        let has_listed = if planted(Bug::ForgetListingLeader) { false } else { has_listed };
+        if has_listed {
             // Only a leader lists, and watches rely on that to find it. If their lists and polls both took replicas in
             // rotation, each list could reach the leader and each poll miss it.
             lock(&self.state).cache.learn_leader(route.shard.id, peer.replica);

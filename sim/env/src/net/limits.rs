@@ -1,7 +1,7 @@
 //! The bandwidth of machines and the distances between them. Both apply only between nodes, not to clients.
 //!
 //! All connections of a machine share one queue for each direction. A byte stream keeps its part of a queue short, as
-//! TCP does, so a bulk transfer delays other streams and does not stop them. A long queue loses datagrams.
+//! TCP does, so a bulk transfer delays other streams and does not stop them.
 
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 
@@ -10,9 +10,6 @@ use crate::bandwidth::Bandwidth;
 
 /// The time of a queue that one byte stream may fill, beyond the bytes that are travelling.
 const STREAM_QUEUE: Duration = Duration::from_millis(50);
-
-/// The time of a queue from which on datagrams are lost.
-const DATAGRAM_QUEUE: Duration = Duration::from_secs(1);
 
 /// The smallest window of a stream: one Ethernet frame.
 const WINDOW_BYTES_MIN: u64 = 1500;
@@ -63,11 +60,6 @@ impl Limits {
         sent.max(receiver.incoming.enqueue(now, bytes)) + self.distance(direction).as_nanos() as u64
     }
 
-    /// Whether a datagram finds its queue full.
-    pub fn is_congested(&self, now: u64, direction: Direction) -> bool {
-        self.queues(direction).any(|queue| queue.drained_at(now) - now > DATAGRAM_QUEUE.as_nanos() as u64)
-    }
-
     /// The bytes that a stream may have under way, where a bandwidth limits them.
     pub fn window(&self, direction: Direction) -> Option<usize> {
         let time = STREAM_QUEUE + self.distance(direction);
@@ -97,9 +89,7 @@ mod tests {
         let mut limits = Limits::default();
         limits.set_bandwidth(2, NonZeroU64::new(1_000_000));
         assert_eq!(limits.transmit(0, (0, 2), 1_000_000), SECOND);
-        assert!(!limits.is_congested(0, (1, 2)));
         assert_eq!(limits.transmit(0, (1, 2), 500_000), SECOND * 3 / 2);
-        assert!(limits.is_congested(0, (1, 2)) && !limits.is_congested(SECOND, (1, 2)));
         assert_eq!((limits.received(2), limits.window((0, 2))), (1_500_000, Some(50_000)));
         // The other direction, other machines and clients do not wait.
         assert_eq!(limits.transmit(0, (2, 0), 1000), SECOND / 1000);

@@ -1,8 +1,7 @@
-//! The network between simulated machines: datagrams for envelopes, byte streams for everything else, over links whose
-//! faults are set one direction at a time.
+//! The network between simulated machines: byte streams, over links whose faults are set one direction at a time. Nodes
+//! run the server's own network code on them, and [`envelopes`] harms single messages behind that code.
 //!
 //! Invariants:
-//! - a cut, a bad link and a dead machine mean the same to datagrams and to byte streams;
 //! - a node that is killed sends nothing more, and nothing is delivered to it; peers of a dead process are notified by
 //!   its machine, and peers of a machine without power notice only its silence;
 //! - the machine of a node that was never started is up, and refuses.
@@ -12,10 +11,12 @@
 
 mod address;
 mod connection;
-mod datagram;
+mod envelopes;
 mod fabric;
+mod inbox;
 mod limits;
 mod names;
+mod old;
 mod pipe;
 mod policy;
 mod stream;
@@ -34,14 +35,12 @@ use matrixkv::types::Rng;
 use tokio::sync::oneshot;
 
 pub(crate) use address::FIRST_CLIENT;
-pub use datagram::SimNetwork;
 pub use fabric::NetCounters;
 pub use names::NameTrouble;
 pub use policy::Policy;
 pub use stream::{SimListener, SimStream};
 
 use self::{
-    datagram::old::OldEnvelopes,
     fabric::{Event, Fabric},
     names::NameServers,
 };
@@ -87,7 +86,7 @@ impl Net {
         work(&mut self.0.fabric(), now)
     }
 
-    /// Datagrams from `from` to `to` get lost from now on; bytes of streams wait.
+    /// Bytes from `from` to `to` wait from now on. After [`Self::harm_envelopes`] those between nodes are lost instead.
     pub fn cut(&self, from: usize, to: usize) {
         assert_ne!(from, to, "a node cannot be cut off from itself");
         self.with(|fabric, now| fabric.cut(now, (from, to)));
@@ -98,23 +97,35 @@ impl Net {
         self.with(|fabric, now| fabric.mend(now, (from, to)));
     }
 
-    /// From now on each datagram that reaches `node` is held back with this chance, until [`Self::deliver_old`].
-    pub fn hold(&self, node: usize, chance: f64) {
-        self.with(|fabric, _| fabric.old_envelopes(node).hold(chance));
+    /// The faults of links between nodes lose, delay and repeat single envelopes, instead of holding up their streams.
+    pub fn harm_envelopes(&self) {
+        self.with(|fabric, _| fabric.links.harm_envelopes());
     }
 
-    /// Delivers to `node`, each with this chance and whatever is cut, the datagrams that were held back, and copies of
+    /// Keeps copies of envelopes from now on. [`Self::hold`] and [`Self::deliver_old`] need that.
+    pub fn keep_old_envelopes(&self) {
+        self.with(|fabric, _| fabric.keeps_old_envelopes = true);
+    }
+
+    /// From now on each envelope that reaches `node` is held back with this chance, until [`Self::deliver_old`].
+    pub fn hold(&self, node: usize, chance: f64) {
+        self.with(|fabric, _| {
+            fabric.inboxes.values_mut().filter(|inbox| inbox.node == node).for_each(|inbox| inbox.old.hold(chance));
+        });
+    }
+
+    /// Delivers to `node`, each with this chance and whatever is cut, the envelopes that were held back, and copies of
     /// some that it got before.
     pub fn deliver_old(&self, node: usize, chance: f64) {
         self.with(|fabric, now| fabric.deliver_old(now, node, chance));
     }
 
-    /// Ends all cuts and troubles of names, loses the datagrams that are held back, and gives every link the default
+    /// Ends all cuts and troubles of names, loses the envelopes that are held back, and gives every link the default
     /// policy.
     pub fn mend_all(&self) {
         self.with(|fabric, now| {
             fabric.links.all_cuts().into_iter().for_each(|direction| fabric.mend(now, direction));
-            fabric.old.values_mut().for_each(OldEnvelopes::stop_holding);
+            fabric.inboxes.values_mut().for_each(|inbox| inbox.old.stop_holding());
             fabric.names = NameServers::default();
             fabric.links.reset_policies();
         });
@@ -150,12 +161,9 @@ impl Net {
         self.with(|fabric, _| fabric.limits.received(node))
     }
 
-    /// Breaks every connection between two nodes, streams and sessions, in the midst of what is under way.
+    /// Breaks every connection between two nodes, in the midst of what is under way.
     pub fn reset(&self, a: usize, b: usize) {
-        self.with(|fabric, now| {
-            fabric.reset_between(now, a, b);
-            fabric.lose_sessions_across(now, (a, b));
-        });
+        self.with(|fabric, now| fabric.reset_between(now, a, b));
     }
 
     /// `node` is dead from now on, until a [`super::SimEnv`] is made for it. To be called before its tasks are dropped.
@@ -216,16 +224,13 @@ impl Fabric {
         self.trace.record(now, node, "dies by", format!("{kill_kind:?}"));
         self.trace.recording(|recording| recording.states.push((now, node, NodeState::Down)));
         self.sockets.retain(|(at, _), _| *at != node);
+        self.inboxes.retain(|_, inbox| inbox.node != node);
         match kill_kind {
-            KillKind::Process => {
-                self.close_all(now, node);
-                self.close_endpoints(now, node);
-            }
+            KillKind::Process => self.close_all(now, node),
             KillKind::Power => {
                 // A second time, if its disk has reported it already.
                 self.host(node).off = true;
                 self.let_die(node);
-                self.forget_endpoints(node);
                 let noticed = self.notices_silence(now);
                 self.at(noticed, Event::SilentHost(node));
             }

@@ -11,7 +11,7 @@ use super::{
 const SLOW: Duration = Duration::from_secs(5);
 
 /// A node and a port; `None` where no machine answers.
-pub(super) type Door = Option<(usize, u16)>;
+type Door = Option<(usize, u16)>;
 
 /// The way in which names are wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,6 @@ pub enum NameTrouble {
 struct Trouble {
     kind: NameTrouble,
     nodes: Vec<usize>,
-    since: u64,
 }
 
 /// The troubles of the name servers, by the numbers of their faults.
@@ -38,7 +37,7 @@ pub(super) struct NameServers(BTreeMap<usize, Trouble>);
 
 impl NameServers {
     /// The place to which `address` leads the node `here`.
-    pub(super) fn resolve(&self, here: usize, address: &str) -> io::Result<Door> {
+    fn resolve(&self, here: usize, address: &str) -> io::Result<Door> {
         let (node, port) = resolve(here, address)?;
         if here >= FIRST_CLIENT || !address.starts_with("node") {
             return Ok(Some((node, port)));
@@ -51,12 +50,6 @@ impl NameServers {
         Ok(self.of(NameTrouble::Lag, node).is_none().then_some((answering, port)))
     }
 
-    /// Whether `here` still waits for its first answers. Datagrams have this in the place of the server's own
-    /// `Names`, which uses an earlier answer from then on.
-    pub(super) fn is_awaited(&self, now: u64, here: usize) -> bool {
-        self.of(NameTrouble::Slow, here).is_some_and(|slow| now < slow.since + SLOW.as_nanos() as u64)
-    }
-
     fn of(&self, kind: NameTrouble, node: usize) -> Option<&Trouble> {
         self.0.values().find(|trouble| trouble.kind == kind && trouble.nodes.contains(&node))
     }
@@ -66,7 +59,7 @@ impl Net {
     /// Names are wrong from now on, until [`Self::mend_names`] gets the same `number`. Open connections stay as they
     /// are.
     pub fn harm_names(&self, number: usize, kind: NameTrouble, nodes: Vec<usize>) {
-        self.with(|fabric, now| fabric.names.0.insert(number, Trouble { kind, nodes, since: now }));
+        self.with(|fabric, _| fabric.names.0.insert(number, Trouble { kind, nodes }));
     }
 
     /// Ends a trouble of the names.

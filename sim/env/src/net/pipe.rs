@@ -163,8 +163,9 @@ impl Fabric {
                 Piece { at: now, stream: (connection, end), direction, moved: Moved::Written(bytes.clone()) },
             );
         }
-        if self.links.is_cut(direction) || !ends[end].parked.is_empty() {
-            self.counters.cut += 1;
+        // The receiver's inbox loses the envelopes in these bytes.
+        let passes_cut = self.links.harms_envelopes(direction) && matches!(parcel, Parcel::Bytes(_));
+        if self.links.is_cut(direction) && !passes_cut || !ends[end].parked.is_empty() {
             self.end(connection, end).parked.push(parcel);
             return;
         }

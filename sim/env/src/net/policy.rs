@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::Rng;
 
+use super::address::FIRST_CLIENT;
 use crate::rng_for;
 
 /// How good a link is, in one direction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
-    /// The shortest and the longest time that a message usually takes. Each draws its own, so they overtake.
+    /// The shortest and the longest time that a message usually takes.
     pub latency: (Duration, Duration),
     /// The chance that it is lost. On a byte stream it is repeated by the operating system, which takes time.
     pub loss: f64,
@@ -41,7 +42,7 @@ impl Default for Policy {
     }
 }
 
-/// The fate of a datagram.
+/// The fate of a packet, or of an envelope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Cut,
@@ -82,12 +83,22 @@ pub(super) struct Links {
     /// Since when a direction is cut.
     cuts: BTreeMap<Direction, u64>,
     rngs: BTreeMap<Direction, Rngs>,
+    harms_envelopes: bool,
 }
 
 impl Links {
     pub(super) fn new(seed: u64) -> Self {
         let (policies, cuts, rngs) = Default::default();
-        Links { seed, policy: Policy::GOOD, policies, cuts, rngs }
+        Links { seed, policy: Policy::GOOD, policies, cuts, rngs, harms_envelopes: false }
+    }
+
+    pub(super) fn harm_envelopes(&mut self) {
+        self.harms_envelopes = true;
+    }
+
+    /// Whether the faults of this direction act on envelopes, and leave the bytes of its streams alone.
+    pub(super) fn harms_envelopes(&self, (from, to): Direction) -> bool {
+        self.harms_envelopes && from.max(to) < FIRST_CLIENT
     }
 
     pub(super) fn set_default_policy(&mut self, policy: Policy) {
@@ -144,7 +155,7 @@ impl Links {
         })
     }
 
-    /// The fate of a datagram that is sent now.
+    /// The fate of a packet or an envelope that is sent now.
     pub(super) fn fate(&mut self, direction: Direction) -> Fate {
         let (policy, cut) = (self.policy(direction), self.is_cut(direction));
         let rngs = self.rngs(direction);
@@ -168,6 +179,10 @@ impl Links {
 
     /// How long a piece of a byte stream takes.
     pub(super) fn travel(&mut self, direction: Direction) -> Duration {
+        if self.harms_envelopes(direction) {
+            let (shortest, longest) = self.policy(direction).latency;
+            return self.rngs(direction).latency.duration(shortest, longest);
+        }
         let mut repeated = Duration::ZERO;
         for repeats in 0..REPEATS_MAX {
             match self.fate(direction) {

@@ -109,7 +109,7 @@ impl Net {
         let (accepted_in, accepted) = mpsc::unbounded_channel();
         let (socket, number) = self.with(|fabric, _| {
             let number = fabric.id();
-            let socket = fabric.bind(node, address, Socket::Streams { listener: number, accepted: accepted_in })?;
+            let socket = fabric.bind(node, address, Socket { listener: number, accepted: accepted_in })?;
             Ok::<_, io::Error>((socket, number))
         })?;
         Ok(SimListener { net: self.clone(), socket, number, accepted })
@@ -143,7 +143,7 @@ impl Net {
 
     fn open(&self, node: usize, to: usize, port: u16) -> io::Result<SimStream> {
         let (connection, accepted) = self.with(|fabric, now| match fabric.sockets.get(&(to, port)) {
-            Some(Socket::Streams { accepted, .. }) => {
+            Some(Socket { accepted, .. }) => {
                 let accepted = accepted.clone();
                 Ok((fabric.open_connection(now, node, to), accepted))
             }
@@ -169,7 +169,7 @@ impl Fabric {
     }
 
     /// Binds `socket` to an address of `node`.
-    pub(super) fn bind(&mut self, node: usize, address: &str, socket: Socket) -> io::Result<(usize, u16)> {
+    fn bind(&mut self, node: usize, address: &str, socket: Socket) -> io::Result<(usize, u16)> {
         let refuse = |kind: io::ErrorKind| io::Error::new(kind, format!("cannot listen on {address}: {kind}"));
         let place = resolve(node, address).map_err(|error| refuse(error.kind()))?;
         if place.0 != node {
@@ -183,7 +183,7 @@ impl Fabric {
     }
 
     fn unbind_streams(&mut self, place: (usize, u16), number: u64) {
-        if matches!(self.sockets.get(&place), Some(Socket::Streams { listener, .. }) if *listener == number) {
+        if matches!(self.sockets.get(&place), Some(Socket { listener, .. }) if *listener == number) {
             self.sockets.remove(&place);
         }
     }

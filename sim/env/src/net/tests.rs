@@ -19,16 +19,14 @@ use tokio::{
 };
 
 use super::*;
-use crate::{NetworkKind, SimDisk, SimEnv, SimEnvSetup, TappedNetwork, run_seed};
+use crate::{SimDisk, SimEnv, SimEnvSetup, TappedNetwork, run_seed};
 
-const KINDS: [NetworkKind; 2] = [NetworkKind::Datagrams, NetworkKind::Streams];
 const SEED: u64 = 7;
 
 #[derive(Clone)]
 struct World {
     net: Net,
     trace: Trace,
-    kind: NetworkKind,
     machines: Arc<[NodeId]>,
 }
 
@@ -39,13 +37,13 @@ struct TestNode {
 }
 
 impl World {
-    fn new(kind: NetworkKind, nodes: usize) -> Self {
+    fn new(nodes: usize) -> Self {
         let trace = Trace::with_text();
         let net = Net::new(SEED, trace.clone());
         let machine = |node: usize| {
             Handle::current().create_node().ip(Ipv4Addr::new(10, 0, 0, 1 + node as u8).into()).build().id()
         };
-        World { net, trace, kind, machines: (0..nodes).map(machine).collect() }
+        World { net, trace, machines: (0..nodes).map(machine).collect() }
     }
 
     fn env(&self, node: usize) -> SimEnv {
@@ -56,7 +54,6 @@ impl World {
             net: self.net.clone(),
             trace: self.trace.clone(),
             facts: Arc::new(|_| ()),
-            kind: self.kind,
         })
     }
 
@@ -146,10 +143,16 @@ impl TestNode {
     }
 }
 
-/// Runs a story in both kinds of network.
+/// Runs a story with faults of streams, and with faults of envelopes.
 fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Send + Copy + 'static) {
-    for kind in KINDS {
-        run_seed(SEED, move || async move { report(World::new(kind, nodes)).await });
+    for harms_envelopes in [false, true] {
+        run_seed(SEED, move || async move {
+            let world = World::new(nodes);
+            if harms_envelopes {
+                world.net.harm_envelopes();
+            }
+            report(world).await
+        });
     }
 }
 
@@ -319,9 +322,9 @@ fn a_peer_that_outlives_its_connection_is_not_gone() {
 }
 
 #[test]
-fn old_datagrams_pass_a_cut_but_reach_no_later_incarnation() {
-    run_seed(SEED, || async {
-        let world = World::new(NetworkKind::Datagrams, 2);
+fn old_envelopes_pass_a_cut_but_reach_no_later_incarnation() {
+    story(2, |world| async move {
+        world.net.keep_old_envelopes();
         let (a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
         a.ask(1, 1);
         b.expect(&["asked 1"]).await;
@@ -364,7 +367,7 @@ fn strangers_and_old_copies_are_refused_by_name() {
 #[test]
 fn an_address_is_bound_once_and_only_on_its_own_node() {
     run_seed(SEED, || async {
-        let world = World::new(NetworkKind::Datagrams, 2);
+        let world = World::new(2);
         let env = world.env(0);
         let listener = env.listen("0.0.0.0:80").await.unwrap();
         let error = env.listen("node0:80").await.err().unwrap();
@@ -380,7 +383,7 @@ fn an_address_is_bound_once_and_only_on_its_own_node() {
 #[test]
 fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
     run_seed(SEED, || async {
-        let world = World::new(NetworkKind::Datagrams, 2);
+        let world = World::new(2);
         let late_by = Duration::from_millis(300);
         world.net.set_default_policy(Policy { loss: 0.1, duplicate: 0.2, late: 0.2, late_by, ..Policy::GOOD });
         let (here, there) = (world.env(0), world.env(1));
@@ -418,7 +421,7 @@ fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
 #[test]
 fn a_writer_blocks_while_the_peer_does_not_read() {
     run_seed(SEED, || async {
-        let world = World::new(NetworkKind::Datagrams, 2);
+        let world = World::new(2);
         let (here, there) = (world.env(0), world.env(1));
         let mut listener = there.listen("node1:80").await.unwrap();
         let mut stream = here.connect("node1:80").await.unwrap();
@@ -435,7 +438,7 @@ fn a_writer_blocks_while_the_peer_does_not_read() {
 #[test]
 fn a_reset_comes_in_the_midst_of_what_was_written() {
     run_seed(SEED, || async {
-        let world = World::new(NetworkKind::Datagrams, 2);
+        let world = World::new(2);
         let (here, there) = (world.env(0), world.env(1));
         let mut listener = there.listen("node1:80").await.unwrap();
         let mut parts = 0;

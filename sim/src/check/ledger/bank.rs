@@ -8,18 +8,17 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Content, Key, Step, Transaction, Wrong};
-use crate::{check::Share, check::model::FastClocks, history::Outcome};
+use crate::{check::model::FastClocks, history::Outcome};
 
 /// Shards count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
-/// The first wrong read of `all`. `excuses` counts the reads of twins, and those in which a twin may have expired.
-pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks, excuses: &mut Share) -> Option<Wrong<'a>> {
+/// The first wrong read of `all`.
+pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<Wrong<'a>> {
     let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
     done.find_map(|reader| {
         let others = || all.iter().filter(|other| !std::ptr::eq(*other, reader));
-        let why =
-            judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others(), clocks, excuses)).err()?;
+        let why = judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others(), clocks)).err()?;
         Some((why, vec![reader]))
     })
 }
@@ -88,7 +87,6 @@ fn judge_twins<'a>(
     reader: &Transaction,
     others: impl Iterator<Item = &'a Transaction>,
     clocks: &FastClocks,
-    excuses: &mut Share,
 ) -> Result<(), String> {
     let before_own = reader.steps.iter().take_while(|step| !matches!(step, Step::Set(..) | Step::Delete(_)));
     let found: Vec<_> = before_own
@@ -106,8 +104,6 @@ fn judge_twins<'a>(
     let mut possible: Vec<_> =
         writes.iter().filter(|(writer, _)| is_current(writer)).map(|(_, write)| write.clone()).collect();
     possible.extend(last.is_none().then_some((None, false)));
-    excuses.occasions += 1;
-    excuses.excused += u64::from(possible.iter().any(|(_, may_end)| *may_end));
     let explains =
         |(value, may_end): &(Content, bool)| found.iter().all(|found| *found == value || *may_end && found.is_none());
     match possible.iter().any(explains) {

@@ -17,14 +17,13 @@ use std::{
 
 use super::{Finding, model::FastClocks};
 use crate::{
-    check::Share,
     history::Outcome,
-    knobs::{KeyShape, Knobs, TRANSACTION_KEYS},
+    knobs::{Clients, KeyShape, Knobs},
     show,
 };
 
 /// How the keys begin.
-pub const PREFIX: &str = "txn/";
+pub const PREFIX: &str = Clients::Transactions.prefix();
 
 /// Bytes of the longest key that the API takes.
 const KEY_BYTES_MAX: usize = 4096;
@@ -88,8 +87,8 @@ impl Key {
     pub const TWINS: [Key; 2] = [Key::Twin(0), Key::Twin(3)];
 
     /// All keys.
-    pub fn all() -> [Key; TRANSACTION_KEYS] {
-        [&Key::LISTS[..], &Key::ACCOUNTS, &Key::TWINS].concat().try_into().expect("the knobs count them")
+    pub fn all() -> [Key; 9] {
+        [&Key::LISTS[..], &Key::ACCOUNTS, &Key::TWINS].concat().try_into().expect("there are so many")
     }
 
     /// Its name in the cluster. Where keys are as long as they may be, one list is too: an anchor is cut from it.
@@ -163,10 +162,10 @@ impl Ledger {
     }
 
     /// The first violation, and when a client has seen it. `excuses` counts the reads in which a twin may have expired.
-    pub fn judge(&self, clocks: &FastClocks, excuses: &mut Share) -> Option<(Duration, Finding)> {
+    pub fn judge(&self, clocks: &FastClocks) -> Option<(Duration, Finding)> {
         let mut all = self.lock().clone();
         all.sort_by_key(|transaction| transaction.asked);
-        let (why, shown) = [lists::judge(&all), bank::judge(&all, clocks, excuses)]
+        let (why, shown) = [lists::judge(&all), bank::judge(&all, clocks)]
             .into_iter()
             .flatten()
             .min_by_key(|(_, shown)| seen_at(shown))?;

@@ -16,7 +16,7 @@ fn judge(write: &[Step], outcome: Outcome, read_at: u64, found: &[(Key, &str)]) 
     }
     let found = found.iter().map(|(key, text)| (*key, (!text.is_empty()).then(|| text.to_string())));
     ledger.read(1, "a read".into(), [secs(read_at); 2], found.collect());
-    ledger.judge(&FastClocks::default(), &mut Share::default()).map(|(_, finding)| finding.message)
+    ledger.judge(&FastClocks::default()).map(|(_, finding)| finding.message)
 }
 
 /// A write shows wholly or not at all, once it is done, and never if it has failed.

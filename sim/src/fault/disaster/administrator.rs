@@ -10,8 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{
         Cluster,
-        call::{Call, Called},
-        views::elements,
+        call::{Call, Called, elements},
     },
     fault::procedure::{Procedure, state_of},
     knobs::Knobs,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use matrixkv::types::{Epoch, Fact, Shard};
 use serde_json::Value;
 
-use crate::{cluster::views::elements, show, world::World};
+use crate::{cluster::call::elements, show, world::World};
 
 /// The fate of a shard, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]

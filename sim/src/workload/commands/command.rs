@@ -8,9 +8,9 @@ use matrixkv::wire::{KEYS_MAX, When};
 use super::turn::{Keys, Lane};
 use crate::{
     check::model::{Action, Claim, Ttl, TtlIf},
+    client::resp::Reply,
     cluster::Cluster,
     knobs::pick,
-    workload::resp::Reply,
 };
 
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -7,14 +7,10 @@ use bytes::Bytes;
 
 use super::{
     command::{Command, words},
-    turn::{Keys, Lane},
+    turn::{COMMAND_KEYS, Keys, Lane},
     wrong,
 };
-use crate::{
-    cluster::Cluster,
-    knobs::{COMMAND_KEYS, pick},
-    workload::resp::Reply,
-};
+use crate::{client::resp::Reply, cluster::Cluster, knobs::pick};
 
 /// A request, and the meaning of its reply.
 pub(super) struct Line {

@@ -356,15 +356,11 @@ impl<G: Cluster> Lane<G> {
     /// Sends a request. `read` gives the meaning of an answer that is no failure of the cluster.
     async fn ask<T>(&mut self, request: Request, read: impl FnOnce(&Answer) -> Option<T>) -> (Ended, End<T>) {
         let Request { method, path, headers, body: sent } = request;
-        let (asked, deadline) = (self.now(), self.client.cluster.knobs().request_deadline);
+        let asked = self.now();
         let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let named: String = headers.iter().map(|(name, value)| format!(" {name}: {value}")).collect();
         let words = format!("{method} {path}{named} {}", show::bytes(&sent));
         let answer = self.client.request(self.node, method, &path, &headers, &sent).await;
-        // A scan has the deadline for each of its shards.
-        if let Some(sent_at) = self.client.sent_at.filter(|_| !path.starts_with("/scan")) {
-            self.client.demand_in_time(self.node, sent_at, deadline, || words.clone());
-        }
         let (answer, end) = match answer {
             Some(Ok(answer)) => {
                 let end = match answer.status().as_u16() {

@@ -16,17 +16,15 @@ use super::{
 };
 use crate::{
     check::model::{Action, Claim, Guard},
-    cluster::Cluster,
-    knobs::pick,
-    show,
-    workload::{
+    client::{
         redis::{all_keys, connect},
         resp::{self, Reply},
     },
+    cluster::Cluster,
+    knobs::pick,
+    show,
+    workload::bulk::Bulk,
 };
-
-/// The time within which a command on keys is answered.
-const ANSWER_MAX: Duration = Duration::from_millis(2500);
 
 /// How long a client waits for the replies of a batch.
 const PATIENCE: Duration = Duration::from_secs(6);
@@ -104,7 +102,7 @@ impl<G: Cluster> Lane<G> {
     /// Sends a batch and judges its replies. Whether the connection is in the state that later batches expect.
     async fn exchange(&mut self, connection: &mut Connection<G>, batch: Batch, asked: Duration) -> bool {
         let requests: Vec<_> = batch.iter().flat_map(|line| resp::encode(&line.words)).collect();
-        let (sent_at, env) = (self.now(), self.client.env.clone());
+        let env = self.client.env.clone();
         let (mut replies, mut arrival) = (Vec::new(), Arrival::InPieces);
         let talk = async {
             let is_whole = connection.send(&requests).await?;
@@ -117,9 +115,6 @@ impl<G: Cluster> Lane<G> {
             Ok::<_, RequestError>(())
         };
         let result = within(&env, PATIENCE, talk).await;
-        if let [Line { words, expects: Expects::Keys(_) | Expects::Exec(..) }] = &batch[..] {
-            self.client.demand_in_time(self.node, sent_at, ANSWER_MAX, || shown(words));
-        }
         let lost =
             result.map_or(Some("no answer in time".into()), |result| result.err().map(|error| error.to_string()));
         let (mut replies, mut is_sound) = (replies.into_iter(), lost.is_none());
@@ -231,7 +226,7 @@ impl<G: Cluster> Lane<G> {
         let tail = pick(&mut self.rng, &["*", "?/*", "[0-9]*", "[^a-z]\\/*?", "[10]/*0*"]);
         let pattern = format!("{prefix}{tail}");
         // `COUNT` counts the keys that do not match too, and all pages share one deadline.
-        let others = self.client.cluster.knobs().bulk_keys as u64;
+        let others = self.client.cluster.knobs().get::<Bulk>().bulk_keys as u64;
         let count = self.rng.chance(0.6).then(|| self.rng.between(4, 40) + others / 4);
         let listed = self.client.in_time_for_all_shards(all_keys(&mut [connection], &pattern, count)).await;
         let listed = listed.unwrap_or(Err(Reply::Error("UNKNOWN no answer in time".into())));

@@ -11,10 +11,13 @@ use crate::{
         Invariant,
         model::{Action, Call, Claim, Guard},
     },
+    client::{Client, Observed},
     cluster::Cluster,
-    knobs::{COMMAND_KEYS, pick},
-    workload::client::{Client, Observed},
+    knobs::pick,
 };
+
+/// Keys that a client uses at a time.
+pub(super) const COMMAND_KEYS: usize = 2;
 
 /// The unit of lifetimes that no run sees the end of, whatever its clocks do.
 const DAY: Duration = Duration::from_secs(86_400);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::teller::Teller;
+use super::{Transactions, teller::Teller};
 use crate::{
     check::ledger::{Content, Key, Step},
     cluster::Cluster,
@@ -70,7 +70,7 @@ impl<G: Cluster> Teller<G> {
     pub fn draw_twin_write(&mut self) -> Vec<Step> {
         let (number, knobs) = (self.new_number(), self.client.cluster.knobs());
         let soon = (knobs.latency_max() + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;
-        let millis = pick(&mut self.rng, &[soon, 2 * knobs.transaction_round.as_millis() as u64]);
+        let millis = pick(&mut self.rng, &[soon, 2 * knobs.get::<Transactions>().transaction_round.as_millis() as u64]);
         let lifetime = Duration::from_millis(self.rng.between(1, millis));
         match self.rng.below(5) {
             0 => Key::TWINS.map(Step::Delete).into(),

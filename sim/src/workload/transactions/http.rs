@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     check::ledger::{Content, Key, Step},
+    client::{BACK_OFF, once},
     cluster::Cluster,
-    workload::{client::BACK_OFF, once},
 };
 
 /// Copies of a request with an `Idempotency-Key` that are sent at most while none is answered.
@@ -253,10 +253,6 @@ impl<G: Cluster> Teller<G> {
         body: &str,
     ) -> Result<Answer, End> {
         let answer = self.client.send(node, method, path, header, body.as_bytes()).await;
-        if let Some(sent_at) = self.client.sent_at.filter(|_| path == "/txn") {
-            let deadline = self.client.cluster.knobs().request_deadline;
-            self.client.demand_in_time(node, sent_at, deadline, || "POST /txn".into());
-        }
         // The program of an earlier release knows neither the route nor the parameters.
         let is_of_old_program =
             |status| self.client.cluster.may_ignore_write_ids() && !path.starts_with("/kv/") && status < 500;

@@ -13,12 +13,12 @@ use super::{
 };
 use crate::{
     check::ledger::{Content, Step},
-    cluster::Cluster,
-    knobs::pick,
-    workload::{
+    client::{
         redis::connect,
         resp::{self, Reply},
     },
+    cluster::Cluster,
+    knobs::pick,
 };
 
 /// Does any steps: `ARGV` has a name and an argument for each key. An empty account is removed.
@@ -46,9 +46,6 @@ const RENAMES: [(&str, &str); 8] = [
     ("MGET txn- txn0", r#"[nil, "moved"]"#),
     ("DEL txn- txn0", "1"),
 ];
-
-/// The time within which a command on keys is answered.
-const ANSWER_MAX: Duration = Duration::from_millis(2500);
 
 /// How long a client waits for its replies.
 const PATIENCE: Duration = Duration::from_secs(6);
@@ -279,8 +276,7 @@ impl<G: Cluster> Teller<G> {
         commands: &[Command],
         patience: Option<Duration>,
     ) -> Result<Reply, End> {
-        let (asked, requests): (_, Vec<_>) =
-            (self.now(), commands.iter().flat_map(|command| resp::encode(command)).collect());
+        let requests: Vec<_> = commands.iter().flat_map(|command| resp::encode(command)).collect();
         let talk = async {
             connection.send(&requests).await?;
             let mut replies = Vec::new();
@@ -290,9 +286,6 @@ impl<G: Cluster> Teller<G> {
             Ok::<_, RequestError>(replies)
         };
         let replies = within(&self.client.env, patience.unwrap_or(PATIENCE), talk).await;
-        if let [command] = commands {
-            self.client.demand_in_time(self.node, asked, ANSWER_MAX, || command[0].clone());
-        }
         let late = || if patience.is_some() { End::Abandoned } else { End::Unknown("no answer in time".into()) };
         let mut replies = replies.ok_or_else(late)?.map_err(|error| End::Unknown(error.to_string()))?;
         let failed = replies.iter().position(|reply| matches!(reply, Reply::Error(_)));

@@ -9,7 +9,6 @@ use super::teller::{End, Teller};
 use crate::{
     check::ledger::{Content, Key, PREFIX},
     cluster::{Cluster, call::encoded},
-    record::Excuse,
 };
 
 /// The first key behind those of the transactions.
@@ -65,8 +64,8 @@ impl<G: Cluster> Teller<G> {
         let is_moving = matches!(&end, End::Refused(why) if why.contains("a shard has no leader"))
             && !self.client.timing().is_steady_since(asked)
             && self.client.cluster.record().observer.is_calm_since(asked);
-        let is_excused = self.client.cluster.record().excuse(Excuse::RefusedCut, is_crowded || is_moving);
-        self.judge_end("a scan of one moment", self.node, asked, if is_excused { End::Unmet } else { end })
+        let may_refuse = is_crowded || is_moving;
+        self.judge_end("a scan of one moment", self.node, asked, if may_refuse { End::Unmet } else { end })
     }
 
     async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {

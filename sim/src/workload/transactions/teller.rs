@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::types::Rng;
 
 use crate::{
     check::{
         Invariant,
         ledger::{Content, Key, Step},
     },
+    client::{Client, Observed},
     cluster::Cluster,
-    knobs::Workload,
-    record::Excuse,
-    workload::client::{Client, Observed},
+    knobs::Clients,
 };
-
-/// The syncs of a commit that writes all rows to redb at once.
-const CHECKPOINT_SYNCS: u32 = 4;
 
 /// A client that asks one node at a time.
 pub(super) struct Teller<G: Cluster> {
@@ -62,7 +58,7 @@ impl<G: Cluster> Teller<G> {
 
     /// A number that no other step of the run has.
     pub fn new_number(&mut self) -> u64 {
-        self.number += Workload::Transactions.clients() as u64;
+        self.number += Clients::Transactions.count() as u64;
         self.number
     }
 
@@ -99,15 +95,6 @@ impl<G: Cluster> Teller<G> {
         self.judge_end(how, node, at, end)
     }
 
-    /// Whether the request has used up its deadline while checkpoints could keep one node busy all the time. Where a
-    /// batch is larger than the journal, each commit in a lock's wait queue takes several syncs instead of one.
-    fn has_waited_for_checkpoints(&self, asked_at: Duration) -> bool {
-        let (knobs, record) = (self.client.cluster.knobs(), self.client.cluster.record());
-        let busy = || knobs.disk_latency.1 * CHECKPOINT_SYNCS * record.observer.checkpoints_since(asked_at) as u32;
-        let is_over = self.now() - asked_at >= knobs.request_deadline;
-        record.excuse(Excuse::Checkpoints, is_over && busy() >= knobs.request_deadline)
-    }
-
     /// Counts a request. In a calm cluster it must be done, however many clients want its keys.
     pub fn judge_end(&self, how: &str, node: usize, asked_at: Duration, end: End) -> bool {
         let cluster = &self.client.cluster;
@@ -124,9 +111,7 @@ impl<G: Cluster> Teller<G> {
         };
         self.client.count(if outcome == "abandoned" { &Observed::Unknown } else { &observed });
         cluster.record().count(&format!("transactions {outcome}"), 1);
-        if !self.has_waited_for_checkpoints(asked_at) && !cluster.may_lack(ClusterVersion::TRANSACTIONS, asked_at) {
-            self.client.demand_done(asked_at, node, &observed, || format!("{how}: {why}"));
-        }
+        self.client.demand_done(asked_at, node, &observed, || format!("{how}: {why}"));
         matches!(observed, Observed::Done(_) | Observed::Unmet)
     }
 }

@@ -1,6 +1,7 @@
-//! The changes of all keys as a watcher must hear of them, according to the facts of the replicas that applied them.
+//! The sequential model: the committed changes of all keys in their order, according to the facts of the replicas that
+//! applied them. [`super::reads`] compares what clients read and wrote with it, and [`super::watch`] what they heard.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::types::{Cause, Fact, KeyRange, RowChange, ShardId};
@@ -27,6 +28,17 @@ pub(super) struct Applied {
     pub at: Duration,
     /// Whether it may have been lost with a majority.
     pub is_doubtful: bool,
+    pub content: Content,
+}
+
+/// The content that a change leaves.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Content {
+    /// The hash of the value, if there is one.
+    pub hash: Option<u64>,
+    pub has_ttl: bool,
+    /// Whether a transaction has written it. Its client, and a cut, may see it as soon as the primary lock has decided.
+    pub is_of_transaction: bool,
 }
 
 /// The reports of one change.
@@ -35,6 +47,7 @@ struct Reports {
     losses: u64,
     /// A bit for each node that has applied it.
     nodes: u64,
+    content: Content,
 }
 
 /// All changes.
@@ -84,12 +97,14 @@ impl Changes {
         match fact {
             Fact::Wrote { index, command, change: row, .. } => {
                 let Some(change) = Change::of(row) else { return };
-                let reports = Reports { at, losses: row.epoch.losses(), nodes: 0 };
+                let is_of_transaction = matches!(row.cause, Cause::Transaction { .. });
+                let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
+                let reports = Reports { at, losses: row.epoch.losses(), nodes: 0, content };
                 let of_key = self.of_keys.entry(row.key.clone()).or_default();
                 of_key.entry(Place::of_change(*index, *command, row)).or_insert((change, reports)).1.nodes |= bit(node);
             }
             Fact::RangeDeleted { shard, index, command, epoch, range, .. } => {
-                let reports = Reports { at, losses: epoch.losses(), nodes: 0 };
+                let reports = Reports { at, losses: epoch.losses(), nodes: 0, content: Content::default() };
                 let key = (Place::of_command(*epoch, *index, *command), *shard);
                 self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
             }
@@ -100,7 +115,13 @@ impl Changes {
 
     /// The keys of `range` that have ever changed.
     pub fn keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
-        self.of_keys.keys().filter(|key| range.contains(key))
+        let from = self.of_keys.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        from.map(|(key, _)| key).take_while(|key| range.contains(key))
+    }
+
+    /// Whether the shard of `key` has ever gone on without its majority.
+    pub fn was_recovered(&self, key: &[u8]) -> bool {
+        self.recoveries.iter().any(|(range, ..)| range.contains(key))
     }
 
     /// The changes of `key`, in their order.
@@ -110,8 +131,10 @@ impl Changes {
         let mut all: Vec<_> =
             own.chain(ranges.map(|((place, _), (_, by))| (*place, Change::DeleteRange, by))).collect();
         all.sort_by_key(|(place, ..)| *place);
-        let mut applied: Vec<_> =
-            all.iter().map(|(_, change, by)| Applied { change: *change, at: by.at, is_doubtful: false }).collect();
+        let mut applied: Vec<_> = all
+            .iter()
+            .map(|(_, change, by)| Applied { change: *change, at: by.at, is_doubtful: false, content: by.content })
+            .collect();
         for (_, losses, node) in self.recoveries.iter().filter(|(range, ..)| range.contains(key)) {
             let before_loss = applied.iter_mut().zip(&all).rev().skip_while(|(_, (.., by))| by.losses > *losses);
             let missed = before_loss.take_while(|(_, (.., by))| by.nodes & bit(*node) == 0);

@@ -8,22 +8,16 @@ use std::{
 
 use matrixkv::types::{DiskFact, Fact, KeyRange, ReplicaId, Shard, ShardId};
 
-use super::FIRST_COMMIT;
-use crate::show::{self, Homes};
+use crate::show::Homes;
 
 /// Events that are kept, the last ones: those of some ten busy minutes.
 const KEPT_MAX: usize = 50_000;
-
-/// The beginnings of the faults that only keep nodes from hearing each other.
-const CUTS: [&str; 5] = ["cut-", "isolate:", "split:", "swizzle:", "flapping:"];
 
 /// All that happened so far.
 #[derive(Default)]
 pub struct Events {
     pub(super) kept: VecDeque<(Duration, What)>,
     pub(super) faults: Vec<Fault>,
-    /// When each node has started last.
-    pub(super) starts: BTreeMap<usize, Duration>,
     /// Which shard has had which keys, and since when.
     ranges: Vec<(Duration, ShardId, KeyRange)>,
     versions: BTreeMap<ShardId, u64>,
@@ -33,6 +27,7 @@ pub struct Events {
 }
 
 /// An event.
+#[allow(clippy::large_enum_variant, reason = "nearly all are facts")]
 pub(super) enum What {
     /// A node reported a fact.
     Fact(usize, Fact),
@@ -45,14 +40,6 @@ pub(super) struct Fault {
     pub(super) at: Duration,
     pub(super) until: Duration,
     pub(super) text: String,
-    /// The nodes that the text names. Without any it may concern all.
-    nodes: Vec<usize>,
-}
-
-impl Fault {
-    fn may_concern(&self, node: usize) -> bool {
-        self.nodes.is_empty() || self.nodes.contains(&node)
-    }
 }
 
 impl Events {
@@ -76,26 +63,13 @@ impl Events {
 
     /// A fault happened, and lasts for so long.
     pub(super) fn fault(&mut self, at: Duration, lasts: Duration, text: String) {
-        self.faults.push(Fault { at, until: at + lasts, nodes: show::nodes_in(&text).collect(), text });
+        self.faults.push(Fault { at, until: at + lasts, text });
     }
 
     /// No fault acts any more.
     pub(super) fn healed(&mut self, at: Duration) {
         self.faults.iter_mut().for_each(|fault| fault.until = fault.until.min(at));
         self.world(at, "all faults are healed".into());
-    }
-
-    /// See [`super::Observer::is_unharmed`]. A node may stay away for longer than its fault was to last.
-    pub(super) fn is_unharmed(&self, node: usize, since: Duration) -> bool {
-        let spares = |fault: &Fault| CUTS.iter().any(|kind| fault.text.starts_with(kind)) || !fault.may_concern(node);
-        let has_run = self.starts.get(&node).is_some_and(|start| *start <= since);
-        has_run && self.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(fault))
-    }
-
-    /// The last start of `node`, or the end of the last fault that may concern it.
-    pub(super) fn last_harm(&self, node: usize) -> Duration {
-        let faults = self.faults.iter().filter(|fault| fault.may_concern(node));
-        faults.map(|fault| fault.until).chain(self.starts.get(&node).copied()).max().unwrap_or_default()
     }
 
     /// The shard that had `key` at that time.
@@ -144,21 +118,4 @@ fn is_kept(fact: &Fact) -> bool {
                 | Fact::Unfinished { .. }
                 | Fact::Disk(DiskFact::Committed { .. })
         )
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use crate::check::Observer;
-
-    #[test]
-    fn a_node_that_stays_away_after_its_fault_is_harmed_until_it_starts() {
-        let (observer, secs) = (Observer::default(), Duration::from_secs);
-        (0..2).for_each(|node| observer.started(node, secs(0)));
-        observer.fault(secs(10), secs(2), "lose-majority: node0 loses all that was on its disk".into());
-        observer.started(0, secs(20));
-        assert!(!observer.is_unharmed(0, secs(19)));
-        assert!(observer.is_unharmed(0, secs(20)) && observer.is_unharmed(1, secs(11)));
-    }
 }

@@ -51,6 +51,8 @@ struct Last {
     shard: ShardId,
     is_held: bool,
     has_row: bool,
+    /// The milliseconds that its TTL had left then.
+    ttl_left: Option<u64>,
 }
 
 /// The commands that concern whole ranges.
@@ -173,9 +175,15 @@ impl Keys {
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
-    fn note_last(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, after, .. }: &RowChange) {
+    /// The keys whose last change has left a TTL of at most so many milliseconds.
+    pub(super) fn expiring(&self, millis: u64) -> impl Iterator<Item = &Bytes> {
+        self.last.iter().filter(move |(_, last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, _)| key)
+    }
+
+    fn note_last(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, after, time, .. }: &RowChange) {
         if self.last.get(key).is_none_or(|last| last.place <= place) {
-            self.last.insert(key.clone(), Last { place, shard, is_held: *is_held, has_row: after.hash != 0 });
+            let ttl_left = after.expiry.map(|expiry| expiry.saturating_sub(*time));
+            self.last.insert(key.clone(), Last { place, shard, is_held: *is_held, has_row: after.hash != 0, ttl_left });
         }
     }
 
@@ -335,7 +343,7 @@ mod tests {
     }
 
     fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {
-        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after, is_held: false }
+        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after, is_held: false, value_hash: None }
     }
 
     fn apply(keys: &mut Keys, replica: u64, index: u64, change: RowChange) -> Found {

@@ -1,21 +1,18 @@
 //! The invariants, one in a file. E, M, A and K, and the causes of L and D, are checked on every fact during the run.
-//! L, D, V, and those of the other workloads (S, O, C) are checked after it. A run collects violations instead of
-//! stopping at the first, since the second often explains it.
+//! The clients' requests are compared with the sequential model ([`reads`]) and with each other ([`linear`]) after it.
+//! A run collects violations instead of stopping at the first, since the second often explains it.
 //!
 //! Invariants of the checks themselves:
 //! - a violation names its invariant in words, and by the letter in docs/testing/invariants.md;
 //! - the same facts give the same violations, in the same order.
 
 mod borders;
-mod by_key;
 mod changes;
-pub mod comeback;
 mod coverage;
-mod disturbances;
 pub mod down;
-pub mod durable;
 pub mod election;
 mod events;
+mod finding;
 mod fresh;
 mod histories;
 pub mod idle;
@@ -26,16 +23,15 @@ pub mod matching;
 pub mod members;
 pub mod model;
 mod moment;
-pub mod order;
 mod pauses;
 pub mod progress;
 pub mod quarantine;
 pub mod ranges;
+pub mod reads;
 pub mod register;
 mod removals;
 pub mod rivals;
 pub mod serving;
-pub mod set;
 pub mod settings;
 mod story;
 mod synced;
@@ -52,29 +48,25 @@ use std::{
 };
 
 use futures_channel::oneshot;
-use matrixkv::types::{ClusterVersion, DiskFact, Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, Stale, StoreId};
+use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, Stale, StoreId};
 
 pub use self::{
     borders::BorderCommand,
-    by_key::Finding,
     coverage::{Feature, Reached},
-    disturbances::Undisturbed,
+    finding::Finding,
     moment::Moment,
     story::{Line, Story},
 };
 use self::{
-    borders::Borders, changes::Changes, coverage::Coverage, disturbances::Disturbances, election::Elections,
-    events::Events, fresh::Reads, histories::Histories, idle::Unfinished, keys::Keys, log::Logs, members::Members,
-    pauses::Pauses, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
+    borders::Borders, changes::Changes, coverage::Coverage, election::Elections, events::Events, fresh::Reads,
+    histories::Histories, idle::Unfinished, keys::Keys, log::Logs, members::Members, pauses::Pauses,
+    quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
 
 /// Violations of an invariant that are kept; a broken run can have one for each entry.
 const VIOLATIONS_MAX: usize = 8;
-
-/// In a calm cluster a new leader has committed its first entry after this time.
-const FIRST_COMMIT: Duration = Duration::from_millis(500);
 
 /// Something that must not be.
 #[derive(Clone, Debug)]
@@ -161,7 +153,7 @@ struct Inner {
     keys: Keys,
     changes: Changes,
     histories: Histories,
-    disturbances: Disturbances,
+    requests: reads::Requests,
     reads: Reads,
     synced: Synced,
     pauses: Pauses,
@@ -173,14 +165,10 @@ struct Inner {
     unfinished: Unfinished,
     /// Since when the cluster is fully replicated and calm, if it is.
     calm_since: Option<Duration>,
-    /// When a store got a request of each cluster version for the first time.
-    first_uses: BTreeMap<ClusterVersion, Duration>,
     /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
     /// Prophet's group has none.
     leader_changes: Vec<(Duration, Option<KeyRange>)>,
     removals: removals::Removals,
-    /// The time and node of each commit that has written all rows to redb at once.
-    checkpoints: Vec<(Duration, usize)>,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
     tally: Tally,
@@ -210,14 +198,8 @@ impl Observer {
             let keys = inner.keys_of(fact);
             inner.leader_changes.push((at, keys));
         }
-        match fact {
-            Fact::Uses { version } => _ = inner.first_uses.entry(*version).or_insert(at),
-            Fact::Disk(DiskFact::WroteThrough(_)) => inner.checkpoints.push((at, node)),
-            _ => {}
-        }
         inner.histories.fact(node, at, fact);
         inner.removals.fact(node, at, fact);
-        inner.disturbances.fact(at, fact);
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
         inner.changes.fact(node, at, fact);
@@ -233,7 +215,7 @@ impl Observer {
             inner.reads.fact(node, fact),
             inner.synced.fact(node, fact),
             inner.users.fact(node, fact),
-            inner.pauses.fact(node, fact, |lasted| inner.events.is_unharmed(node, at.saturating_sub(lasted))),
+            inner.pauses.fact(node, fact, |lasted| inner.calm_since.is_some_and(|since| since + lasted <= at)),
             inner.borders.fact(node, fact),
         ];
         for (invariant, message) in found.into_iter().chain(at_causes.into_iter().flatten()) {
@@ -246,7 +228,7 @@ impl Observer {
         self.lock().members.want(voters);
     }
 
-    /// A node that no fault has harmed may pause its writes for this time.
+    /// A node of a calm cluster may pause its writes for this time.
     pub fn bound_pauses(&self, lasts_max: Duration) {
         self.lock().pauses.lasts_max = Some(lasts_max);
     }
@@ -410,32 +392,6 @@ impl Observer {
         violated
     }
 
-    /// The time by which the cluster surely had `version`, since a store got a request that needs it or a later one.
-    pub fn version_since(&self, version: ClusterVersion) -> Option<Duration> {
-        self.lock().first_uses.range(version..).map(|(_, at)| *at).min()
-    }
-
-    /// The most commits of one node since this time that have written all rows to redb at once.
-    pub fn checkpoints_since(&self, since: Duration) -> usize {
-        let inner = self.lock();
-        let recent = &inner.checkpoints[inner.checkpoints.partition_point(|(at, _)| *at < since)..];
-        recent.iter().map(|(_, node)| recent.iter().filter(|(_, other)| other == node).count()).max().unwrap_or(0)
-    }
-
-    /// The shard of `key` since its last change, and since the last fault of `asked` or of a node with a replica.
-    /// `None` while it is being merged, or a replica is damaged or on no node.
-    pub fn undisturbed(&self, key: &[u8], asked: Option<usize>) -> Option<Undisturbed> {
-        let inner = self.lock();
-        let shard = inner.ranges.shards_now().find(|shard| shard.range.contains(key))?;
-        if inner.ranges.is_frozen(shard.id) || inner.ranges.is_absorbed(shard.id) || inner.quarantine.is_damaged() {
-            return None;
-        }
-        let homes = shard.peers.iter().map(|peer| inner.ranges.node_of(shard.id, peer.replica));
-        let nodes: Vec<_> = homes.chain(asked.map(Some)).collect::<Option<_>>()?;
-        let last_harm = nodes.iter().map(|node| inner.events.last_harm(*node)).max()?;
-        Some(Undisturbed { shard: shard.id, nodes, since: last_harm.max(inner.disturbances.last(shard.id)) })
-    }
-
     /// Whether a member of some shard has gone with its folder, and is not replaced yet.
     pub fn misses_a_replica(&self) -> bool {
         let inner = self.lock();
@@ -445,6 +401,31 @@ impl Observer {
     /// A key that a transaction holds, according to the facts.
     pub fn held_key(&self) -> Option<String> {
         self.lock().keys.held()
+    }
+
+    /// A key whose TTL was to end within `ttl` of its last change, and that is still there. The keys of `unknown`, and
+    /// those of recovered shards, may have lost that change.
+    pub fn expiring_key(&self, ttl: Duration, unknown: &KeyRange) -> Option<String> {
+        let inner = self.lock();
+        let mut keys = inner.keys.expiring(ttl.as_millis() as u64);
+        keys.find(|key| !unknown.contains(key) && !inner.changes.was_recovered(key)).map(|key| show::bytes(key))
+    }
+
+    /// A client has read some keys.
+    pub fn note_read(&self, read: reads::Read) {
+        self.lock().requests.reads.push(read);
+    }
+
+    /// A client has tried to write a key.
+    pub fn note_write(&self, write: reads::Write) {
+        self.lock().requests.writes.push(write);
+    }
+
+    /// Compares those reads and writes with the sequential model, except for the keys of `unknown`.
+    pub fn judge_requests(&self, unknown: &KeyRange) {
+        let mut inner = self.lock();
+        let wrong = inner.requests.judge(&inner.changes, unknown);
+        wrong.into_iter().for_each(|violation| inner.violation(violation));
     }
 
     /// The fault in the events of a watch, if there is one. It must have all changes that were applied before `due`.
@@ -488,7 +469,8 @@ impl Observer {
         self.lock().unfinished.leak()
     }
 
-    /// The cluster is fully replicated and calm from `since` on, and no fault will come; or, with `None`, no more.
+    /// The cluster of a trial is fully replicated and calm from `since` on, and no fault will come; or, with `None`, no
+    /// more.
     pub fn set_calm(&self, since: Option<Duration>) {
         self.lock().calm_since = since;
     }
@@ -508,11 +490,6 @@ impl Observer {
         self.lock().timing(clocks, |range| range.is_some_and(|range| keys.iter().any(|key| range.contains(key))))
     }
 
-    /// Whether `node` has run since `since`, and no fault can have delayed it or its connections to clients.
-    pub fn is_unharmed(&self, node: usize, since: Duration) -> bool {
-        self.lock().events.is_unharmed(node, since)
-    }
-
     /// Whether anything was violated so far.
     pub fn is_violated(&self) -> bool {
         !self.lock().violations.is_empty()
@@ -522,7 +499,6 @@ impl Observer {
     /// replicas it has.
     pub fn started(&self, node: usize, at: Duration) {
         let mut inner = self.lock();
-        inner.events.starts.insert(node, at);
         inner.logs.started(node);
         inner.ranges.started(node);
         inner.pauses.started(node);

@@ -17,19 +17,19 @@ const COUNTED_MAX: Duration = Duration::from_secs(1);
 /// The pauses of all stores.
 #[derive(Default)]
 pub(super) struct Pauses {
-    /// The longest pause of a node that no fault has harmed, if the run has such a bound.
+    /// The longest pause in a calm cluster, if the run has such a bound.
     pub lasts_max: Option<Duration>,
     /// The end and the length of each node's last pause, by the clock of its present incarnation.
     last: BTreeMap<usize, (Instant, Duration)>,
 }
 
 impl Pauses {
-    /// `node` reports `fact`. `is_unharmed` says whether no fault can have delayed it during the last so much time.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_unharmed: impl Fn(Duration) -> bool) -> Found {
+    /// `node` reports `fact`. `is_calm` says whether the cluster has been calm during the last so much time.
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_calm: impl Fn(Duration) -> bool) -> Found {
         let Fact::Resumed { since, lasted } = *fact else { return None };
         let before = self.last.insert(node, (since + lasted, lasted));
         let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
-        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && is_unharmed(lasted)) {
+        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && is_calm(lasted)) {
             return wrong(format!("for {}, and may for {}", show::time(lasted), show::time(max)));
         }
         let (rested, earlier) = before.map(|(end, earlier)| (since.since(end), earlier))?;
@@ -53,9 +53,9 @@ mod tests {
     fn a_pause_is_short_and_followed_by_a_rest() {
         let millis = Duration::from_millis;
         let mut pauses = Pauses { lasts_max: Some(millis(50)), ..Pauses::default() };
-        let mut is_wrong = |since, lasted, is_unharmed| {
+        let mut is_wrong = |since, lasted, is_calm| {
             let fact = Fact::Resumed { since: Instant::default() + millis(since), lasted: millis(lasted) };
-            pauses.fact(0, &fact, |_| is_unharmed).is_some()
+            pauses.fact(0, &fact, |_| is_calm).is_some()
         };
         assert!(!is_wrong(0, 50, true) && !is_wrong(500, 10, true));
         assert!(is_wrong(599, 1, true));

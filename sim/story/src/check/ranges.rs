@@ -492,8 +492,16 @@ mod tests {
         assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
         assert!(ranges.shards() == 1 && ranges.lingering().is_some());
         let (epoch, row) = (right.epoch.after_loss(), RowState::default());
-        let change =
-            RowChange { key: "x".into(), epoch, time: 0, cause: Cause::Hold, before: row, after: row, is_held: true };
+        let change = RowChange {
+            key: "x".into(),
+            epoch,
+            time: 0,
+            cause: Cause::Hold,
+            before: row,
+            after: row,
+            is_held: true,
+            value_hash: None,
+        };
         let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, change };
         assert!(ranges.fact(1, &wrote).is_some(), "it is back");
         assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");

@@ -7,8 +7,8 @@ use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
 use super::{
     Invariant, Violation,
-    by_key::line,
     events::{Events, Fault, What},
+    finding::line,
     words::Known,
 };
 use crate::show;
@@ -205,8 +205,8 @@ impl Scene {
 mod tests {
     use matrixkv::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, StoreId};
 
-    use super::{super::by_key::tests::history, *};
-    use crate::history::operations;
+    use super::*;
+    use crate::history::{Event, EventType, Function, Value, operations};
 
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -254,9 +254,17 @@ mod tests {
             events.fact(node, secs(at), &leads(node as u64, at));
             events.world(secs(at), format!("node{node} starts"));
         }
-        // The write and the read take place from second 6 to 9.
-        let lines = format!("{}1 set a\n1 ok\n3 get\n3 ok", "4 get\n4 fail\n".repeat(3));
-        let operations = operations(&history("k", &lines)).unwrap().split_off(3);
+        let event = |second: u64, process, event_type, f, value: Option<&str>| {
+            let (value, time) = (Value::Text(value.map(String::from)), second * 1_000_000_000);
+            Event { process, event_type, f, key: "k".into(), value, time, node: Some(process) }
+        };
+        let history = [
+            event(6, 1, EventType::Invoke, Function::Set, Some("a")),
+            event(7, 1, EventType::Ok, Function::Set, Some("a")),
+            event(8, 3, EventType::Invoke, Function::Get, None),
+            event(9, 3, EventType::Ok, Function::Get, None),
+        ];
+        let operations = operations(&history).unwrap();
         let at = secs(8);
         events.tags.insert((3, at), "ETag: \"17\"".into());
         let violation = Violation { operations, ..Violation::new(Invariant::Linearizable, at, "it is gone".into()) };

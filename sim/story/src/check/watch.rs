@@ -221,7 +221,8 @@ mod tests {
     fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
         histories.fact(0, at(second), &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
-        let applied = |(second, change)| Applied { change, at: at(second), is_doubtful: false };
+        let applied =
+            |(second, change)| Applied { change, at: at(second), is_doubtful: false, content: Default::default() };
         let changes: Vec<_> = (1..).zip([Put(1), Put(2), Delete, Put(4)]).map(applied).collect();
         let heard = heard.iter().map(|heard| (at(9), heard.clone())).collect();
         let (asked, began) = (at(3) / 2, at(5) / 2);

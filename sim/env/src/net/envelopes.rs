@@ -1,0 +1,163 @@
+//! Faults of single envelopes, between a node's own network code and the node. A byte stream neither loses nor repeats
+//! an envelope, but full queues, retries and broken connections do so now and then. Here it happens at a chosen rate.
+//!
+//! Invariants:
+//! - an envelope that is late passes the link's checks of incarnation and cluster once more;
+//! - no late envelope follows the report that its connection is lost. Only [old](super::old) ones do;
+//! - all other events pass in their order.
+
+use std::time::Duration;
+
+use matrixkv::{
+    env::{NetworkEvent, SharedIdentity, Via},
+    wire::Body,
+};
+use tokio::sync::mpsc;
+
+use super::{
+    Net,
+    fabric::{Event, Fabric},
+    inbox::Inbox,
+    old::{Arrival, OldEnvelopes},
+    policy::Fate,
+};
+use crate::rng_for;
+
+impl Net {
+    /// Puts the faults of envelopes behind the `incoming` events of a network on `node`. Gives the events that the node
+    /// sees, and the task that moves them, which is to run on that node.
+    pub(crate) fn intercept(
+        &self,
+        node: usize,
+        identity: SharedIdentity,
+        mut incoming: mpsc::Receiver<NetworkEvent>,
+    ) -> (mpsc::Receiver<NetworkEvent>, impl Future<Output = ()> + Send + use<>) {
+        let (events, seen) = mpsc::channel(incoming.max_capacity());
+        let number = self.with(|fabric, _| fabric.open_inbox(node, identity, events.clone()));
+        let net = self.clone();
+        let moving = async move {
+            loop {
+                let event = tokio::select! {
+                    biased;
+                    event = incoming.recv() => event,
+                    // The network ends when `incoming` is dropped.
+                    () = events.closed() => None,
+                };
+                let Some(event) = event else { break };
+                if let Some(event) = net.with(|fabric, now| fabric.filter(now, number, event))
+                    && events.send(event).await.is_err()
+                {
+                    break;
+                }
+            }
+            net.with(|fabric, _| fabric.inboxes.remove(&number));
+        };
+        (seen, moving)
+    }
+}
+
+impl Fabric {
+    fn open_inbox(&mut self, node: usize, identity: SharedIdentity, events: mpsc::Sender<NetworkEvent>) -> u64 {
+        let (number, own) = (self.id(), identity.get());
+        self.senders.insert((own.node, own.incarnation), node);
+        let old = OldEnvelopes::new(rng_for(self.seed, "old envelopes", &[node as u64, number]));
+        let (incarnations, lost_at) = Default::default();
+        self.inboxes.insert(number, Inbox { node, identity, events, incarnations, lost_at, old });
+        number
+    }
+
+    /// The event, if the node is to have it now.
+    fn filter(&mut self, now: u64, number: u64, event: NetworkEvent) -> Option<NetworkEvent> {
+        let inbox = self.inboxes.get_mut(&number)?;
+        let arrival = match event {
+            NetworkEvent::Message { channel, sender, via, body } => Arrival { channel, sender, via, body },
+            NetworkEvent::PeerLost { channel, ref address } => {
+                inbox.lost_at.insert(Via::Dialled { channel, address: address.clone() }, now);
+                return Some(event);
+            }
+            NetworkEvent::PeerUp { peer, .. } => {
+                inbox.incarnations.insert(peer.node, peer.incarnation);
+                return Some(event);
+            }
+            _ => return Some(event),
+        };
+        let (peer, to) = (arrival.sender.identity, inbox.node);
+        inbox.incarnations.insert(peer.node, peer.incarnation);
+        // The faults that play a stranger write their own frames.
+        let Some(&from) = self.senders.get(&(peer.node, peer.incarnation)) else { return Some(arrival.into()) };
+        if self.links.harms_envelopes((from, to)) && !self.is_on_time(now, number, (from, to), &arrival) {
+            return None;
+        }
+        let inbox = self.inboxes.get_mut(&number)?;
+        if self.keeps_old_envelopes && inbox.old.keep(from, &arrival) {
+            self.counters.held += 1;
+            self.note_fate(&arrival, "held back");
+            return None;
+        }
+        self.counters.delivered += 1;
+        self.counters.shard_messages += match &arrival.body {
+            Body::Rafts(all) => all.len() as u64,
+            body => u64::from(matches!(body, Body::Raft(_))),
+        };
+        Some(arrival.into())
+    }
+
+    /// Draws the fate of an envelope, and queues it where it is late or comes twice.
+    fn is_on_time(&mut self, now: u64, inbox: u64, direction: (usize, usize), arrival: &Arrival) -> bool {
+        let fate = self.links.fate(direction);
+        let Fate::Arrives { after, late, again } = fate else {
+            *if fate == Fate::Cut { &mut self.counters.cut } else { &mut self.counters.lost } += 1;
+            let numbers = [arrival.sender.seq, direction.0 as u64];
+            self.trace.note(now, direction.1, "envelope {} of node{} is lost", numbers);
+            self.note_fate(arrival, if fate == Fate::Cut { "cut" } else { "lost" });
+            return false;
+        };
+        let mut postpone = |by: Duration, fate| {
+            self.note_fate(arrival, fate);
+            self.at(now + by.as_nanos() as u64, Event::Envelope { inbox, since: now, arrival: arrival.clone().into() });
+        };
+        if let Some(again) = again {
+            postpone(again, "twice");
+        }
+        if late {
+            postpone(after, "late");
+        }
+        self.counters.duplicated += u64::from(again.is_some());
+        self.counters.late += u64::from(late);
+        !late
+    }
+
+    fn note_fate(&self, Arrival { sender, .. }: &Arrival, fate: &'static str) {
+        let envelope = (sender.identity.node, sender.identity.incarnation, sender.seq);
+        self.trace.recording(|recording| _ = recording.fates.insert(envelope, fate));
+    }
+
+    /// An envelope that has waited `since` then is due.
+    pub(super) fn envelope_arrives(&mut self, now: u64, number: u64, since: u64, arrival: Arrival) {
+        let Some(inbox) = self.inboxes.get(&number) else { return };
+        if inbox.lost_at.get(&arrival.via).is_none_or(|lost| *lost < since) {
+            self.hand_up(now, number, arrival);
+        }
+    }
+
+    /// Delivers each old envelope of `node` with this chance, whatever is cut.
+    pub(super) fn deliver_old(&mut self, now: u64, node: usize, chance: f64) {
+        let Some((&number, inbox)) = self.inboxes.iter_mut().rfind(|(_, inbox)| inbox.node == node) else { return };
+        for arrival in inbox.old.pick(chance) {
+            self.counters.old += u64::from(self.hand_up(now, number, arrival));
+        }
+    }
+
+    /// Whether the node gets an envelope that is out of its order. One that finds the queue full is lost.
+    fn hand_up(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
+        let (inbox, peer, seq) = (&self.inboxes[&number], arrival.sender.identity, arrival.sender.seq);
+        let cluster = inbox.identity.get().cluster;
+        let is_ours = cluster.is_none() || peer.cluster.is_none() || cluster == peer.cluster;
+        let is_current = inbox.incarnations.get(&peer.node) == Some(&peer.incarnation);
+        let is_taken = is_ours && is_current && inbox.events.try_send(arrival.into()).is_ok();
+        if is_taken {
+            self.trace.note(now, inbox.node, "gets envelope {} out of its order", [seq]);
+        }
+        is_taken
+    }
+}

@@ -1,0 +1,143 @@
+//! Exports the registers of a shard through a node, page by page, while others write them and the shard splits and
+//! moves. All rows are of the moment of the first page, so the history has a get of each key during that request.
+
+use std::{ops::Range, time::Duration};
+
+use matrixkv::{
+    http::{
+        export::{Next, Page, path},
+        rows::{escape, unescape},
+    },
+    types::KeyRange,
+};
+
+use super::{
+    Client, Observed, lifetime,
+    scan::{Rows, wrong},
+};
+use crate::{
+    check::reads::Read,
+    cluster::Cluster,
+    history::{Event, EventType, Function, Value},
+};
+
+/// Bytes of a page: few, so that a shard takes several.
+const PAGE_BYTES: u32 = 30;
+
+/// The pages after which a slow export pauses.
+const PAUSES: usize = 5;
+
+/// A store gives a view up after 100 ticks without a request.
+const PAUSE_TICKS_MAX: u32 = 40;
+
+/// The reason why a store that holds as many views as it may refuses another export.
+const TOO_MANY: &str = "too many exports";
+
+/// Exports the registers from the `first` on, as far as their shard goes, with `pause` between the first pages.
+pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Observed {
+    let (from, asked_at) = (client.cluster.knobs().key(first), client.cluster.now());
+    let failure = export(client, node, first, pause).await.err();
+    let answered = if failure.is_none() { Observed::Done(None) } else { Observed::Refused };
+    client.count(&answered);
+    if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY)) {
+        let observer = &client.cluster.record().observer;
+        client.demand_done(asked_at, node, &answered, || format!("an export from {}: {why}", observer.key(&from)));
+    }
+    answered
+}
+
+async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Result<(), String> {
+    let (cluster, mut rows) = (client.cluster.clone(), Rows::new());
+    let (record, from, asked_at) = (cluster.record(), cluster.knobs().key(first), cluster.now());
+    let opening = page(client, node, &escape(from.as_bytes()), None).await?;
+    let moment = asked_at..cluster.now();
+    let mut read = Read::new(format!("an export through node{node}"), asked_at..=moment.end, KeyRange::all());
+    read.is_one_moment = true;
+    note_rows(&mut read, &opening);
+    add(&mut rows, &from, &opening, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+    let (mut next, mut pauses) = (opening.next, 0..PAUSES);
+    let mut failure = None;
+    while let Some(Next { from, view }) = &next {
+        if !pause.is_zero() && pauses.next().is_some() {
+            cluster.sleep(pause.min(cluster.knobs().tick * PAUSE_TICKS_MAX)).await;
+        }
+        let later = page(client, node, from, Some(view)).await;
+        let Ok(later) = later.map_err(|why| failure = Some(why)) else { break };
+        add(&mut rows, &plain(from), &later, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+        note_rows(&mut read, &later);
+        record.count("later pages of exports", 1);
+        next = later.next;
+    }
+    rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
+    // The pages of an export that broke off count too.
+    let end = next.map_or(opening.end, |next| next.from);
+    read.range = KeyRange { start: from.into(), end: exact(&end) };
+    record.observer.note_read(read);
+    let end = plain(&end);
+    let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));
+    for key in keys.take_while(|key| end.is_empty() || *key < end) {
+        write_down(client, node, &moment, rows.remove(&key), key);
+    }
+    record.count("exports done", failure.is_none().into());
+    failure.map_or(Ok(()), Err)
+}
+
+fn write_down(
+    client: &mut Client<impl Cluster>,
+    node: usize,
+    moment: &Range<Duration>,
+    found: Option<String>,
+    key: String,
+) {
+    let (process, node) = (client.new_process(), Some(node as u64));
+    let time = moment.start.as_nanos() as u64;
+    let asked =
+        Event { process, event_type: EventType::Invoke, f: Function::Get, key, value: Value::Text(None), time, node };
+    let time = moment.end.as_nanos() as u64;
+    let answered = Event { event_type: EventType::Ok, value: Value::Text(found), time, ..asked.clone() };
+    client.cluster.record().operation_earlier(asked, answered);
+}
+
+/// The model knows the keys of all workloads.
+fn note_rows(read: &mut Read, page: &Page) {
+    for (key, value) in page.rows.lines().filter_map(|line| line.split_once('\t')) {
+        read.found(&exact(key), &exact(value));
+    }
+}
+
+fn exact(escaped: &str) -> Vec<u8> {
+    unescape(escaped).expect("an answer has no other escapes")
+}
+
+/// Only keys and values of another workload are no UTF-8.
+fn plain(escaped: &str) -> String {
+    String::from_utf8_lossy(&exact(escaped)).into_owned()
+}
+
+/// Adds the lines of a page that begins at `from`, of an export that ends at the escaped key `end`.
+fn add(rows: &mut Rows, from: &str, page: &Page, end: &str) -> Result<(), String> {
+    if page.end != end {
+        return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
+    }
+    let end = plain(page.next.as_ref().map_or(end, |next| &next.from));
+    for line in page.rows.lines() {
+        let (key, value) = line.split_once('\t').ok_or_else(|| format!("has a line without a TAB: {line:?}"))?;
+        let key = plain(key);
+        let is_in_range = *from <= *key && (end.is_empty() || key < end);
+        if !is_in_range || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
+            return Err(format!("returns {key:?} out of order or out of range"));
+        }
+        rows.insert(key, plain(value));
+    }
+    Ok(())
+}
+
+async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: Option<&str>) -> Result<Page, String> {
+    match client.send(node, "GET", &path(from, view, PAGE_BYTES), None, &[]).await {
+        Some(Ok(answer)) if answer.status == 200 => serde_json::from_slice(&answer.body)
+            .map_err(|error| wrong(client, node, "an export", format!("cannot be read: {error}"))),
+        Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
+        Some(Err(error)) => Err(error.to_string()),
+        None => Err("no answer in time".into()),
+    }
+}

@@ -1,0 +1,162 @@
+//! A connection for the Redis protocol.
+
+use std::fmt;
+
+use bytes::{Buf, Bytes, BytesMut};
+use matrixkv::client::http::RequestError;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::show;
+
+/// A reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// A word such as `OK`.
+    Status(String),
+    Number(String),
+    Text(Option<Bytes>),
+    Error(String),
+    List(Option<Vec<Reply>>),
+    /// Names and values in turn. Only version 3 of the protocol has it.
+    Map(Vec<Reply>),
+    /// In version 3 of the protocol it stands for a missing text or list.
+    Null,
+    /// A line of another protocol.
+    Nonsense(String),
+}
+
+/// Bytes of the longest line.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// Bytes of the longest text, and items of the longest list.
+const LENGTH_MAX: usize = 64 << 20;
+
+/// Lists within lists.
+const DEPTH_MAX: usize = 8;
+
+/// A connection, on which replies come in the order of the requests.
+pub struct Connection<S> {
+    stream: S,
+    input: BytesMut,
+    /// The version of the protocol that the server was asked for.
+    pub version: u8,
+}
+
+fn lost(error: std::io::Error) -> RequestError {
+    RequestError::Lost(error.to_string())
+}
+
+/// A request as bytes.
+pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args.iter().map(AsRef::as_ref) {
+        request.extend(format!("${}\r\n", arg.len()).into_bytes());
+        request.extend([arg, b"\r\n"].concat());
+    }
+    request
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+    pub fn new(stream: S) -> Self {
+        Connection { stream, input: BytesMut::new(), version: 2 }
+    }
+
+    pub async fn ask(&mut self, args: &[&[u8]]) -> Result<Reply, RequestError> {
+        self.send(&encode(args)).await?;
+        self.receive().await
+    }
+
+    /// Sends requests. Whether they left in one piece.
+    pub async fn send(&mut self, requests: &[u8]) -> Result<bool, RequestError> {
+        let first = self.stream.write(requests).await.map_err(lost)?;
+        self.stream.write_all(&requests[first..]).await.map_err(lost)?;
+        Ok(first == requests.len())
+    }
+
+    /// The next reply.
+    pub async fn receive(&mut self) -> Result<Reply, RequestError> {
+        loop {
+            if let Some(reply) = take(&mut self.input) {
+                return Ok(reply);
+            }
+            if self.stream.read_buf(&mut self.input).await.map_err(lost)? == 0 {
+                return Err(RequestError::Lost("the connection was closed".into()));
+            }
+        }
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Takes out a reply; `None` until all of it has arrived.
+fn take(input: &mut BytesMut) -> Option<Reply> {
+    let mut rest = &input[..];
+    let reply = reply(&mut rest, 0)?;
+    input.advance(input.len() - rest.len());
+    Some(reply)
+}
+
+fn reply(input: &mut &[u8], depth: usize) -> Option<Reply> {
+    let end = match input.windows(2).position(|pair| pair == b"\r\n") {
+        Some(end) => end,
+        None if input.len() > LINE_BYTES_MAX => return Some(Reply::Nonsense(text(input))),
+        None => return None,
+    };
+    let line = text(&input[..end]);
+    input.advance(end + 2);
+    let (kind, rest) = line.split_at_checked(1).unwrap_or_default();
+    let length = rest.parse::<usize>().ok().filter(|length| *length <= LENGTH_MAX && depth < DEPTH_MAX);
+    let mut items = |count: usize| (0..count).map(|_| reply(input, depth + 1)).collect::<Option<Vec<_>>>();
+    Some(match (kind, length) {
+        ("*", Some(length)) => Reply::List(Some(items(length)?)),
+        ("%", Some(length)) => Reply::Map(items(2 * length)?),
+        ("$", Some(length)) => {
+            let text = Bytes::copy_from_slice(&input.get(..length + 2)?[..length]);
+            input.advance(length + 2);
+            Reply::Text(Some(text))
+        }
+        ("$", _) if rest == "-1" => Reply::Text(None),
+        ("*", _) if rest == "-1" => Reply::List(None),
+        ("_", _) if rest.is_empty() => Reply::Null,
+        ("-", _) => Reply::Error(rest.to_owned()),
+        ("+", _) => Reply::Status(rest.to_owned()),
+        (":", _) => Reply::Number(rest.to_owned()),
+        _ => Reply::Nonsense(line),
+    })
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reply::Status(line) | Reply::Number(line) | Reply::Error(line) | Reply::Nonsense(line) => f.write_str(line),
+            Reply::Text(Some(text)) => f.write_str(&show::bytes(text)),
+            Reply::Text(None) | Reply::List(None) => f.write_str("nil"),
+            Reply::Null => f.write_str("null"),
+            Reply::List(Some(items)) | Reply::Map(items) => {
+                write!(f, "[{}]", items.iter().map(Reply::to_string).collect::<Vec<_>>().join(", "))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_are_read_when_they_are_complete() {
+        let all = b"+OK\r\n$5\r\na\r\nb!\r\n$-1\r\n-ERR no\r\n*2\r\n:1\r\n%1\r\n_\r\n*-1\r\nHTTP/1.1 400\r\n";
+        let mut input = BytesMut::new();
+        let mut replies = Vec::new();
+        for byte in all {
+            input.extend_from_slice(&[*byte]);
+            replies.extend(take(&mut input));
+        }
+        let text = Reply::Text(Some("a\r\nb!".into()));
+        let list = Reply::List(Some(vec![Reply::Number("1".into()), Reply::Map(vec![Reply::Null, Reply::List(None)])]));
+        let (error, nonsense) = (Reply::Error("ERR no".into()), Reply::Nonsense("HTTP/1.1 400".into()));
+        assert_eq!(replies, [Reply::Status("OK".into()), text, Reply::Text(None), error, list, nonsense]);
+    }
+}

@@ -1,0 +1,36 @@
+//! The user whose token all clients send, in a cluster that has users.
+
+use super::{Cluster, Question};
+
+/// The name of that user.
+pub const NAME: &str = "client";
+
+/// Its token.
+pub const TOKEN: &str = "the-token-of-all-clients";
+
+/// `address` with the token.
+pub(crate) fn with_token(address: &str) -> String {
+    format!("{TOKEN}@{address}")
+}
+
+/// The command of the Redis protocol that sends the token. Without users it is refused, and changes nothing.
+pub fn greeting() -> [&'static [u8]; 2] {
+    [b"AUTH", TOKEN.as_bytes()]
+}
+
+/// The status of the answer to a request without a token.
+pub async fn ask_without_token(cluster: &impl Cluster, node: usize) -> Result<u16, String> {
+    let question = Question { method: "GET", path: "/get?key=x", body: String::new() };
+    Ok(cluster.ask_at(node, cluster.http_address(node), question).await?.status)
+}
+
+/// Whether every node that is up refuses requests without a token; else which one does not.
+pub async fn are_strangers_refused(cluster: &impl Cluster) -> Result<(), String> {
+    for node in cluster.nodes_up() {
+        let status = ask_without_token(cluster, node).await?;
+        if status != 401 {
+            return Err(format!("node{node} answers {status} to a request without a token"));
+        }
+    }
+    Ok(())
+}

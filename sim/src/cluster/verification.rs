@@ -1,0 +1,88 @@
+//! An administrator's `ctl verify`. After damage it has to end with all data sound, and it never finds replicas that
+//! differ. The simulator does not believe that verdict: in the end it reads every row from the disks.
+
+use std::time::Duration;
+
+use madsim::time::sleep;
+use serde_json::{Value, json};
+
+use super::{
+    Cluster,
+    call::{Call, elements},
+};
+use crate::{
+    check::Invariant,
+    knobs::Knobs,
+    show,
+    world::{State, World},
+};
+
+const POLL_EVERY: Duration = Duration::from_millis(400);
+
+/// The state of a verification.
+enum Seen {
+    Sound,
+    /// It has to go on, for this reason.
+    Waits(String),
+    /// A node has not taken part, or has restarted since.
+    Incomplete(String),
+}
+
+/// Verifies, and reports a violation unless all data are sound in time. Says whether they are.
+pub async fn demand_sound(world: &World) -> bool {
+    let Err(why) = wait_until_sound(world, World::SETTLES_WITHIN).await else { return true };
+    world.record().violation(Invariant::Recovery, world.now(), why);
+    false
+}
+
+/// Verifies again and again, until all nodes have read their data and no damage is left.
+pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), String> {
+    let (until, mut must_begin) = (world.now() + limit, true);
+    for turn in 0.. {
+        let call = if must_begin { Call::post("/verify", json!({})) } else { Call::get("/verify") };
+        let called = call.to_any(world, turn).await;
+        let answer = called.json();
+        if !elements(&answer["replicas"]["different"]).is_empty() {
+            return Err(format!("a verification finds replicas that differ: {called}"));
+        }
+        let why = match called.status() {
+            // Some nodes run an older build for good.
+            Some(404) if world.knobs().old_builds => break,
+            Some(200) => match see(world, &answer, must_begin) {
+                Seen::Sound => break,
+                Seen::Waits(why) => {
+                    must_begin = false;
+                    why
+                }
+                Seen::Incomplete(why) => {
+                    must_begin = true;
+                    why
+                }
+            },
+            _ => format!("{call} gets {called}"),
+        };
+        if world.now() > until {
+            return Err(format!("{} after a verification began, {why}", show::time(limit)));
+        }
+        sleep(POLL_EVERY).await;
+    }
+    world.record().count("verifications that found all data sound", 1);
+    Ok(())
+}
+
+fn see(world: &World, answer: &Value, has_just_begun: bool) -> Seen {
+    let mut seen = Seen::Sound;
+    for node in (0..world.knobs().nodes).filter(|node| world.state(*node) != State::Gone && world.is_store(*node)) {
+        let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == Knobs::host(node));
+        let why = format!("node{node} is {}", own.unwrap_or(&Value::Null));
+        match own.and_then(|own| Some((own["state"].as_str()?, own["damaged"].as_u64()?))) {
+            Some(("done", 0)) => {}
+            // Another verification would hold up those that the node needs for its refill.
+            Some(("idle", _)) if own.is_some_and(|own| !own["damaged-file"].is_null()) => seen = Seen::Waits(why),
+            Some(("silent", _)) if !has_just_begun => seen = Seen::Waits(why),
+            Some(("done" | "reading", _)) => seen = Seen::Waits(why),
+            _ => return Seen::Incomplete(why),
+        }
+    }
+    seen
+}

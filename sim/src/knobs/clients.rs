@@ -1,0 +1,88 @@
+//! The groups of clients that a plan names in `workloads`, and the mix of their reads and writes. These clients write
+//! into the history, so each has a number, and they run against real processes too.
+
+use std::{fmt, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+/// About how long an answer takes; a client pauses for half of its longest pause.
+pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
+
+/// The key of the transactions at which a shard begins from the start.
+pub(super) const TRANSACTION_BORDER: &str = "txn/2";
+
+/// A group of clients beside those of the registers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::VariantArray)]
+#[serde(rename_all = "kebab-case")]
+pub enum Clients {
+    /// Elements are added, each once.
+    Set,
+    /// Numbers that ascend, written by one client and read by others.
+    Monotonic,
+    /// A few keys that are deleted and made again all the time.
+    Churn,
+    /// A number that is added to, over the Redis protocol.
+    Counter,
+    /// Keys with a lifetime that are written once.
+    Leases,
+    /// Every command on keys, over each protocol, in pipelines and transactions too.
+    Commands,
+    /// Appends to lists and transfers between accounts, in transactions over shards.
+    Transactions,
+    /// Keys that fill several shards and are deleted as a range, again and again.
+    Tide,
+}
+
+/// The requests of the registers' clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mix {
+    /// Each reads and writes through any node.
+    #[default]
+    Both,
+    /// Each only reads or only writes, and through one node.
+    Divided,
+    /// All only write, so no read wakes a shard or corrects a route.
+    Writes,
+    /// After a few writes all only read, so no write commits the entries of earlier leaders.
+    Reads,
+}
+
+impl Clients {
+    /// All groups.
+    pub const ALL: &[Clients] = <Self as strum::VariantArray>::VARIANTS;
+
+    const fn row(self) -> (&'static str, usize, &'static str) {
+        match self {
+            Clients::Set => ("set", 2, "set/"),
+            Clients::Monotonic => ("monotonic", 3, "monotonic/"),
+            Clients::Churn => ("churn", 3, "churn/"),
+            Clients::Counter => ("counter", 3, "counter/"),
+            Clients::Leases => ("leases", 1, "lease/"),
+            Clients::Commands => ("commands", 2, "commands/"),
+            Clients::Transactions => ("transactions", 4, "txn/"),
+            Clients::Tide => ("tide", 2, "tide/"),
+        }
+    }
+
+    /// Its name.
+    pub const fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// How many clients it has.
+    pub const fn count(self) -> usize {
+        self.row().1
+    }
+
+    /// How its keys begin.
+    pub const fn prefix(self) -> &'static str {
+        self.row().2
+    }
+}
+
+impl fmt::Display for Clients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

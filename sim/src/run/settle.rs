@@ -1,0 +1,95 @@
+//! The judge of progress: one settled state, which a healed cluster must reach within five simulated minutes. Each
+//! shard has its replicas, these are equal, every key is served, and no work, lock or damage is left. A passing run
+//! ends as soon as that holds, and no check knows how long the product should take.
+
+use std::time::Duration;
+
+use madsim::time::sleep;
+
+use super::course::demand_full_replication;
+use crate::{
+    check::{Invariant, sums},
+    cluster::{probe::eventually, verification},
+    show,
+    world::{State, World},
+};
+
+/// Within so many election time-outs after all is healed each shard has a leader.
+const ELECTIONS: u32 = 4;
+
+/// How long the nodes may take to stop at the end.
+const STOPPING_MAX: Duration = Duration::from_secs(10);
+
+/// Whether the healed cluster comes to be sound and fully replicated. Its links lose nothing from then on.
+pub(super) async fn demand_whole(world: &World) -> bool {
+    let is_damaged = world.truth().has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
+    if is_damaged && !verification::demand_sound(world).await || !demand_full_replication(world).await {
+        return false;
+    }
+    // A transaction whose message is lost holds its keys until its deadline, or until the connection breaks.
+    world.end_losses();
+    // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
+    world.break_connections();
+    // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
+    sleep(world.knobs().election_timeout() * ELECTIONS).await;
+    world.truth().settled_since = Some(world.now());
+    true
+}
+
+/// No client writes any more, so every replica gets all that any has. One that never catches up serves no request, and
+/// would only show when the others are gone.
+pub(super) async fn demand_equal_replicas(world: &World) -> bool {
+    eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
+}
+
+/// No node has a request, a reservation or half a snapshot left that it will never finish, and no key is locked.
+pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
+    let observer = &world.record().observer;
+    if world.has_stuck_merge() {
+        observer.excuse_merges();
+    }
+    observer.demand_nothing_under_way(&world.nodes_in(State::Up));
+    eventually(world, async || observer.leak().or_else(|| observer.held_key()).map_or(Ok(()), Err)).await
+}
+
+/// Shards without requests go quiet, and stay so: for two election time-outs, in which a follower that still ticks
+/// would campaign, no replica gets a message.
+pub(super) async fn demand_quiet(world: &World) {
+    let knobs = world.knobs();
+    // Shards that write their time so often are never quiet.
+    if knobs.quiet_after_ticks == 0 || knobs.thresholds.contains_key("shard-time-millis") || world.is_incomplete() {
+        return;
+    }
+    let (mut since, mut messages) = (world.now(), 0);
+    let is_quiet = eventually(world, async || {
+        if std::mem::replace(&mut messages, world.net().counters().shard_messages) != messages {
+            since = world.now();
+        }
+        if world.now() < since + knobs.election_timeout() * 2 { Err("the shards are not quiet".into()) } else { Ok(()) }
+    });
+    world.record().count("idle clusters that were quiet", is_quiet.await.into());
+}
+
+/// Every node stops when it is asked to.
+pub(super) async fn stop_nodes(world: &World) {
+    let patience = world.now() + STOPPING_MAX;
+    world.nodes_in(State::Up).into_iter().for_each(|node| assert!(world.ask_to_stop(node)));
+    while world.now() < patience && !world.nodes_in(State::Stopping).is_empty() {
+        sleep(Duration::from_millis(50)).await;
+    }
+    for node in world.nodes_in(State::Stopping) {
+        let message = format!("node{node} still runs {} after it was asked to stop", show::time(STOPPING_MAX));
+        world.record().violation(Invariant::Stopped, world.now(), message);
+    }
+}
+
+/// A, R and M, by the disks: every row can be read, what each replica has counted is what its rows add up to, every row
+/// has an owner, and logs match. So a verification that has passed over damage is found out.
+pub(super) fn recount(world: &World) {
+    // A cluster with older builds cannot verify, so a bit that flipped may be read here for the first time.
+    let is_verified = |node: &usize| !world.knobs().old_builds || !world.is_spoiled(*node);
+    let nodes = (0..world.knobs().nodes).filter(is_verified).filter(|node| world.state(*node) == State::Down);
+    for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
+        world.record().violation(invariant, world.now(), message);
+    }
+}

@@ -1,0 +1,160 @@
+//! V, for connections and routes: the cluster heals by itself within [`BOUND`]. If the fault of a
+//! trial is one of names, of an address or of one link, it comes once more at the end.
+//!
+//! A cut link and a slow name server stay, and the bound counts from their beginning. For the other faults it counts
+//! from their end.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use madsim::{task::spawn, time::sleep};
+use serde_json::Value;
+
+use super::{diagnosis, prober::Prober};
+use crate::{
+    check::Invariant,
+    cluster::{Cluster, call::Call, probe},
+    fault::{BadNames, CutLink, Drained, Fault, NamesDo, Network, Site, WrongAddress},
+    knobs::seeded_rng,
+    plan::Plan,
+    show,
+    world::{State, World},
+};
+
+/// The time within which every node serves every key again, and is in contact with Prophet.
+const BOUND: Duration = Duration::from_secs(15);
+
+/// By then the connections over a cut link have broken, and new ones are needed.
+const BROKEN_AFTER: Duration = Duration::from_secs(8);
+
+/// By then a node runs again, and the others have heard of its addresses.
+const RESTARTED_AFTER: Duration = Duration::from_secs(4);
+
+/// The slowest reconnect after a peer was away.
+const RECONNECT: Duration = Duration::from_secs(5);
+
+/// The length of a fault that stays until it has been judged.
+const FOR_GOOD: Duration = Duration::from_secs(60);
+
+/// The pause before a node is asked again.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// The counter of faults that were judged.
+const HEALED: &str = "faults of connections that healed in time";
+
+/// Judges one such fault of `plan`, if it has any. False after a violation.
+pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober<World>) -> bool {
+    let Some((number, fault)) = choose(world, plan).filter(|_| is_whole(world)) else { return true };
+    let name = fault.name();
+    let Err(why) = judge(world, number, fault, prober).await else {
+        world.record().count(HEALED, 1);
+        return true;
+    };
+    let message = format!("after one {name} in a whole cluster, {why}");
+    world.record().violation(Invariant::Converged, world.now(), message);
+    false
+}
+
+/// The fault, with its place in the plan.
+fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
+    let again = |fault: &Fault| match fault.clone() {
+        Fault::CutLink(cut) => Some(CutLink { lasts: FOR_GOOD, ..cut }.into()),
+        Fault::BadNames(names) if names.kind == NamesDo::Slow => Some(BadNames { lasts: FOR_GOOD, ..names }.into()),
+        Fault::WrongAddress(wrong) => {
+            Some(WrongAddress { lasts: RESTARTED_AFTER + diagnosis::bound(world.knobs()), ..wrong }.into())
+        }
+        fault @ Fault::BadNames(_) => Some(fault),
+        _ => None,
+    };
+    let faults = plan.faults.iter().enumerate().filter_map(|(number, timed)| Some((number, again(&timed.fault)?)));
+    let mut faults: Vec<_> = faults.collect();
+    let mut rng = seeded_rng(world.knobs().seed, "the fault that must heal");
+    (!faults.is_empty()).then(|| faults.swap_remove(rng.below(faults.len() as u64) as usize))
+}
+
+/// Whether each node runs and would start again, and Prophet can spare a link. An older build forwards nothing.
+fn is_whole(world: &World) -> bool {
+    let is_sound = |node| world.state(node) == State::Up && !world.is_spoiled(node);
+    (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3 && !world.knobs().old_builds
+}
+
+async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World>) -> Result<(), String> {
+    let (stays, is_cut) = (fault.lasts() == FOR_GOOD, matches!(fault, Fault::CutLink(_)));
+    let (network, drained) = (Network::default(), Drained::default());
+    let site = Site { cluster: world.clone(), network, drained, number, name: fault.name() };
+    let began = world.now();
+    let (misaddressed, cut) = match &fault {
+        Fault::WrongAddress(wrong) => (world.resolve(wrong.node), None),
+        Fault::CutLink(cut) => (None, world.resolve(cut.node).map(|node| (node, cut.other))),
+        _ => (None, None),
+    };
+    let mut harm = spawn(async move { fault.simulate(&site).await });
+    if let Some(node) = misaddressed {
+        sleep(RESTARTED_AFTER).await;
+        diagnosis::demand_address_named(world, node).await?;
+    }
+    if stays {
+        // The fault has begun, and the nodes that it restarts are back.
+        sleep(AGAIN).await;
+        demand_service(world, prober, began).await?;
+    } else {
+        (&mut harm).await.expect("faults do not panic");
+        demand_service(world, prober, world.now()).await?;
+    }
+    if is_cut {
+        world.sleep_until(began + BROKEN_AFTER).await;
+        demand_service(world, prober, world.now()).await?;
+    }
+    if let Some((node, other)) = cut {
+        diagnosis::demand_cut_named(world, node, if node == other { (node + 1) % world.knobs().nodes } else { other })
+            .await?;
+    }
+    harm.abort();
+    mend(world).await
+}
+
+/// Within the bound after `from`, each key is read and written through each node, and each is in contact with Prophet.
+async fn demand_service(world: &World, prober: &Prober<World>, from: Duration) -> Result<(), String> {
+    let (cluster, prober, until) = (world.clone(), prober.clone(), from + BOUND);
+    let serving = world.watcher().spawn(async move {
+        let through = async |node| {
+            prober.serve_each_key(&[node], None, until).await?;
+            reach_prophet(&cluster, node, from, until).await
+        };
+        join_all((0..cluster.knobs().nodes).map(through)).await.into_iter().collect::<Result<(), String>>()
+    });
+    let served = serving.await.expect("clients do not die");
+    let took = world.now() - from;
+    served.map_err(|why| format!("{why} within {}", show::time(BOUND)))?;
+    if took > BOUND {
+        return Err(format!("all is served after {}, instead of {} at most", show::time(took), show::time(BOUND)));
+    }
+    world.record().count("healing of connections in ms", took.as_millis() as u64);
+    Ok(())
+}
+
+/// Prophet's leader answers `node`, and has had a heartbeat of its store after `from`.
+async fn reach_prophet(world: &World, node: usize, from: Duration, until: Duration) -> Result<(), String> {
+    loop {
+        let since = (world.now() - from).as_millis() as u64;
+        let view = Call::get("/stores").to(world, node).await.json();
+        let is_heard = |store: &Value| {
+            store["name"] == format!("node{node}")
+                && store["last-heartbeat-ms-ago"].as_u64().is_some_and(|ms| ms < since)
+        };
+        if view["fresh"] == true && view["stores"].as_array().is_some_and(|stores| stores.iter().any(is_heard)) {
+            return Ok(());
+        }
+        if world.now() >= until {
+            return Err(format!("node{node} is not in contact with Prophet"));
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+/// Makes the cluster whole and calm again, for the last faults. Their bounds count on direct connections.
+async fn mend(world: &World) -> Result<(), String> {
+    world.net().mend_all();
+    sleep(RECONNECT).await;
+    probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop)
+}

@@ -1,0 +1,251 @@
+//! The last faults of a run: one node that leads has one fault at a time, and in a trial the others must take over
+//! within the [`bounds`]. A node that is only cut off or paused is asked too, and gets old messages meanwhile.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures_util::future::{join, select};
+use madsim::time::sleep;
+use matrixkv::types::ShardId;
+
+use super::{
+    bounds,
+    connections::demand_healing,
+    diagnosis,
+    prober::{Prober, Served},
+};
+use crate::{
+    check::{Invariant, Leadership},
+    cluster::{Cluster, probe},
+    fault::{Isolate, Kill, Meanwhile, OldMessages, Pause, PowerLoss, Restart},
+    knobs::{LastFault, Links, seeded_rng},
+    nemesis::{Nemesis, Tasks},
+    plan::Plan,
+    show,
+    target::Target,
+    world::{State, World},
+};
+
+/// How often the leaders are looked at.
+const GLANCE: Duration = Duration::from_millis(5);
+
+/// How often the run waits for leaderships to rest, before the fault comes all the same.
+const SETTLING_TRIES: usize = 100;
+
+/// The chance of each old message to be in a burst.
+const OLD_SHARE: f64 = 0.8;
+
+/// The length of a fault that stays until it has been judged.
+const FOR_GOOD: Duration = Duration::from_secs(3600);
+
+/// One fault of one node.
+#[derive(Clone)]
+struct Trial {
+    world: World,
+    prober: Prober<World>,
+    fault: LastFault,
+    node: usize,
+    /// Whether the times are judged. Otherwise the other nodes only have to serve in the end.
+    has_bounds: bool,
+}
+
+/// Injects the last faults, and judges them if the run is a trial. Gives the node that is gone in the end. Each group
+/// must be able to spare a voter.
+pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
+    let (knobs, has_bounds) = (world.knobs(), plan.is_trial(world.knobs()));
+    // The bounds count on links that lose and delay nothing.
+    let links = Links { loss: 0.0, late: 0.0, ..knobs.links }.policy();
+    world.net().set_default_policy(links);
+    let (prober, mut rng) = (Prober::new(world.clone()), seeded_rng(knobs.seed, "nodes of last faults"));
+    if has_bounds && !demand_healing(world, plan, &prober).await {
+        return None;
+    }
+    for fault in knobs.last_faults.iter().copied() {
+        world.net().set_default_policy(links);
+        wait_for_settled_leaders(world).await;
+        let target = if rng.chance(0.2) { Target::ProphetLeader } else { Target::Leader(rng.below(64)) };
+        let node = world.resolve(target)?;
+        let trial = Trial { world: world.clone(), prober: prober.clone(), fault, node, has_bounds };
+        if let Err(why) = world.watcher().spawn(trial.run()).await.expect("it does not panic") {
+            let message = format!("after one {} of node{node} in a whole cluster, {why}", fault.name());
+            world.record().violation(Invariant::Converged, world.now(), message);
+            return None;
+        }
+        if !fault.passes() {
+            world.record().count("leaders lost at the end", 1);
+            return Some(node);
+        }
+    }
+    None
+}
+
+/// Prophet may still be moving leaderships. A successor that dies in the midst of its election leaves voters that know
+/// no leader to miss, and they wait for their time-out.
+async fn wait_for_settled_leaders(world: &World) {
+    let changes = || {
+        let tally = world.record().observer.tally();
+        tally.elections + tally.transfers + tally.splits + tally.merge_steps
+    };
+    for _ in 0..SETTLING_TRIES {
+        let before = changes();
+        sleep(bounds::settling(world.knobs())).await;
+        if changes() == before {
+            return;
+        }
+    }
+}
+
+impl Trial {
+    async fn run(self) -> Result<(), String> {
+        let world = &self.world;
+        if self.fault == LastFault::Stop && self.has_bounds {
+            return self.stop().await;
+        }
+        let (led, plan) = (self.begin(), self.plan());
+        let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
+        if self.has_bounds {
+            self.demand_failover(led).await?;
+            self.demand_diagnosis().await?;
+        } else {
+            sleep(world.knobs().election_timeout() * 4).await;
+        }
+        if !self.fault.passes() {
+            return Ok(());
+        }
+        nemesis.heal(world).await;
+        // A stream that was cut waits ever longer before it sends again.
+        world.break_connections();
+        world.end_losses();
+        sleep(world.knobs().election_timeout() * 2).await;
+        probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop)
+    }
+
+    /// The fault in the words of a plan, with times from now on.
+    fn plan(&self) -> Plan {
+        let (node, timeout) = (Target::Node(self.node), self.world.knobs().election_timeout());
+        // No leader lasts longer without a majority than these bursts do.
+        let (holds, after, every) = (Duration::ZERO, timeout / 3, timeout * 2 / 3);
+        let old = OldMessages { node, share: OLD_SHARE, holds, meanwhile: Meanwhile::Connected, after, every };
+        let (plan, now, cut_off) = (Plan::empty(FOR_GOOD), Duration::ZERO, Isolate { node, lasts: FOR_GOOD });
+        // A paused node wakes up cut off, when the others have had the time to take over and to write.
+        let lasts = timeout * 5 / 2;
+        match self.fault {
+            LastFault::Isolate => plan.with(now, cut_off).with(now, old),
+            LastFault::Pause => {
+                plan.with(now, Pause { node, lasts }).with(lasts - GLANCE, cut_off).with(lasts + GLANCE, old)
+            }
+            LastFault::Kill => plan.with(now, Kill { node, down: FOR_GOOD }),
+            LastFault::Stop => plan.with(now, Restart { node, down: FOR_GOOD }),
+            LastFault::PowerLoss => plan.with(now, PowerLoss { node, down: FOR_GOOD }),
+        }
+    }
+
+    /// The others name the node, and one that is cut off is not ready and closes its Redis port.
+    async fn demand_diagnosis(&self) -> Result<(), String> {
+        let (world, node) = (&self.world, self.node);
+        let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
+        diagnosis::demand_named(world, asked, node).await?;
+        if self.fault == LastFault::Isolate {
+            diagnosis::demand_not_ready(world, node).await?;
+            diagnosis::demand_redis_closed(world, node).await?;
+        }
+        Ok(())
+    }
+
+    /// The node hands its leaderships over, and answers the requests in flight.
+    async fn stop(&self) -> Result<(), String> {
+        let (asked, is_asked) = tokio::sync::oneshot::channel();
+        let writes = self.prober.write_while(self.node, || {
+            // The receiver lives as long as this future.
+            let _ = asked.send(self.begin());
+            self.world.ask_to_stop(self.node);
+        });
+        let failover = async { self.demand_failover(is_asked.await.map_err(|_| "it was not stopped")?).await };
+        let (written, failover) = join(writes, failover).await;
+        written.and(failover)
+    }
+
+    /// Reports the fault. Gives the groups that the node leads, with their terms.
+    fn begin(&self) -> BTreeMap<ShardId, u64> {
+        let (observer, name) = (&self.world.record().observer, self.fault.name());
+        observer.fault(self.world.now(), Duration::ZERO, format!("{name}: node{}, at the end", self.node));
+        self.world.record().count(&format!("failovers after {name}"), 1);
+        let led = observer.leaders().into_iter().filter(|(_, leader)| leader.node == self.node);
+        // An administrator may have left Prophet with too few members to spare one.
+        let led = led.filter(|(shard, _)| *shard != ShardId::METADATA || self.world.members().len() >= 3);
+        led.map(|(shard, leader)| (shard, leader.term)).collect()
+    }
+
+    async fn demand_failover(&self, led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+        let (world, knobs, began) = (&self.world, self.world.knobs(), self.world.now());
+        let bound = bounds::service_bound(knobs, self.fault);
+        let until = began + self.election_bound(ShardId::METADATA, bounds::TERMS_MAX) + knobs.request_deadline + bound;
+        let deposed = self.fault.passes().then_some(self.node);
+        let healthy: Vec<_> = world.nodes_in(State::Up).into_iter().filter(|node| *node != self.node).collect();
+        let serving = pin!(self.prober.serve_each_key(&healthy, deposed, until));
+        let mut elections = vec![began];
+        let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
+        let (elected, served) = join(self.demand_successors(led.clone()), served).await;
+        let mut last = began;
+        for Served { words, at, unanswered } in elected.and(served)? {
+            let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
+            let took = (at - *elected).saturating_sub(if self.fault.is_silent() { unanswered } else { Duration::ZERO });
+            if took > bound {
+                let (took, bound) = (show::time(took), show::time(bound));
+                return Err(format!("{words} is served {took} after the last election, instead of {bound} at most"));
+            }
+            last = last.max(at);
+        }
+        world
+            .record()
+            .count(&format!("failovers after {} in ms", self.fault.name()), (last - began).as_millis() as u64);
+        Ok(())
+    }
+
+    /// Never ends. Notes each time that one of these shards gets a leader: the first successor may be deposed by a
+    /// candidate that had not heard of it.
+    async fn note_elections<T>(&self, led: &BTreeMap<ShardId, u64>, elections: &mut Vec<Duration>) -> T {
+        let mut terms = led.clone();
+        terms.remove(&ShardId::METADATA);
+        loop {
+            sleep(GLANCE).await;
+            for (shard, leader) in self.world.record().observer.leaders() {
+                if let Some(term) = terms.get_mut(&shard).filter(|term| **term < leader.term) {
+                    *term = leader.term;
+                    elections.push(self.world.now() - GLANCE);
+                }
+            }
+        }
+    }
+
+    /// Waits until other nodes lead the groups.
+    async fn demand_successors(&self, mut led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+        let began = self.world.now();
+        while !led.is_empty() {
+            // A leader that is seen at the next glance was not there now.
+            let waited = self.world.now() - began;
+            sleep(GLANCE).await;
+            led.retain(|shard, _| !self.world.record().observer.is_absorbed(*shard));
+            for (shard, Leadership { node, term }) in self.world.record().observer.leaders() {
+                let Some(before) = led.get(&shard) else { continue };
+                let has_successor = node != self.node;
+                let terms = if has_successor { (term - before).min(bounds::TERMS_MAX) } else { bounds::TERMS_MAX };
+                let bound = self.election_bound(shard, terms);
+                if waited > bound {
+                    let (waited, bound) = (show::time(waited), show::time(bound));
+                    return Err(format!("{shard} has no new leader for {waited}, instead of {bound} at most"));
+                }
+                if has_successor {
+                    led.remove(&shard);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn election_bound(&self, shard: ShardId, terms: u64) -> Duration {
+        let knobs = self.world.knobs();
+        let is_known = shard != ShardId::METADATA && !self.world.has_changed_settings();
+        let voters = if is_known { knobs.replicas.min(knobs.nodes) } else { knobs.nodes };
+        bounds::election_bound(knobs, self.fault, shard, voters, terms)
+    }
+}

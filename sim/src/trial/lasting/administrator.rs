@@ -1,0 +1,55 @@
+//! An administrator who knows nothing but `ctl status`, and has no new hardware.
+
+use serde_json::json;
+
+use super::load::Load;
+use crate::{
+    cluster::call::{Call, elements},
+    knobs::Knobs,
+    world::State,
+};
+
+/// Does what the status advises for a problem that names `node`. Gives the advice that was followed in words, or the
+/// reason why there is none.
+pub(super) async fn follow_status(load: &Load, node: usize) -> Result<String, String> {
+    let (world, name) = (&load.world, Knobs::host(node));
+    let status = load.send(Call::get("/status"), 0).await.called.json();
+    let problems = elements(&status["problems"]).iter();
+    let named = problems.filter(|problem| problem["what"].as_str().is_some_and(|what| what.contains(&name)));
+    let remedies: Vec<_> = named.filter_map(|problem| problem["remedy"].as_str()).collect();
+    for remedy in &remedies {
+        match world.state(node) {
+            State::Down if remedy.starts_with("start ") => world.restart(node),
+            State::Gone if remedy.starts_with("start ") => world.bring_back(node),
+            _ => {
+                let Some(call) = first_command(remedy) else { continue };
+                load.insist(call).await.map_err(|(_, why)| format!("the status advises \"{remedy}\", and {why}"))?;
+            }
+        }
+        return Ok(format!("the status advised \"{remedy}\""));
+    }
+    Err(match remedies.first() {
+        Some(remedy) => format!("the status advises \"{remedy}\", which cannot be done"),
+        None => format!("the status does not name {name}"),
+    })
+}
+
+/// The request of the first command in `remedy` that is given a store and nothing else, such as `matrixkv ctl drain 5`.
+fn first_command(remedy: &str) -> Option<Call> {
+    remedy.split('`').find_map(|quoted| {
+        let (command, store) = quoted.strip_prefix("matrixkv ctl ")?.split_once(' ')?;
+        Some(Call::post("/operators", json!({ "command": command, "store": store.parse::<u64>().ok()? })))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_in_a_remedy_becomes_a_request() {
+        let call = first_command("see `matrixkv ctl operators`, delete keys, or `matrixkv ctl drain 5`").unwrap();
+        assert_eq!(call.to_string(), r#"POST /operators {"command":"drain","store":5}"#);
+        assert!(first_command("give its disk more space").is_none());
+    }
+}

@@ -1,0 +1,220 @@
+//! Recovery from damage: values are fetched again, and a node with a damaged page is refilled, with power cuts in the
+//! midst of both. No administrator helps, but for the verification that a weekly scrub stands for.
+
+use std::{path::Path, time::Duration};
+
+use madsim::{
+    task::{JoinHandle, spawn},
+    time::sleep,
+};
+use matrixkv::{
+    engine::{Engine, EngineError, Live, Shrinking, Table},
+    env::{Raise, Signal},
+};
+use serde_json::json;
+
+use super::{
+    Broken,
+    load::{Load, VALUE_BYTES},
+    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
+};
+use crate::{
+    check::{
+        Invariant,
+        sums::{GIVEN_UP, STORE, VALUES},
+    },
+    cluster::{
+        call::{Call, encoded},
+        probe, verification,
+    },
+    env::{Among, KillKind},
+    knobs::seeded_rng,
+    world::{State, World},
+};
+
+/// Values among which some are damaged. They fill the journal several times, so the first ones are flushed.
+pub(super) const COLD_VALUES: u64 = 256;
+/// Together these keys are larger than the quarter of the reserve that a rewrite may use.
+const LONG_KEYS: u64 = 700;
+const LONG_KEY_BYTES: usize = 3000;
+/// The interval at which a disk is looked at for the moment of a power cut.
+const GLANCE: Duration = Duration::from_millis(1);
+/// A start that sets files aside and creates new ones has about so many operations.
+const SET_ASIDE_OPERATIONS: u64 = 30;
+
+/// A bit flips in three values on each of `count` nodes from `first` on: one that is read, one that a write needs, and
+/// one that no client asks for. Each value keeps two sound copies.
+pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+    let (world, nodes) = (&load.world, load.world.knobs().nodes);
+    let mut rng = seeded_rng(world.knobs().seed, "power cuts in repairs");
+    write(load, 0..COLD_VALUES).await?;
+    let (mut cold, mut damaged) = (0..COLD_VALUES, Vec::new());
+    for node in (first..first + count).map(|node| node % nodes) {
+        for _ in 0..3 {
+            let place = |number| Some((number, world.disk(node).find(VALUES, Load::marker(number).as_bytes())?));
+            let found = cold.find_map(place);
+            let (number, place) = found.ok_or((Invariant::Recovery, format!("node{node} has flushed no value")))?;
+            world.rot(node, place);
+            damaged.push(number);
+        }
+        let [read, needed, _] = *damaged.last_chunk().expect("three were added");
+        // A repair is a write and a sync.
+        world.disk(node).arm_crash_among(Among::Files(".values"), rng.between(1, 3));
+        let supervisor = restart_after_power_cut(world, node);
+        load.get(read).to(world, node).await;
+        // The write before it shares its entry, and has to be taken back with it.
+        let steps = [COLD_VALUES, needed].map(|number| json!({ "op": "append", "key": load.key(number), "value": "" }));
+        load.insist(Call::post("/txn", json!({ "then": steps }))).await?;
+        sleep(GRACE).await;
+        end_power_cuts(world, node, supervisor).await;
+    }
+    // The collector meets the damaged values when their neighbours are overwritten.
+    let overwrites = cold.clone().chain(cold).map(|number| load.put(number, VALUE_BYTES));
+    load.steady(overwrites, WRITE_INTERVAL_MIN).await;
+    read_everywhere(load, damaged.iter().copied()).await?;
+    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
+    let is_repaired = |node, number| world.disk(node).find(VALUES, Load::marker(number).as_bytes()).is_some();
+    let unread = damaged.chunks(3).zip(first..).map(|(numbers, node)| (node % nodes, numbers[2]));
+    match unread.into_iter().find(|(node, number)| !is_repaired(*node, *number)) {
+        Some((node, number)) => Err((Invariant::Recovery, format!("node{node} has no sound {}", Load::marker(number)))),
+        None => Ok(()),
+    }
+}
+
+/// A bit flips in a page of `count` nodes from `first` on, at the same time.
+pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+    let (world, all) = (&load.world, load.world.knobs().nodes);
+    let mut rng = seeded_rng(world.knobs().seed, "power cuts in refills");
+    write(load, 0..COLD_VALUES).await?;
+    let nodes: Vec<_> = (first..first + count).map(|node| node % all).collect();
+    let is_over = Raise::new();
+    for &node in &nodes {
+        world.kill(node, KillKind::Process).await;
+        let number = rng.below(COLD_VALUES / 2);
+        let key = load.key(number);
+        drop(spawn(use_key(Load::new(world, node), node, number, is_over.signal())));
+        let place = page_of(world, node, key.as_bytes()).expect("the disk was sound");
+        assert!(world.spoil(node, STORE, Some(place.expect("the key is in the tree"))));
+    }
+    let mut supervisors = Vec::new();
+    for &node in &nodes {
+        world.restart(node);
+        let (disk, operation) = (world.disk(node), rng.between(1, SET_ASIDE_OPERATIONS));
+        let arm = spawn(async move {
+            while !disk.has_file(GIVEN_UP) {
+                sleep(GLANCE).await;
+            }
+            disk.arm_crash(operation);
+        });
+        supervisors.push((node, arm, restart_after_power_cut(world, node)));
+    }
+    let limit = HEALS_WITHIN * 2 * count as u32;
+    let is_sound = verification::wait_until_sound(world, limit).await;
+    is_over.raise();
+    for (node, arm, supervisor) in supervisors {
+        arm.abort();
+        end_power_cuts(world, node, supervisor).await;
+    }
+    is_sound.map_err(|why| (Invariant::Recovery, why))?;
+    let until = world.now() + HEALS_WITHIN;
+    probe::wait_until_fully_replicated(world, until).await.map_err(|why| (Invariant::Recovery, why))?;
+    read_everywhere(load, (0..COLD_VALUES).step_by(8)).await?;
+    let has_old_files = |node: &&usize| world.disk(**node).content("damaged-1.store.redb").is_some();
+    while let Some(node) = nodes.iter().find(has_old_files) {
+        if world.now() > until + HEALS_WITHIN {
+            return Err((Invariant::Cost, format!("node{node} keeps its damaged files beside a healthy cluster")));
+        }
+        sleep(GRACE / 10).await;
+    }
+    Ok(())
+}
+
+/// Writes a key whose page is damaged on `node`, and reads it through that node. A node that the cluster needs must
+/// stay clear of that page.
+async fn use_key(load: Load, node: usize, number: u64, is_over: Signal) {
+    for turn in 0.. {
+        sleep(GRACE / 20).await;
+        if is_over.is_raised() {
+            return;
+        }
+        load.send(load.put(number, VALUE_BYTES), turn).await;
+        load.get(number).to(&load.world, node).await;
+    }
+}
+
+/// A bit flips in a page of `node` while it runs. No verification may pass while the disk still has that page.
+pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Broken> {
+    let (world, disk) = (&load.world, load.world.disk(node));
+    let key = |number| format!("{}-{}", load.key(number), "k".repeat(LONG_KEY_BYTES));
+    for number in 0..LONG_KEYS {
+        load.insist(Call::new("PUT", format!("/kv/{}", encoded(&key(number))), "")).await?;
+    }
+    // A scrub has the journal flushed.
+    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
+    let place = disk.find(STORE, key(0).as_bytes()).ok_or((Invariant::Recovery, "it has flushed no key".into()))?;
+    let bytes = || disk.content(STORE)?.get(place.start as usize..place.end as usize).map(<[u8]>::to_vec);
+    disk.fill_up(world.knobs().disk_reserve() / 4 * 3);
+    world.spoil_running(node, STORE, place.clone());
+    let wrong = bytes();
+    if verification::wait_until_sound(world, GRACE).await.is_ok() && bytes() == wrong {
+        return Err((Invariant::Recovery, "a verification passes while the disk still has that page".into()));
+    }
+    disk.restore_capacity();
+    verification::wait_until_sound(world, HEALS_WITHIN * 2).await.map_err(|why| (Invariant::Recovery, why))?;
+    if bytes() == wrong { Err((Invariant::Recovery, "the disk keeps that page".into())) } else { Ok(()) }
+}
+
+/// Moves all rows of a node that is away into its tree, and gives the bytes of `key` there. A start reads no such page.
+fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Range<u64>>, EngineError> {
+    let (disk, path) = (world.disk(node), Path::new(STORE));
+    disk.revive();
+    let engine = Engine::open(&disk.mount(), path)?;
+    let mut shrinking = Shrinking::new(Live::default(), u64::MAX, 0, 0.0);
+    while !shrinking.is_done() {
+        while engine.flush()? {}
+        shrinking = engine.shrink(&disk.mount(), path, shrinking)?;
+    }
+    drop(engine);
+    let engine = Engine::open(&disk.mount(), path)?;
+    let place = disk.find_read(STORE, key, || engine.view().get(Table::Data, key));
+    drop(engine);
+    disk.fence();
+    Ok(place)
+}
+
+fn restart_after_power_cut(world: &World, node: usize) -> JoinHandle<()> {
+    let world = world.clone();
+    spawn(async move {
+        while !world.disk(node).crashed() {
+            sleep(GLANCE).await;
+        }
+        world.kill(node, KillKind::Power).await;
+        world.record().count("power cuts in repairs", 1);
+        sleep(GLANCE * 10).await;
+        world.restart(node);
+    })
+}
+
+async fn end_power_cuts(world: &World, node: usize, supervisor: JoinHandle<()>) {
+    world.disk(node).disarm();
+    sleep(GLANCE * 20).await;
+    supervisor.abort();
+}
+
+/// Reads each of these values through each node. A wrong one is a violation at once.
+pub(super) async fn read_everywhere(load: &Load, numbers: impl Iterator<Item = u64>) -> Result<(), Broken> {
+    let world = &load.world;
+    for (number, node) in numbers.flat_map(|number| (0..world.knobs().nodes).map(move |node| (number, node))) {
+        let call = load.get(number);
+        let called = call.to(world, node).await;
+        if called.status() == Some(200) && called.text() == Load::value(number, VALUE_BYTES) {
+            continue;
+        }
+        let why = match world.state(node) {
+            State::Up => format!("node{node} answers {call} with {called}"),
+            _ => format!("node{node} has exited"),
+        };
+        return Err((if called.is_undecided() { Invariant::Recovery } else { Invariant::Durable }, why));
+    }
+    Ok(())
+}

@@ -1,0 +1,264 @@
+//! Values that are damaged on all their replicas. Their keys fail by name and all others are served, until a client
+//! replaces them or an administrator gives them up.
+
+use std::{ops::Range, time::Duration};
+
+use madsim::time::sleep;
+use matrixkv::{types::brief, wire::Refusal};
+use serde_json::{Value, json};
+
+use super::{
+    Broken,
+    damage::{COLD_VALUES, read_everywhere},
+    load::{Load, VALUE_BYTES},
+    recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
+};
+use crate::{
+    check::{Invariant, register::Fate, sums::VALUES},
+    cluster::{
+        call::{Call, Called, elements},
+        verification,
+    },
+    env::KillKind,
+    knobs::seeded_rng,
+    show,
+    world::World,
+};
+
+const GLANCE: Duration = Duration::from_millis(250);
+/// The remedy of the status.
+const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
+/// The text that is appended to a lost value.
+const SUFFIX: &str = "!";
+/// Values that are written to a shard whose followers are stalled.
+const BACKLOG_VALUES: usize = 16;
+
+/// Four values are lost: one is read and overwritten, one is deleted, and one is met only by a verification. With
+/// `stalls` the last one is needed by a committed write. `first` loses power while the damage is known.
+pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Broken> {
+    let world = &load.world;
+    write(load, 0..COLD_VALUES + world.knobs().keys as u64).await?;
+    // The older ones are flushed.
+    let from = seeded_rng(world.knobs().seed, "lost values").below(COLD_VALUES / 4);
+    // The last two are in one shard.
+    let lost @ [read, deleted, needed, unread] = [0, 1, 2, 2 + world.knobs().keys as u64].map(|offset| from + offset);
+    let others = || (from..COLD_VALUES).step_by(31).filter(|number| !lost.contains(number));
+    lost.into_iter().try_for_each(|number| destroy(world, number))?;
+
+    demand_named(load, read).await?;
+    read_everywhere(load, others()).await?;
+    // Otherwise a shard may begin at that key already.
+    if !world.knobs().splits() {
+        demand_no_split(load, read).await?;
+    }
+    world.kill(first, KillKind::Power).await;
+    world.restart(first);
+    demand_named(load, read).await?;
+    load.insist(load.put(read, VALUE_BYTES)).await?;
+    load.insist(load.delete(deleted)).await?;
+    demand_deleted(load, deleted, None).await?;
+
+    let may_be_appended = stalls && append(load, needed).await?;
+    // Until here each replica has to find the row that its last change has left.
+    [unread, needed].iter().for_each(|number| world.record().observer.lost_value(load.key(*number).as_bytes()));
+    let is_appended = may_be_appended && has_stopped(load, needed).await?;
+    if is_appended {
+        resume_stopped_shard(load, needed).await?;
+    }
+    follow_status(load, [unread, needed]).await?;
+    verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
+    read_everywhere(load, others().chain([read])).await?;
+    demand_deleted(load, unread, None).await?;
+    demand_deleted(load, needed, is_appended.then_some(SUFFIX)).await?;
+    load.insist(load.put(unread, VALUE_BYTES)).await?;
+    world.record().count("lost values that were given up", 1);
+    Ok(())
+}
+
+fn nodes(world: &World) -> Range<usize> {
+    0..world.knobs().nodes
+}
+
+/// Flips a bit in each copy of a value, behind its marker.
+fn destroy(world: &World, number: u64) -> Result<(), Broken> {
+    let marker = Load::marker(number);
+    for node in nodes(world) {
+        let content = world.disk(node).content(VALUES).unwrap_or_default();
+        let copies = content.windows(marker.len()).zip(0..).filter(|(window, _)| *window == marker.as_bytes());
+        let starts: Vec<u64> = copies.map(|(_, start)| start).collect();
+        if starts.is_empty() {
+            return Err((Invariant::Recovery, format!("node{node} has not flushed {marker}")));
+        }
+        starts.into_iter().for_each(|start| world.rot(node, start + marker.len() as u64..start + VALUE_BYTES));
+    }
+    Ok(())
+}
+
+/// Each node soon refuses a read of the value with the name of its key, and none has another answer meanwhile.
+async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
+    let (world, call, key) = (&load.world, load.get(number), load.key(number));
+    let words = format!("\"{}\" {}", brief(key.as_bytes()), Refusal::LOST);
+    let is_named = |called: &Called| called.json()["error"].as_str().is_some_and(|error| error.contains(&words));
+    let until = world.now() + GRACE * 2;
+    for node in nodes(world) {
+        loop {
+            let called = call.to(world, node).await;
+            if called.status() == Some(503) && is_named(&called) {
+                break;
+            }
+            if !called.is_undecided() || world.now() > until {
+                let invariant = if called.is_undecided() { Invariant::Recovery } else { Invariant::Durable };
+                return Err((invariant, format!("node{node} answers {call} with {called}")));
+            }
+            sleep(GLANCE).await;
+        }
+    }
+    Ok(())
+}
+
+/// A split at the key of a value that is known to be lost is refused.
+async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
+    let sample = load.send(Call::post("/split", json!({ "key": load.key(number) })), 0).await;
+    match sample.is_done() {
+        true => Err((Invariant::Recovery, format!("{} is done beside a lost value", sample.call))),
+        false => Ok(()),
+    }
+}
+
+/// Each node answers that the key is missing, or has the value that was `written` after its deletion.
+async fn demand_deleted(load: &Load, number: u64, written: Option<&str>) -> Result<(), Broken> {
+    let (world, call) = (&load.world, load.get(number));
+    for node in nodes(world) {
+        let called = call.to(world, node).await;
+        let is_right = match written {
+            Some(value) => called.status() == Some(200) && called.text() == value,
+            None => called.status() == Some(404),
+        };
+        if !is_right {
+            return Err((Invariant::Recovery, format!("after its deletion node{node} answers {call} with {called}")));
+        }
+    }
+    Ok(())
+}
+
+/// Appends to a value of whose damage no node knows. False if it is refused: a scrub may have found it.
+async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
+    let step = json!({ "op": "append", "key": load.key(number), "value": SUFFIX });
+    let sample = load.send(Call::post("/txn", json!({ "then": [step] })), 0).await;
+    match sample.called.fate(load.world.now()) {
+        Fate::Done(_) => Err((Invariant::Durable, format!("{} is done without the value", sample.call))),
+        fate => Ok(fate != Fate::Refused),
+    }
+}
+
+/// Whether an append to this value, whose outcome is unknown, has stopped its shard. The status has to say so then.
+async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
+    let (world, until) = (&load.world, load.world.now() + GRACE);
+    let is_stop = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
+    while !problems(load).await.iter().any(|problem| is_stop(problem) && advises_deletion(problem)) {
+        if world.now() > until {
+            // The append may never have reached a log: a connection from before the power cut breaks only when it is
+            // used. A shard that applies a later write has not stopped, and the key must then end up missing.
+            let later = load.put(neighbours(world, number).next().expect("they have no end"), VALUE_BYTES);
+            return match load.insist(later).await {
+                Ok(()) => Ok(false),
+                Err((_, why)) => {
+                    Err((Invariant::Recovery, format!("the status names no shard that has stopped: {why}")))
+                }
+            };
+        }
+        sleep(GLANCE).await;
+    }
+    world.record().count("shards that stopped at a lost value", 1);
+    Ok(true)
+}
+
+/// The numbers of unused keys in the shard of this one.
+fn neighbours(world: &World, number: u64) -> impl Iterator<Item = u64> + use<> {
+    let keys = world.knobs().keys;
+    (number + COLD_VALUES * keys as u64..).step_by(keys)
+}
+
+/// The value at which a shard has stopped is given up, and no other. The leader goes on, and its followers need a
+/// snapshot, which meets the shard's other lost value. Clients write meanwhile.
+async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
+    load.insist(delete_lost()).await?;
+    let backlog = neighbours(&load.world, number).take(BACKLOG_VALUES);
+    load.steady(backlog.map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN * 10).await;
+    Ok(())
+}
+
+async fn problems(load: &Load) -> Vec<Value> {
+    elements(&load.send(Call::get("/status"), 0).await.called.json()["problems"]).to_vec()
+}
+
+fn advises_deletion(problem: &Value) -> bool {
+    problem["remedy"].as_str().is_some_and(|remedy| remedy.contains(DELETE_LOST))
+}
+
+fn delete_lost() -> Call {
+    Call::post("/verify", json!({ "delete-lost": true }))
+}
+
+/// Begins a verification, and deletes the lost keys whenever the status advises it, until these are served again.
+async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
+    let (world, until) = (&load.world, load.world.now() + HEALS_WITHIN);
+    load.insist(Call::post("/verify", json!({}))).await?;
+    for number in numbers {
+        loop {
+            sleep(GLANCE).await;
+            let problems = problems(load).await;
+            if problems.iter().any(advises_deletion) {
+                load.insist(delete_lost()).await?;
+            }
+            let sample = load.send(load.get(number), 0).await;
+            if !sample.called.is_undecided() {
+                break;
+            }
+            if world.now() > until {
+                let (limit, problems) = (show::time(HEALS_WITHIN), Value::from(problems));
+                return Err((Invariant::Recovery, format!("after {limit} {}, beside {problems}", sample.failure())));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::{
+        cluster::probe,
+        knobs::Knobs,
+        plan::Plan,
+        run::{End, Options, run_course, start_nodes},
+    };
+
+    /// No append has arrived, and the status names no stop. That is right only while the shard applies writes.
+    #[test]
+    fn a_shard_need_not_stop_at_a_write_that_never_arrived() {
+        let (sender, verdicts) = mpsc::channel();
+        let course = move |world: World| {
+            Box::pin(async move {
+                start_nodes(&world);
+                probe::wait_until_fully_replicated(&world, HEALS_WITHIN).await.unwrap();
+                let load = Load::new(&world, 1);
+                let serving = has_stopped(&load, 0).await;
+                for node in [1, 2] {
+                    world.kill(node, KillKind::Process).await;
+                }
+                sender.send((serving, has_stopped(&load, 0).await)).unwrap();
+                let end = End { simulated: world.now() };
+                world.abandon().await;
+                end
+            }) as _
+        };
+        let knobs = Knobs { shards: 1, ..Knobs::draw_lasting(1) };
+        let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Some(Box::new(course)));
+        let (serving, stuck) = verdicts.try_recv().unwrap_or_else(|_| panic!("{report}"));
+        assert_eq!(serving, Ok(false));
+        assert!(stuck.unwrap_err().1.starts_with("the status names no shard that has stopped"));
+    }
+}

@@ -1,0 +1,92 @@
+//! The end of a run with a [`LastingFault`]: the fault is never healed, and the cluster must cope with it under a
+//! steady load. Times and bytes are taken from the simulated clock, network and disks. Only the progress of replicas is
+//! what the nodes report.
+
+mod administrator;
+mod damage;
+mod greed;
+mod load;
+mod loss;
+mod recovery;
+mod service;
+
+use std::time::Duration;
+
+use madsim::{task::spawn, time::sleep};
+use matrixkv::types::ShardId;
+
+use self::load::Load;
+use crate::{check::Invariant, knobs::LastingFault, world::World};
+
+/// A starved node waits so many times as long as it runs.
+const WAITS_PER_RUN: u32 = 9;
+
+/// The status has to name a node that is this far away.
+const NOTICED_ROUND_TRIP: Duration = Duration::from_millis(100);
+
+/// A violation.
+type Broken = (Invariant, String);
+
+/// Injects `fault` into a calm cluster in which each node has every shard, and judges it.
+pub(crate) async fn endure(world: &World, fault: LastingFault) {
+    let leaders = world.record().observer.leaders();
+    let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
+        return world.record().violation(Invariant::Converged, world.now(), "no shard has a leader".into());
+    };
+    let (node, load) = (leader.node, Load::new(world, leader.node));
+    world.record().fault("lasting", world.now(), Duration::ZERO, &format!("node{node}: {fault}"));
+    let lost_before = world.truth().tapped.wire.lost_leaders();
+    let judged = match fault {
+        LastingFault::DistantNode { round_trip } => {
+            let others = (0..world.knobs().nodes).filter(|other| *other != node);
+            let inject = || others.for_each(|other| world.net().set_distance(node, other, round_trip / 2));
+            match service::demand(&load, inject).await {
+                Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::demand_named(&load, node, "network").await,
+                served => served,
+            }
+        }
+        LastingFault::NarrowDisk { bytes_per_second } => {
+            service::demand(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
+        }
+        LastingFault::StarvedNode { waits } => {
+            service::demand(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
+        }
+        LastingFault::SlowCpu { slowdown } => service::demand(&load, || world.cpu(node).set_slowdown(slowdown)).await,
+        LastingFault::AllDistant { round_trip } => service::demand_steady_leaders(&load, round_trip).await,
+        LastingFault::FrozenNode {} => service::demand_quick_failover(&load, node).await,
+        LastingFault::GreedyScans { clients } => greed::demand_fairness(&load, clients).await,
+        LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
+            recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
+        }
+        LastingFault::SmallDisk { holes, majority } => recovery::free_space(&load, node, holes, majority).await,
+        LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
+        LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
+        LastingFault::WrongBlock {} => damage::rewrite(&load, node).await,
+        LastingFault::LostValues { stalls } => loss::give_up(&load, node, stalls).await,
+    };
+    // Damage needs the nodes one after the other to be killed.
+    let harms_others =
+        matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
+    let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. });
+    let is_sound = |other| other != node && !harms_others;
+    let lost = world.truth().tapped.wire.lost_leaders();
+    let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {
+        Some((shard, term, leader)) => Err((
+            Invariant::Service,
+            format!("the sound node{leader} loses {shard} in term {term} without a hand-over"),
+        )),
+        None => Ok(()),
+    });
+    if let Err((invariant, why)) = judged {
+        world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
+    }
+}
+
+/// Ends with the node's process.
+async fn starve(world: World, node: usize, waits: Duration) {
+    while let Some(incarnation) = world.pause(node) {
+        sleep(waits).await;
+        world.resume(node, incarnation);
+        sleep(waits / WAITS_PER_RUN).await;
+    }
+}

@@ -1,0 +1,133 @@
+//! Service: beside one slow node the sound majority has the capacity for the load, so every request through it
+//! succeeds, within a small multiple of its calm latency.
+
+use std::time::Duration;
+
+use super::{
+    Broken,
+    load::{Load, Sample},
+};
+use crate::{
+    check::Invariant,
+    cluster::call::{Call, elements},
+    knobs::Knobs,
+    show,
+};
+
+/// The time between two requests.
+const INTERVAL: Duration = Duration::from_millis(25);
+const VALUE_BYTES: u64 = 1000;
+
+/// The times for which the calm latency is measured, the cluster may adapt to the fault, and requests are judged.
+const CALM: Duration = Duration::from_secs(3);
+const ADAPTING: Duration = Duration::from_secs(30);
+const JUDGED: Duration = Duration::from_secs(10);
+
+/// The p90 beside the fault is at most this multiple of the calm one.
+pub(super) const SLOWDOWN_MAX: u32 = 5;
+
+/// After a leader has frozen, a request ends within so many election time-outs. An election begins within two.
+const FAILOVER_TIMEOUTS: u32 = 3;
+
+/// A consistent scan needs six round trips or more, which must fit into its deadline.
+const CUT_ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
+
+async fn write_keys(load: &Load) -> Result<(), Broken> {
+    for number in 0..load.world.knobs().keys as u64 {
+        load.insist(load.put(number, VALUE_BYTES)).await?;
+    }
+    Ok(())
+}
+
+/// Each key is written and read in turns, through each sound node.
+async fn requests_for(load: &Load, time: Duration) -> Vec<Sample> {
+    let keys = load.world.knobs().keys as u64;
+    let call = |turn: u64| {
+        if (turn / 2).is_multiple_of(2) { load.put(turn / 4 % keys, VALUE_BYTES) } else { load.get(turn / 4 % keys) }
+    };
+    load.steady((0..time.div_duration_f64(INTERVAL) as u64).map(call), INTERVAL).await
+}
+
+pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Broken> {
+    let failed: Vec<_> = samples.iter().filter(|sample| !sample.is_done()).collect();
+    let Some(first) = failed.first() else { return Ok(()) };
+    Err((
+        Invariant::Service,
+        format!("{when} {} of {} requests fail: {}", failed.len(), samples.len(), first.failure()),
+    ))
+}
+
+/// The status names `node` as slow, for this cause.
+pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Result<(), Broken> {
+    let called = load.send(Call::get("/status"), 0).await.called;
+    let status = called.json();
+    let mut whats = elements(&status["problems"]).iter().filter_map(|problem| problem["what"].as_str());
+    let is_named = whats.any(|what| what.starts_with(&Knobs::host(node)) && what.contains(&format!("slow {cause}")));
+    if is_named {
+        Ok(())
+    } else if status.is_null() {
+        Err((Invariant::Recovery, format!("the request for the status gets {called}")))
+    } else {
+        Err((Invariant::Recovery, format!("the status does not name its slow {cause}: {status}")))
+    }
+}
+
+/// All links get slow at once. Every request succeeds, and no leader moves.
+pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Broken> {
+    let (world, nodes) = (&load.world, load.world.knobs().nodes);
+    write_keys(load).await?;
+    // Prophet may still be evening the leaders out.
+    requests_for(load, CALM).await;
+    let leaders = || Vec::from_iter(world.record().observer.leaders().into_iter().map(|(shard, by)| (shard, by.node)));
+    let before = leaders();
+    for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
+        world.net().set_distance(one, other, round_trip / 2);
+    }
+    demand_all_done(&requests_for(load, 2 * JUDGED).await, "from then on")?;
+    if round_trip <= CUT_ROUND_TRIP_MAX {
+        demand_all_done(&[load.send(Call::get("/scan?consistent=true&limit=1"), 0).await], "afterwards")?;
+    }
+    match leaders() {
+        after if after == before => Ok(()),
+        after => Err((Invariant::Service, format!("the leaders move from {before:?} to {after:?}"))),
+    }
+}
+
+/// `node` freezes under load. No request waits for it once it is replaced, and only a write that it may have fails.
+pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Broken> {
+    let (world, limit) = (&load.world, load.world.knobs().election_timeout() * FAILOVER_TIMEOUTS);
+    write_keys(load).await?;
+    world.pause(node);
+    let samples = requests_for(load, limit).await;
+    let is_wrong = |sample: &&Sample| {
+        let may_be_done = sample.call.method == "PUT" && sample.called.status() == Some(504);
+        sample.took > limit || !sample.is_done() && !may_be_done
+    };
+    if let Some(sample) = samples.iter().find(is_wrong) {
+        return Err((Invariant::Service, format!("{} after {}", sample.failure(), show::time(sample.took))));
+    }
+    demand_all_done(&requests_for(load, CALM).await, &format!("{} later", show::time(limit)))
+}
+
+/// Judges the requests after `inject` by those before.
+pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Broken> {
+    write_keys(load).await?;
+    let calm = p90(&requests_for(load, CALM).await);
+    inject();
+    requests_for(load, ADAPTING).await;
+    let samples = requests_for(load, JUDGED).await;
+    let later = show::time(ADAPTING);
+    demand_all_done(&samples, &format!("{later} later"))?;
+    let slow = p90(&samples);
+    if slow > calm * SLOWDOWN_MAX {
+        let (slow, calm) = (show::time(slow), show::time(calm));
+        return Err((Invariant::Service, format!("{later} later the p90 through sound nodes is {slow}, not {calm}")));
+    }
+    Ok(())
+}
+
+pub(super) fn p90(samples: &[Sample]) -> Duration {
+    let mut times: Vec<_> = samples.iter().map(|sample| sample.took).collect();
+    times.sort_unstable();
+    times[times.len() * 9 / 10]
+}

@@ -1,0 +1,150 @@
+//! A client that asks for all keys at once, to measure how soon they are served after a fault. Its operations are in
+//! the history like all others.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{join, join_all};
+
+use crate::{
+    client::{Ask, Client, Observed},
+    cluster::Cluster,
+    history::Function,
+    show,
+};
+
+/// Its values and processes are numbered from here on, behind those of the client that had its number before.
+const FIRST_OPERATION: u64 = 10_000;
+
+/// The pause after a request that was not done.
+const AGAIN: Duration = Duration::from_millis(20);
+
+/// Requests at once through a node that takes few on purpose.
+const FEW_REQUESTS: usize = 4;
+
+/// The time within which a command of the Redis protocol is answered, whatever the deadline.
+const REDIS_ANSWER_MAX: Duration = Duration::from_millis(2500);
+
+/// A key that was read and written.
+pub struct Served {
+    /// The key and the node, for messages.
+    pub words: String,
+    /// The end of the write.
+    pub at: Duration,
+    /// The time that the first write with an unknown outcome took. One to a silent node takes all of its deadline.
+    pub unanswered: Duration,
+}
+
+/// The client. Cheap to clone; all clones are one.
+#[derive(Clone)]
+pub struct Prober<G> {
+    cluster: G,
+    operations: Arc<AtomicU64>,
+}
+
+impl<G: Cluster> Prober<G> {
+    /// The one prober of a run.
+    pub fn new(cluster: G) -> Self {
+        Prober { cluster, operations: Arc::new(AtomicU64::new(FIRST_OPERATION)) }
+    }
+
+    /// Reads and then writes each key through one of `nodes`, trying again until `until`. Right after its write a key
+    /// is read once through `deposed`, which must not answer with the old value. Fails with a key that is not served.
+    pub async fn serve_each_key(
+        &self,
+        nodes: &[usize],
+        deposed: Option<usize>,
+        until: Duration,
+    ) -> Result<Vec<Served>, String> {
+        let keys = self.keys(nodes.len()).into_iter().zip(nodes.iter().cycle());
+        join_all(keys.map(|(key, node)| self.serve(key, *node, deposed, until))).await.into_iter().collect()
+    }
+
+    /// Writes some keys through `node`, and calls `stop` when the requests have reached it. Fails with a write that is
+    /// not done.
+    pub async fn write_while(&self, node: usize, stop: impl FnOnce()) -> Result<(), String> {
+        let keys = self.keys(1).into_iter().take(FEW_REQUESTS);
+        // A read opens the connection, so that the time which the write needs to arrive is known.
+        let connected = keys.map(|key| async move {
+            let mut client = self.client();
+            self.ask(&mut client, node, Function::Get, &key).await.map(|_| (client, key))
+        });
+        let clients: Vec<_> = join_all(connected).await.into_iter().collect::<Result<_, _>>()?;
+        let writes = clients.into_iter().map(|(mut client, key)| async move {
+            match self.ask(&mut client, node, Function::Set, &key).await? {
+                Observed::Done(_) => Ok(()),
+                _ => Err(format!("the write of {} that was in flight is not done", self.words(&key))),
+            }
+        });
+        let stopping = async {
+            self.cluster.sleep(self.cluster.knobs().latency_max() + Duration::from_micros(100)).await;
+            stop();
+        };
+        join(join_all(writes), stopping).await.0.into_iter().collect()
+    }
+
+    async fn serve(&self, key: String, node: usize, deposed: Option<usize>, until: Duration) -> Result<Served, String> {
+        let mut client = self.client();
+        let words = format!("{} through node{node}", self.words(&key));
+        let mut unanswered = None;
+        // The read comes first, since it shows the value from before the fault.
+        for f in [Function::Get, Function::Set] {
+            loop {
+                let asked_at = self.cluster.now();
+                match self.ask(&mut client, node, f, &key).await? {
+                    Observed::Done(_) => break,
+                    _ if self.cluster.now() >= until => return Err(format!("{words} is not served")),
+                    Observed::Unknown => _ = unanswered.get_or_insert(self.cluster.now() - asked_at),
+                    _ => {}
+                }
+                self.cluster.sleep(AGAIN).await;
+            }
+        }
+        let served = Served { words, at: self.cluster.now(), unanswered: unanswered.unwrap_or_default() };
+        if let Some(deposed) = deposed {
+            self.operate(&mut client, deposed, Function::Get, &key).await;
+        }
+        Ok(served)
+    }
+
+    /// One operation through a healthy node. Fails if the answer takes longer than the request's deadline.
+    async fn ask(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Result<Observed, String> {
+        let (knobs, asked_at) = (self.cluster.knobs(), self.cluster.now());
+        let answered = self.operate(client, node, f, key).await;
+        let deadline = if knobs.speaks_redis { REDIS_ANSWER_MAX } else { knobs.request_deadline };
+        // A connection, a login and the request take a round trip each.
+        let way = knobs.latency_max() * 6 + Duration::from_millis(10);
+        match self.cluster.now() - asked_at {
+            took if took <= deadline + way => Ok(answered),
+            took => Err(format!("node{node} takes {} to answer for {}", show::time(took), self.words(key))),
+        }
+    }
+
+    async fn operate(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Observed {
+        // Each operation is a process of its own, since they overlap.
+        let number = self.operations.fetch_add(1, Ordering::Relaxed);
+        client.process = client.number as u64 + number * self.cluster.knobs().lanes() as u64;
+        let value = (f == Function::Set).then(|| format!("c{}-{number}", client.number));
+        client.operate(node, &Ask::new(f, key.to_owned(), value)).await
+    }
+
+    /// All keys, or as many from all over their range as so many nodes take at once.
+    fn keys(&self, nodes: usize) -> Vec<String> {
+        let knobs = self.cluster.knobs();
+        let count = if knobs.is_overloaded_on_purpose() { knobs.keys.min(FEW_REQUESTS * nodes) } else { knobs.keys };
+        (0..count).map(|index| knobs.key(index * knobs.keys / count)).collect()
+    }
+
+    fn client(&self) -> Client<G> {
+        Client::new(self.cluster.clone(), self.cluster.knobs().prober())
+    }
+
+    fn words(&self, key: &str) -> String {
+        self.cluster.record().observer.key(key)
+    }
+}

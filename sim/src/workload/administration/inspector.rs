@@ -1,0 +1,181 @@
+//! An administrator who looks at the cluster all through a run, and tries commands on it at the end, when their effect
+//! is certain.
+
+use std::time::Duration;
+
+use matrixkv::types::{Rng, Shard, StoreId};
+use serde_json::json;
+
+use super::{
+    mistakes,
+    views::{self, PATHS},
+};
+use crate::{
+    check::settings,
+    cluster::{
+        Cluster,
+        call::{Call, elements, encoded},
+        probe,
+    },
+    knobs::{pick, seeded_rng},
+    show,
+    world::World,
+};
+
+/// The longest pause between two requests.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The interval at which an effect is looked for.
+const GLANCE: Duration = Duration::from_millis(5);
+
+/// Asks any node for any route, now and then wrongly, until `until`.
+pub async fn inspect(world: World, until: Duration) {
+    let mut rng = seeded_rng(world.knobs().seed, "inspector");
+    while world.now() < until {
+        let up = world.nodes_up();
+        if !up.is_empty() {
+            let node = pick(&mut rng, &up);
+            let is_calm = world.record().observer.is_calm_since(world.now());
+            let judged = match rng.below(12) {
+                0 if node < world.knobs().prophet_nodes => views::look_at_member(&world, node, is_calm).await,
+                0..5 => mistakes::make(&world, node, rng.id()).await,
+                _ => views::look(&world, node, pick(&mut rng, &PATHS), is_calm).await,
+            };
+            judged.unwrap_or_else(|why| world.misleads(why));
+        }
+        world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+    }
+}
+
+/// The healed cluster comes to show what an administrator has decided, and to follow it. With `is_inspected` all paths
+/// are looked at, and commands are tried.
+pub async fn audit(world: &World, is_inspected: bool) {
+    let mut rng = seeded_rng(world.knobs().seed, "audit");
+    let node = pick(&mut rng, &world.nodes_up());
+    for path in if is_inspected { &PATHS[..] } else { &["/config", "/stores", "/prophet"] } {
+        probe::eventually(world, async || views::look(world, node, path, true).await).await;
+    }
+    for member in world.nodes_up().into_iter().filter(|node| *node < world.knobs().prophet_nodes) {
+        probe::eventually(world, async || views::look_at_member(world, member, true).await).await;
+    }
+    if (is_inspected || world.has_changed_settings()) && !world.has_stuck_merge() {
+        probe::eventually(world, async || demand_capacity(world, node).await).await;
+    }
+    // A replica on a lost store can follow no command.
+    if is_inspected && !world.is_incomplete() {
+        refuse_to_lose_data(world, node).await;
+        command(world, node, &mut rng).await;
+    }
+}
+
+/// A shard with more bytes than `shard-capacity` splits, unless it has a single key.
+async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
+    let shown = settings::shown(&probe::get(world, node, "/config").await?)?;
+    let capacity = bytes(&shown["shard-capacity"]).ok_or("shard-capacity is no size")?;
+    match too_large(world, node, capacity).await {
+        Some(shard) => Err(format!("shard-capacity is {capacity}, and this one stays larger: {}", show::shard(&shard))),
+        None => Ok(()),
+    }
+}
+
+fn bytes(size: &str) -> Option<u64> {
+    let (number, unit) = size.split_at(size.find(char::is_alphabetic)?);
+    let shift = ["B", "KB", "MB", "GB", "TB"].iter().position(|known| *known == unit)? * 10;
+    Some(number.parse::<u64>().ok()? << shift)
+}
+
+/// The first shard whose first page of rows alone is over the capacity.
+async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
+    // A page is about a megabyte.
+    let shards = if capacity < 1 << 20 { world.record().observer.descriptors() } else { Vec::new() };
+    for shard in shards {
+        let [Ok(start), Ok(end)] = [&shard.range.start, &shard.range.end].map(|key| str::from_utf8(key)) else {
+            continue;
+        };
+        let page =
+            Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await.json();
+        let rows = elements(&page["rows"]);
+        // The text of bytes that are not UTF-8 is longer than they are.
+        let texts = rows.iter().flat_map(|row| [&row["key"], &row["value"]]).filter_map(|text| text.as_str());
+        if rows.len() > 1 && texts.map(|text| text.chars().count() as u64).sum::<u64>() > capacity {
+            return Some(shard);
+        }
+    }
+    None
+}
+
+/// A store that lives and holds replicas is neither given up nor removed, and a shard keeps its last voter.
+async fn refuse_to_lose_data(world: &World, node: usize) {
+    let shards = world.record().observer.descriptors();
+    let (shard, store) = (&shards[0], shards[0].peers[0].store.0);
+    let mut bodies = vec![
+        json!({ "command": "give-up", "store": store }),
+        json!({ "command": "remove-store", "store": store }),
+        json!({ "command": "add-replica", "shard": shard.id.0, "store": store }),
+    ];
+    if shard.peers.len() == 1 {
+        bodies.push(json!({ "command": "remove-replica", "shard": shard.id.0, "store": store }));
+    }
+    if world.fewest_replicas() >= world.knobs().nodes {
+        bodies.push(json!({ "command": "drain", "store": store }));
+    }
+    for call in bodies.into_iter().map(|body| Call::post("/operators", body)) {
+        let called = call.to(world, node).await;
+        let has_moved = !world.record().observer.descriptors().contains(shard);
+        if called.status() != Some(400) && !called.is_undecided() && !has_moved {
+            world.misleads(format!("{call} is answered with {called}, beside {}", show::shard(shard)));
+        }
+    }
+}
+
+/// A command that moves a leadership or a replica has its effect.
+async fn command(world: &World, node: usize, rng: &mut Rng) {
+    let observer = &world.record().observer;
+    let shards = observer.descriptors();
+    let shard = &shards[rng.below(shards.len() as u64) as usize];
+    let peer = pick(rng, &shard.peers);
+    let free = shards
+        .iter()
+        .flat_map(|other| &other.peers)
+        .map(|peer| peer.store)
+        .find(|store| shard.peer_on(*store).is_none());
+    let (name, store) = match (rng.below(3), free) {
+        (0, Some(store)) => ("add-replica", store),
+        (1, _) if shard.peers.len() >= 3 => ("remove-replica", peer.store),
+        _ => ("transfer-leader", peer.store),
+    };
+    let has_effect = |now: &Shard| match name {
+        "add-replica" => now.voters().any(|peer| peer.store == store),
+        "remove-replica" => now.peer(peer.replica).is_none(),
+        _ => observer
+            .leaders()
+            .iter()
+            .any(|(id, leader)| *id == shard.id && observer.winner(*id, leader.term) == Some(peer.replica)),
+    };
+    observer.may_shrink(shard.id);
+    let call = Call::post("/operators", json!({ "command": name, "shard": shard.id.0, "store": store.0 }));
+    let called = call.to(world, node).await;
+    let until = world.now() + World::SETTLES_WITHIN;
+    // Prophet may move, split or merge the shard for reasons of its own, and that cancels the operator.
+    let steps = if name == "add-replica" { 1 } else { 0 };
+    let is_overtaken =
+        |now: &Shard| now.epoch.version != shard.epoch.version || now.epoch.conf_ver > shard.epoch.conf_ver + steps;
+    loop {
+        let shards = observer.descriptors();
+        let Some(now) = shards.iter().find(|now| now.id == shard.id) else { return };
+        if called.status() == Some(200) && has_effect(now) {
+            return world.record().count("commands whose effect was seen", 1);
+        }
+        if is_overtaken(now) || called.is_undecided() {
+            return;
+        }
+        if world.now() > until {
+            let StoreId(store) = store;
+            return world.misleads(format!(
+                "{name} for store {store} is answered with {called}, and has no effect on {}",
+                show::shard(now)
+            ));
+        }
+        world.sleep(GLANCE).await;
+    }
+}

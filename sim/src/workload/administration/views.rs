@@ -1,0 +1,281 @@
+//! The routes that show the cluster to an administrator. Each answer is judged for its shape, and by what the simulator
+//! knows for sure. During faults a node may refuse, or show what it heard last; in a calm cluster it must answer.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use matrixkv::{
+    types::{Epoch, PeerRole, ShardId, StoreId},
+    wire::{Health, OperatorInfo},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    check::settings::LIMITS,
+    cluster::{
+        PATIENCE,
+        call::{Call, Called, elements},
+        health,
+    },
+    knobs::{Knobs, zone},
+    world::World,
+};
+
+/// All paths that [`look`] judges.
+pub const PATHS: [&str; 20] = [
+    "/status",
+    "/shards",
+    "/shards?local=true",
+    "/stores",
+    "/prophet",
+    "/operators",
+    "/explain",
+    "/config",
+    "/users",
+    "/top",
+    "/metrics",
+    "/health",
+    "/ready",
+    "/ready?verbose",
+    "/version",
+    "/openapi.json",
+    "/ui/",
+    "/ui/app.js",
+    "/ui/style.css",
+    "/ui/icon.svg",
+];
+
+/// A request whose answer is judged.
+struct Look<'a> {
+    world: &'a World,
+    node: usize,
+    began: Duration,
+    /// Whether the answer must be that of a cluster without faults.
+    is_calm: bool,
+}
+
+type Judged = Result<(), String>;
+
+fn demand(holds: bool, what: &str) -> Judged {
+    if holds { Ok(()) } else { Err(what.to_owned()) }
+}
+
+fn number(value: &Value) -> Result<u64, String> {
+    value.as_u64().ok_or_else(|| format!("{value} is no number"))
+}
+
+/// The lists of `/top` are short and in order, and their names are text.
+fn top(view: &Value) -> Judged {
+    ["users", "addresses", "keys"].into_iter().try_for_each(|list| {
+        let all = view[list].as_array().ok_or(format!("it has no {list}"))?;
+        let is_text = |busy: &Value| busy["name"].as_str().is_some_and(|name| !name.contains(char::is_control));
+        let rates = all.iter().rev().map(|busy| busy["requests-per-second"].as_f64());
+        demand(all.len() <= 20 && all.iter().all(is_text) && rates.is_sorted(), "a list is long, unsorted or no text")
+    })
+}
+
+/// Asks `node` for one of [`PATHS`], and judges the answer. With `is_calm` it must be that of a cluster without faults.
+pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Judged {
+    let look = Look { world, node, began: world.now(), is_calm };
+    let call = Call::get(if path == "/explain" { look.explain_path() } else { path.to_owned() });
+    let called = if path == "/status" { health::ask(world, node, None).await } else { call.to(world, node).await };
+    look.judge(path, &called).map_err(|why| format!("{why}: node{node} answers {call} with {called}"))
+}
+
+/// The same for the member of Prophet on `node`, at its client URL.
+pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Judged {
+    for path in ["/members", "/health"] {
+        let look = Look { world, node, began: world.now(), is_calm };
+        let called = Call::get(path).at(world, world.member_address(node), PATIENCE).await;
+        let explain = |why| format!("{why}: Prophet's client URL on node{node} answers {path} with {called}");
+        look.judge_member(path, &called).map_err(explain)?;
+    }
+    Ok(())
+}
+
+impl Look<'_> {
+    /// Whether Prophet's leader may still lack the first heartbeats of shards. It hands over in a calm cluster too, if
+    /// an administrator keeps leaders off its node.
+    fn is_prophet_new(&self) -> bool {
+        let elected_by = self.began.saturating_sub(2 * self.world.knobs().shard_heartbeat);
+        !self.world.truth().rivals.is_current_since(elected_by)
+    }
+
+    fn explain_path(&self) -> String {
+        let shards = self.world.record().observer.descriptors();
+        let place = (self.began.as_micros() as usize).checked_rem(shards.len());
+        format!("/explain?shard={}", place.map_or(1, |place| shards[place].id.0))
+    }
+
+    fn judge(&self, path: &str, called: &Called) -> Judged {
+        let (text, view) = (called.text(), called.json());
+        match (path, called.status()) {
+            (_, None) => demand(!self.is_calm, "a calm cluster answers"),
+            ("/ready" | "/ready?verbose", Some(status)) => self.ready(path, status, &view),
+            ("/health", Some(status)) => {
+                demand(status == 200 && view["status"] == "ok", "a process that answers lives")
+            }
+            // Prophet may not have heard of the shard yet.
+            ("/explain", Some(400)) => {
+                demand(view["error"].as_str().is_some_and(|why| why.contains("shard")), "no reason")
+            }
+            ("/explain", Some(503)) if self.is_prophet_new() && text.contains("no leader that Prophet knows") => Ok(()),
+            (_, Some(503)) => demand(!self.is_calm && view["error"] != "", "only faults are a reason to refuse"),
+            (_, Some(status)) if status != 200 => Err("the request is valid".into()),
+            ("/status", _) => status(&view),
+            ("/shards" | "/shards?local=true", _) => self.shards(&view),
+            ("/stores", _) => self.stores(&view),
+            ("/prophet", _) => self.prophet(&view),
+            ("/operators", _) => self.operators(&view),
+            ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
+            ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
+            ("/users", _) => self.users(&view),
+            ("/top", _) => top(&view),
+            ("/metrics", _) => metrics(&text),
+            ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),
+            ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
+            ("/ui/", _) => demand(text.contains("app.js"), "the page has no script"),
+            _ => demand(!text.is_empty(), "the file is empty"),
+        }
+    }
+
+    fn ready(&self, path: &str, status: u16, view: &Value) -> Judged {
+        let is_ready = view["status"] == "ready";
+        demand(status == if is_ready { 200 } else { 503 }, "status and body disagree")?;
+        demand(is_ready == (view["error"] == ""), "a reason belongs to a node that is not ready")?;
+        demand(is_ready || !self.is_calm, "each node of a calm cluster is ready")?;
+        let checks = elements(&view["checks"]);
+        if path == "/ready" {
+            return demand(checks.is_empty(), "the checks were not asked for");
+        }
+        let is_missing = checks.iter().any(|check| check["needed"] == true && check["ok"] != true);
+        demand(!checks.is_empty() && is_missing != is_ready, "the checks and the verdict disagree")
+    }
+
+    /// Each shard is shown as its replicas had it in that epoch, with the leader of that term.
+    fn shards(&self, view: &Value) -> Judged {
+        let observer = &self.world.record().observer;
+        number(&view["store-id"])?;
+        for shown in elements(&view["shards"]) {
+            let id = ShardId(number(&shown["shard-id"])?);
+            let (conf_ver, version) = (number(&shown["epoch"]["conf-ver"])?, number(&shown["epoch"]["version"])?);
+            let replicas = elements(&shown["replicas"]);
+            let leaders: Vec<_> = replicas.iter().filter(|replica| replica["role"] == "L").collect();
+            let winner = observer.winner(id, number(&shown["term"])?);
+            let is_winner = |leader: &&Value| winner.is_none_or(|winner| leader["replica-id"] == winner.0);
+            demand(leaders.iter().all(is_winner), &format!("{winner:?} leads {id} in that term"))?;
+            // Prophet shows the first shards, and recovered ones, before a store has made them.
+            let Some(shard) = observer.descriptor(id, Epoch { conf_ver, version }) else { continue };
+            let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+            let range = json!({ "start": text(&shard.range.start), "end": text(&shard.range.end) });
+            let peers =
+                shard.peers.iter().map(|peer| json!([peer.replica.0, peer.store.0, peer.role == PeerRole::Learner]));
+            let shown_peers =
+                replicas.iter().map(|peer| json!([peer["replica-id"], peer["store-id"], peer["learner"]]));
+            demand(
+                shown["range"] == range && peers.eq(shown_peers),
+                &format!("{id} was {}", crate::show::shard(&shard)),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn stores(&self, view: &Value) -> Judged {
+        let (knobs, stores) = (self.world.knobs(), elements(&view["stores"]));
+        demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
+        for store in stores {
+            let node =
+                (0..knobs.nodes).find(|node| store["name"] == Knobs::host(*node)).ok_or("there is no such node")?;
+            let labels =
+                if knobs.zones > 0 { json!([["zone", format!("z{}", zone(node, knobs.zones))]]) } else { json!([]) };
+            demand(store["labels"] == labels, &format!("node{node} has the labels {labels}"))?;
+            let is_own = |field: &str| store[field].as_str().is_some_and(|at| at.starts_with(&Knobs::host(node)));
+            demand(is_own("raft-address") && is_own("client-address"), &format!("node{node} is elsewhere"))?;
+            demand(number(&store["leader-count"])? <= number(&store["shard-count"])?, "a leader is a replica")?;
+        }
+        let truth = self.world.truth();
+        let known_by = if view["fresh"] == true { truth.known_by(self.began) } else { Duration::ZERO };
+        truth.removed_stores.iter().filter(|(_, at)| *at <= known_by).try_for_each(|(id, _)| {
+            let is_removed = stores.iter().any(|store| store["store-id"] == *id && store["state"] == "removed");
+            demand(is_removed, &format!("{} was removed", StoreId(*id)))
+        })
+    }
+
+    fn prophet(&self, view: &Value) -> Judged {
+        demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
+        let members = self.members(view)?;
+        demand(!self.is_calm || members == self.world.truth().members, "Prophet has other members")?;
+        let leads = elements(&view["members"]).iter().any(|member| member["id"] == view["leader"]);
+        demand(leads || !self.is_calm, "the leader is no member")
+    }
+
+    /// The nodes of the members in `view`.
+    fn members(&self, view: &Value) -> Result<BTreeSet<usize>, String> {
+        let members = elements(&view["members"]);
+        let node =
+            |member: &Value| (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == Knobs::host(*node));
+        let nodes: BTreeSet<_> = members.iter().filter_map(node).collect();
+        demand(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
+    }
+
+    /// A removed member knows no leader, and names the others as it knew them last.
+    fn judge_member(&self, path: &str, called: &Called) -> Judged {
+        let (view, members) = (called.json(), self.world.truth().members.clone());
+        let is_member = members.contains(&self.node);
+        match (path, called.status()) {
+            (_, None) => demand(!self.is_calm, "a calm cluster answers"),
+            ("/members", Some(200)) => {
+                let shown = self.members(&view)?;
+                let is_right = if is_member { shown == members } else { !shown.contains(&self.node) };
+                demand(!self.is_calm || is_right, &format!("the members are on the nodes {members:?}"))
+            }
+            ("/health", Some(status @ (200 | 503))) => {
+                demand(!self.is_calm || is_member == (status == 200), "only the members know a leader")
+            }
+            _ => Err("the request is valid".into()),
+        }
+    }
+
+    /// An operator begins only while fewer than the limit of its kind are under way.
+    fn operators(&self, view: &Value) -> Judged {
+        let list =
+            |name: &str| serde_json::from_value::<Vec<OperatorInfo>>(view[name].clone()).map_err(|why| why.to_string());
+        let (running, recent) = (list("running")?, list("recent")?);
+        demand(number(&view["total"])? >= (running.len() + recent.len()) as u64, "the total lacks some")?;
+        let is_running =
+            |operator: &OperatorInfo| operator.outcome.is_empty() && (operator.done as usize) < operator.steps.len();
+        demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
+        let truth = self.world.truth();
+        LIMITS.iter().try_for_each(|(kind, limit)| {
+            let ages: Vec<_> = running.iter().filter(|one| one.kind == *kind).map(|one| one.age_ms).collect();
+            let Some(youngest) = ages.iter().min() else { return Ok(()) };
+            // Prophet's clock may be slow, or have stood still.
+            let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + PATIENCE * 3);
+            let most = truth.settings.numbers(limit, truth.known_by(decided)).max().unwrap_or(u64::MAX);
+            demand(ages.len() as u64 <= most, &format!("{limit} is {most}"))
+        })
+    }
+
+    fn users(&self, view: &Value) -> Judged {
+        let is_plain =
+            |user: &Value| user.as_object().is_some_and(|user| user.keys().all(|key| !key.contains("token")));
+        demand(view["users"].is_array() && elements(&view["users"]).iter().all(is_plain), "a token is shown")?;
+        demand(self.world.knobs().has_users || elements(&view["users"]).is_empty(), "no user was added")
+    }
+}
+
+fn status(view: &Value) -> Judged {
+    let health: Health = serde_json::from_value(view.clone()).map_err(|error| error.to_string())?;
+    let troubled = health.shards_unavailable + health.shards_leaderless + health.shards_short;
+    let has_risk = elements(&view["problems"]).iter().any(|problem| problem["severity"] != "notice");
+    demand(view["healthy"] == !has_risk, "the verdict and the problems disagree")?;
+    demand(troubled <= health.shards && (troubled == 0 || has_risk), "the counts and the problems disagree")?;
+    demand(health.problems.is_sorted_by_key(|problem| problem.severity), "the most urgent problem comes first")
+}
+
+fn metrics(text: &str) -> Judged {
+    let mut samples = text.lines().filter(|line| !line.starts_with('#'));
+    let is_sample =
+        |line: &str| line.rsplit_once(' ').is_some_and(|(_, value)| value.parse::<f64>().is_ok_and(|n| n >= 0.0));
+    demand(text.contains("matrixkv_requests_in_flight") && text.ends_with("# EOF\n"), "the metrics are not complete")?;
+    samples.try_for_each(|line| demand(is_sample(line), &format!("{line:?} is no sample")))
+}

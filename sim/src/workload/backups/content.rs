@@ -1,0 +1,122 @@
+//! A restored cluster equals its backup: it has the same keys with the same values, no lifetime is longer or lost, and
+//! it has the same users and settings. The files are read here without the product's reader.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::http::rows::unescape;
+use serde_json::Value;
+
+use crate::show;
+
+/// A value, and the rest of its lifetime.
+pub type Row = (Vec<u8>, Option<Duration>);
+
+/// Rows by key.
+pub type Rows = BTreeMap<Vec<u8>, Row>;
+
+/// The content of a backup, or of a cluster.
+#[derive(Default)]
+pub struct Content {
+    /// All keys.
+    pub rows: Rows,
+    /// Users and settings, as `GET /export/metadata` has them.
+    pub metadata: Value,
+}
+
+impl Content {
+    /// The content of an increment with these files, which builds on this backup.
+    pub fn with_files(mut self, text: &str) -> Content {
+        let (mut written, mut lifetime) = (Rows::new(), None);
+        // By first key: the milliseconds by which the TTLs of unchanged keys have become shorter.
+        let mut aged: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
+        let bytes = |text| unescape(text).unwrap_or_default();
+        for line in text.lines() {
+            if let Some(json) = line.strip_prefix("# metadata ") {
+                self.metadata = serde_json::from_str(json).unwrap_or_default();
+            } else if let Some(ttl) = line.strip_prefix("# ttl ") {
+                lifetime = ttl.trim_end_matches("ms").parse().ok().map(Duration::from_millis);
+            } else if let Some(key) = line.strip_prefix("# deleted ") {
+                self.rows.remove(&bytes(key));
+            } else if let Some((start, _)) =
+                line.strip_prefix("# matrixkv rows\t").and_then(|ends| ends.split_once('\t'))
+            {
+                aged.insert(bytes(start), 0);
+            } else if let Some((millis, key)) = line.strip_prefix("# aged ").and_then(|rest| rest.split_once("ms ")) {
+                aged.insert(bytes(key), millis.parse().unwrap_or_default());
+            } else if let Some((key, value)) = line.split_once('\t').filter(|_| !line.starts_with('#')) {
+                written.insert(bytes(key), (bytes(value), lifetime.take()));
+            }
+        }
+        for (key, (_, lifetime)) in &mut self.rows {
+            let by = aged.range(..=key.clone()).next_back().map_or(0, |(_, by)| *by);
+            *lifetime = lifetime.map(|left| Duration::from_millis((left.as_millis() as i64 - by).max(0) as u64));
+        }
+        self.rows.append(&mut written);
+        self
+    }
+
+    /// The users.
+    pub fn users(&self) -> &[Value] {
+        self.metadata["users"].as_array().map_or(&[], Vec::as_slice)
+    }
+
+    /// The first difference between this backup and a cluster whose restore began `age` ago.
+    pub fn judge_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
+        if let Some(key) = restored.rows.keys().find(|key| !self.rows.contains_key(*key)) {
+            return Err(format!("has {}, which the backup lacks", name(key)));
+        }
+        has_rows(&restored.rows, &self.rows, age)?;
+        ["users", "settings"].into_iter().try_for_each(|part| match (&restored.metadata[part], &self.metadata[part]) {
+            (found, saved) if found == saved => Ok(()),
+            (found, saved) => Err(format!("has the {part} {found}, and the backup has {saved}")),
+        })
+    }
+}
+
+/// Whether `found` has each of the `wanted` rows, whose lifetimes may have run for `age` since.
+pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String> {
+    for (key, (value, lifetime)) in wanted {
+        // A node counts whole milliseconds.
+        let least = lifetime.map(|lifetime| lifetime.saturating_sub(age + Duration::from_millis(2)));
+        match found.get(key) {
+            None if least == Some(Duration::ZERO) => {}
+            None => return Err(format!("lacks {}", name(key))),
+            Some((other, _)) if other != value => return Err(format!("has another value of {}", name(key))),
+            Some((_, left)) if (least..=*lifetime).contains(left) => {}
+            Some((_, left)) => return Err(format!("has {} with the TTL {left:?}, not {lifetime:?}", name(key))),
+        }
+    }
+    Ok(())
+}
+
+fn name(key: &[u8]) -> String {
+    show::bytes(&key[..key.len().min(24)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_difference_is_found() {
+        let backup = "# ttl 5000ms\na\t1\nb\t\\x00\n# metadata {\"users\":[1],\"settings\":2}\n";
+        let judge = |old: &str, new: &str, seconds| {
+            let restored = Content::default().with_files(&backup.replace(old, new));
+            Content::default().with_files(backup).judge_restored(&restored, Duration::from_secs(seconds)).is_ok()
+        };
+        assert!(judge("5000", "4000", 1) && judge("# ttl 5000ms\na\t1\n", "", 5));
+        for (old, new) in [
+            ("5000", "5001"),
+            ("5000", "3900"),
+            ("# ttl 5000ms\n", ""),
+            ("# ttl 5000ms\na\t1\n", ""),
+            ("b\t", "# ttl 1ms\nb\t"),
+            ("b\t\\x00", "b\t"),
+            ("b\t", "c\t\nb\t"),
+            ("[1]", "[]"),
+            (":2", ":3"),
+        ] {
+            assert!(!judge(old, new, 1), "{old:?} became {new:?}");
+        }
+    }
+}

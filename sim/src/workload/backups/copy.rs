@@ -1,0 +1,265 @@
+//! An administrator writes awkward keys, and backs the cluster up with the product's code while the faults go on. The
+//! backup is interrupted and continued, and must have what was acknowledged before it began. Where clients make
+//! transactions it is of one moment, and counts as one read of all their keys. Increments follow in the same way, each
+//! after some of these keys were changed.
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use matrixkv::{
+    backup::{Backup, Moments, Pace, back_up_since},
+    client::{Client as Program, Failure},
+    env::{Disk, Env, within},
+    types::{KeyRange, Rng},
+};
+use serde_json::{Value, json};
+
+use super::content::{Content, Row, Rows, has_rows};
+use crate::{
+    check::{Invariant, ledger::Key, reads::Read},
+    client::BACK_OFF,
+    cluster::Cluster,
+    env::{SimDisk, SimEnv},
+    knobs::{READERS, pick, seeded_rng},
+    workload::transactions::Transactions,
+    world::World,
+};
+
+/// The folder of the full backup, and those of the increments.
+pub const BACKUP_FOLDERS: [&str; 3] = ["/backup", "/first-increment", "/second-increment"];
+
+/// Pages are short, so that a shard takes several.
+pub const BACKUP_PACE: Pace = Pace { rate: Some(1), page_bytes: 2048 };
+
+/// The keys sort before those of all other clients, whose scans would pay for the long ones.
+pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
+
+/// Keys that the administrator writes before a backup.
+const BACKUP_KEYS: usize = 4;
+
+/// No run sees its end, and no jump of a clock takes a tenth of it.
+const LIFETIME: Duration = Duration::from_secs(1000 * 24 * 3600);
+
+/// A complete backup.
+pub struct BackedUp {
+    /// The disk with [`BACKUP_FOLDERS`].
+    pub disk: SimDisk,
+    /// The files of its chain, as the simulator reads them.
+    pub content: Content,
+}
+
+/// The key after the zeros begins a page, and is too long for a URL. As JSON the zeros are six times as long.
+fn awkward_rows() -> Rows {
+    let row = |key: &[u8], value: &[u8], lifetime| ([BACKUP_PREFIX, key].concat(), (value.to_vec(), lifetime));
+    let rows: [_; BACKUP_KEYS] = [
+        row(b"a\t#\\\n", b"# end\r\n\t\\x\xff", Some(LIFETIME)),
+        row(b"b empty", b"", None),
+        row(b"c zeros", &[0; 16 << 10], None),
+        row(&[b"d".as_slice(), &[0xff; 2100]].concat(), b"\0", Some(LIFETIME)),
+    ];
+    rows.into()
+}
+
+/// Begins the backup before `heal_at`, and goes on until it is complete. `None` after a violation. To be run on the
+/// watcher's machine.
+pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: usize) -> Option<BackedUp> {
+    let (env, mut rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, "backup"));
+    let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
+    let moments = if world.knobs().has_transactions() { Moments::One } else { Moments::PerShard };
+    if moments == Moments::One {
+        // Transactions are under way then.
+        let (round, latency) = (world.knobs().get::<Transactions>().transaction_round, world.knobs().latency_max());
+        at = round * at.div_duration_f64(round) as u32 + rng.duration(Duration::ZERO, latency * 8);
+    }
+    let mut keys = OwnKeys::default();
+    keys.write(&world, &env, &mut rng, at).await;
+    world.sleep_until(at).await;
+    let mut content = Content::default();
+    for (number, folder) in BACKUP_FOLDERS.into_iter().enumerate().take(1 + increments) {
+        let mut base = None;
+        if number > 0 {
+            // The other clients' keys change too, and their shards split and move.
+            world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
+            keys.change(&world, &env, &mut rng, number).await;
+            at = world.now();
+            match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[number - 1])) {
+                Ok(backup) => base = Some(backup),
+                Err(why) => return wrong(&world, format!("cannot be opened: {why}")),
+            }
+        }
+        let has_user = world.record().counters().get("users added") > 0;
+        let backup = copy(&world, &env, &mut rng, (folder, base.as_ref()), moments).await?;
+        content = content.with_files(&text(env.disk(), folder));
+        compare_with_model(&world, &content, folder, at);
+        if backup.is_of_one_moment() {
+            note_read(&world, &content, at);
+        } else if moments == Moments::One && !world.knobs().old_builds {
+            return wrong(&world, "is not of one moment".into());
+        }
+        if let Err(why) = judge(&world, &backup, &content, &keys, has_user, at) {
+            return wrong(&world, why);
+        }
+    }
+    Some(BackedUp { disk: env.disk().clone(), content })
+}
+
+/// Makes a backup in the folder, since the base if there is one. The first try is interrupted.
+async fn copy(
+    world: &World,
+    env: &SimEnv,
+    rng: &mut Rng,
+    (folder, base): (&str, Option<&Backup>),
+    moments: Moments,
+) -> Option<Backup> {
+    let mut patience = Some(rng.duration(Duration::from_millis(5), Duration::from_millis(300)));
+    loop {
+        let began = world.now();
+        let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
+        nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
+        let copying = back_up_since(env, &nodes, Path::new(folder), base, BACKUP_PACE, moments, |_| {});
+        let copied = match patience.take() {
+            Some(patience) => within(env, patience, copying).await,
+            None => Some(copying.await),
+        };
+        match copied {
+            Some(Ok(copied)) => return Some(copied.backup),
+            Some(Err(why)) if must_succeed(world, began) => return wrong(world, format!("fails: {why}")),
+            Some(Err(_)) => world.sleep(BACK_OFF.1).await,
+            // The interruption may come after the last file, while the cut is ended.
+            None => match Backup::open(env.disk(), Path::new(folder)) {
+                Ok(complete) => return Some(complete),
+                Err(_) => world.record().count("backups interrupted", 1),
+            },
+        }
+    }
+}
+
+/// Whether a try that `began` then may not fail: in a trial, or long after the healing.
+fn must_succeed(world: &World, began: Duration) -> bool {
+    let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.truth().is_settled_since(at));
+    is_overdue || world.record().observer.is_calm_since(began)
+}
+
+/// Each key of all workloads is in the chain as it was at some point since the backup `began`.
+fn compare_with_model(world: &World, content: &Content, folder: &str, began: Duration) {
+    let mut read = Read::new(format!("the backup in {folder}"), began..=world.now(), KeyRange::all());
+    read.invariant = Invariant::Backup;
+    // A restore leaves out a key whose TTL has run out in the chain.
+    for (key, (value, _)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
+        read.found(key, value);
+    }
+    world.record().observer.note_read(read);
+}
+
+/// Writes a backup of one moment into the ledger. The restore is compared with the backup, so its sum is exact too.
+fn note_read(world: &World, content: &Content, began: Duration) {
+    let value = |key: Key| content.rows.get(key.name(world.knobs()).as_bytes());
+    let found = Key::all().map(|key| (key, value(key).map(|(value, _)| String::from_utf8_lossy(value).into_owned())));
+    let watcher = world.knobs().clients + READERS;
+    world.record().ledger.read(watcher, "the backup".into(), [began, world.now()], found.into());
+    world.record().count("backups of one moment", 1);
+}
+
+fn wrong<T>(world: &World, why: String) -> Option<T> {
+    world.record().violation(Invariant::Backup, world.now(), format!("the backup {why}"));
+    None
+}
+
+/// The administrator's keys, as far as their state is certain.
+#[derive(Default)]
+struct OwnKeys {
+    written: Rows,
+    deleted: Vec<Vec<u8>>,
+    /// Keys with a write whose outcome is unknown. That write could overtake a later change.
+    unsure: BTreeSet<Vec<u8>>,
+}
+
+impl OwnKeys {
+    /// Writes as many rows as are acknowledged by `until`.
+    async fn write(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, until: Duration) {
+        for (key, row) in awkward_rows() {
+            while !self.written.contains_key(&key) && world.now() < until {
+                self.try_once(world, env, rng, &key, Some(&row)).await;
+            }
+        }
+    }
+
+    /// Changes two keys before the increment with this number: a deletion and a new value, or a renewed and a removed
+    /// TTL.
+    async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
+        let [timed, empty, zeros, long] =
+            <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
+        let changes = match number {
+            1 => [(empty.0, None), (zeros.0, Some((vec![1; zeros.1.0.len()], None)))],
+            _ => [(timed.0, Some(timed.1)), (long.0, Some((long.1.0, None)))],
+        };
+        for (key, row) in changes {
+            if self.written.contains_key(&key) && !self.unsure.contains(&key) {
+                while !self.try_once(world, env, rng, &key, row.as_ref()).await {}
+            }
+        }
+    }
+
+    /// Whether a write of the `row`, or without one a deletion, is acknowledged.
+    async fn try_once(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, key: &[u8], row: Option<&Row>) -> bool {
+        world.think(rng.duration(BACK_OFF.1, Duration::from_secs(1))).await;
+        let nodes: Vec<_> = (0..world.knobs().nodes).collect();
+        let program = Program::with_env(env.clone(), [world.client_address(pick(rng, &nodes))]);
+        let outcome = match row {
+            Some((value, Some(lifetime))) => program.set_for(key, value, *lifetime).await,
+            Some((value, None)) => program.set(key, value).await,
+            None => program.delete(key).await,
+        };
+        match (&outcome, row) {
+            (Ok(()), Some(row)) => _ = self.written.insert(key.into(), row.clone()),
+            (Ok(()), None) => {
+                self.written.remove(key);
+                self.deleted.push(key.into());
+            }
+            (Err(Failure::Unknown(_)), _) => _ = self.unsure.insert(key.into()),
+            (Err(_), _) => {}
+        }
+        outcome.is_ok()
+    }
+}
+
+/// All files of a backup, one after the other.
+fn text(disk: &SimDisk, folder: &str) -> String {
+    let folder = Path::new(folder);
+    let names = disk.list(folder).expect("the backup is there");
+    let files = names.iter().flat_map(|name| disk.read(&folder.join(name)).expect("this disk has no faults"));
+    String::from_utf8_lossy(&files.collect::<Vec<_>>()).into_owned()
+}
+
+/// Compares a backup that `began` then with what the simulator knows.
+fn judge(
+    world: &World,
+    backup: &Backup,
+    content: &Content,
+    keys: &OwnKeys,
+    has_user: bool,
+    began: Duration,
+) -> Result<(), String> {
+    let may_lack_lifetimes = world.knobs().old_builds && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
+    let written =
+        keys.written.clone().into_iter().filter(|(_, (_, lifetime))| lifetime.is_none() || !may_lack_lifetimes);
+    has_rows(&content.rows, &written.collect(), LIFETIME / 10)?;
+    if keys.deleted.iter().any(|key| content.rows.contains_key(key)) {
+        return Err("has a key that was deleted before it began".into());
+    }
+    if backup.rows != content.rows.len() {
+        return Err(format!("counts {} keys, and has {}", backup.rows, content.rows.len()));
+    }
+    // An old copy of a folder may answer for Prophet before its node notices what it is.
+    if (0..world.knobs().nodes).any(|node| world.may_have_forgotten(node)) && content.metadata["fresh"] != true {
+        return Ok(());
+    }
+    let truth = world.truth();
+    let known_by = if content.metadata["fresh"] == true { truth.known_by(began) } else { Duration::ZERO };
+    if has_user && known_by == began && content.users().is_empty() {
+        return Err("has no users".into());
+    }
+    let settings = content.metadata["settings"].as_object().into_iter().flatten();
+    let settings: Vec<Value> = settings.map(|(key, value)| json!({ "key": key, "value": value })).collect();
+    let judged = truth.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
+    judged.map_err(|why| format!("has a wrong setting: {why}"))
+}

@@ -1,0 +1,188 @@
+//! The backup of a run is restored into a new cluster with the product's code. That cluster has a network of its own
+//! and no faults, and it lives for some seconds after the first one has stopped.
+
+use std::{path::Path, pin::pin, time::Duration};
+
+use futures_util::future::{Either, select};
+use madsim::{runtime::Handle, time::sleep};
+use matrixkv::{
+    backup::{Backup, Moments, RestoreOptions, Tries, back_up, back_up_since, restore},
+    client::Client as Program,
+    env::{Disk, Env, Raise},
+    front::hash_digits,
+    node::NodeOptions,
+    types::ClusterVersion,
+};
+use serde_json::{Value, json};
+
+use super::{
+    content::Content,
+    copy::{BACKUP_FOLDERS, BACKUP_PACE, BackedUp},
+    undo,
+};
+use crate::{
+    check::Invariant,
+    cluster::login::with_token,
+    env::{KillKind, SimDisk, SimEnv, run_node},
+    knobs::{HTTP_PORT, Knobs, Place, seeded_rng},
+    world::{FIRST_CLIENT, World, annex::Annex, client_machine},
+};
+
+/// The time for the new cluster to start, and to take a key.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The interval at which a node is asked whether it is ready, or lets a stranger in.
+const GLANCE: Duration = Duration::from_millis(100);
+
+/// Name and token of the administrator that some new clusters have before the restore.
+const OWNER: &str = "owner";
+
+/// The network of the new cluster, and its knobs.
+#[derive(Clone)]
+struct Site {
+    knobs: Knobs,
+    annex: Annex,
+}
+
+/// Restores the backup, and reports how the new cluster differs from it.
+pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content }: BackedUp, increments: usize) {
+    let mut rng = seeded_rng(world.knobs().seed, "restore");
+    // With the same seed the new cluster would get the same id.
+    let seed = !world.knobs().seed;
+    // A second node hears of the users later than the first.
+    let nodes = if content.users().is_empty() { 1 } else { 2 };
+    let knobs = Knobs { seed, nodes, prophet_nodes: 1, replicas: 1, shards: 1, ..Knobs::draw_plain(seed) };
+    let knobs = Knobs {
+        shard_capacity: 64 << 20,
+        requests_max: 64,
+        short_queues: false,
+        request_deadline: PATIENCE / 6,
+        ..knobs
+    };
+    let site = Site { knobs, annex: Annex::new(seed) };
+    let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
+    let stop = Raise::new();
+    let machines: Vec<_> = (0..nodes).map(|node| site.start(node, longest, &stop)).collect();
+
+    let (client, has_owner) = (site.clone(), rng.chance(0.3));
+    let judging =
+        async move { client.restore(&client.annex.env(FIRST_CLIENT, disk), &content, has_owner, increments).await };
+    match client_machine(0).spawn(judging).await.expect("clients do not die") {
+        Ok(()) => world.record().count("backups restored", 1),
+        Err(why) => world.record().violation(Invariant::Backup, world.now(), why),
+    }
+    for (node, (machine, disk)) in machines.into_iter().enumerate() {
+        site.annex.end(node, machine, &disk, KillKind::Process);
+    }
+    // The destructors of the nodes run meanwhile.
+    sleep(GLANCE).await;
+}
+
+fn address(node: usize) -> String {
+    format!("{}:{HTTP_PORT}", Knobs::host(node))
+}
+
+impl Site {
+    /// Starts a node that takes values of `longest` bytes and no longer ones, as if the backup had one at the limit.
+    fn start(&self, node: usize, longest: usize, stop: &Raise) -> (madsim::task::NodeId, SimDisk) {
+        let mut config = self.knobs.config(node, &Place::simulated);
+        config.limits.body_bytes_max -= config.limits.value_bytes_max - longest;
+        config.limits.value_bytes_max = longest;
+        let options = NodeOptions { config, http_address: address(node), build: ClusterVersion::BUILD };
+        let disk = self.annex.disk(node);
+        let (annex, own, stop) = (self.annex.clone(), disk.clone(), stop.signal());
+        let machine = Handle::current().create_node().name(format!("restored{node}")).build();
+        machine
+            .spawn(async move { run_node(annex.env(node, own), options, stop).await.expect("its disk has no faults") });
+        (machine.id(), disk)
+    }
+
+    async fn restore(&self, env: &SimEnv, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
+        let (first, last) = (address(0), address(self.knobs.nodes - 1));
+        let deadline = env.now() + PATIENCE;
+        for node in [&first, &last] {
+            while ask(env, node, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
+                env.sleep(GLANCE).await;
+            }
+        }
+        let owner = [format!("{OWNER}@{first}")];
+        if has_owner {
+            let hash = hash_digits(OWNER.as_bytes());
+            let put = json!({ "command": "put", "name": OWNER, "role": "admin", "token-sha256": hash });
+            ask(env, &first, "POST", "/users", &put.to_string()).await?;
+        }
+
+        let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
+        backup.verify(env.disk())?;
+        let tries = Tries { in_flight: 8, give_up: PATIENCE };
+        let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
+        let restoring = pin!(restore(env, &owner, &backup, options, || {}));
+        let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
+            Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
+            Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
+        };
+        if let Some(why) = restored.refused.iter().chain(&restored.sums.refused).next() {
+            return Err(format!("the restore fails: {why}"));
+        }
+
+        // The clients of the first cluster go on with their token.
+        let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
+        let mut found =
+            read(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+        let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
+        if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
+            return Err("the restore has removed a user of the new cluster".into());
+        }
+        saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+        undo::demand_undo(env, &reader, &backup, saved, began).await?;
+        demand_refusal(env, &reader, &backup).await?;
+        match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
+            Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Resolves if a client without a token gets a key although the backup has users.
+async fn stranger_reads(env: &SimEnv, node: &str, saved: &Content) {
+    while saved.users().is_empty() || !ask(env, node, "GET", "/scan?limit=1", "").await.is_ok_and(has_row) {
+        env.sleep(GLANCE / 5).await;
+    }
+}
+
+fn has_row(scan: Value) -> bool {
+    !scan["rows"][0].is_null()
+}
+
+/// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must
+/// not be continued with them either.
+async fn demand_refusal(env: &SimEnv, node: &str, last: &Backup) -> Result<(), String> {
+    let (nodes, foreign) = ([node.to_owned()], Path::new("/foreign"));
+    let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;
+    if !increment.is_err_and(|why| why.contains("another cluster")) {
+        return Err("an increment is made since the backup of another cluster".into());
+    }
+    let folder = Path::new(BACKUP_FOLDERS[0]);
+    let files = Backup::open(env.disk(), folder)?.shards();
+    env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
+    match back_up(env, &nodes, folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
+        Ok(_) if files == 1 => Ok(()),
+        Ok(_) => Err("a backup is continued with the keys of another cluster".into()),
+        Err(why) if files > 1 && why.contains("another cluster") => Ok(()),
+        Err(why) => Err(format!("a backup of the restored cluster fails: {why}")),
+    }
+}
+
+/// The body of an answer with status 200.
+async fn ask(env: &SimEnv, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
+    let program = Program::with_env(env.clone(), [node]);
+    let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
+    let json = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200);
+    json.ok_or_else(|| format!("{method} {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))
+}
+
+/// All that the cluster has.
+async fn read(env: &SimEnv, node: &str) -> Result<Content, String> {
+    let rows = undo::read_rows(env, node).await?;
+    Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await? })
+}

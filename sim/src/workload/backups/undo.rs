@@ -1,0 +1,93 @@
+//! In the restored cluster an administrator deletes and changes keys by mistake, and brings them back by their prefix.
+//! No key outside the prefix may change.
+
+use matrixkv::{
+    backup::{Backup, Preview, Selection, Tries},
+    client::{Client as Program, http::Connection, key_path},
+    config::parse_duration,
+    env::Env,
+    types::Instant,
+};
+
+use super::{
+    content::{Content, Rows, has_rows},
+    copy::BACKUP_PREFIX,
+};
+use crate::env::SimEnv;
+
+const TRIES: Tries = Tries { in_flight: 2, give_up: std::time::Duration::from_secs(30) };
+
+/// The prefix of the copies.
+const COPIES: &[u8] = b"\0\0copy/";
+
+/// `backup` has the `saved` content, and its restore through `node` `began` then.
+pub(super) async fn demand_undo(
+    env: &SimEnv,
+    node: &str,
+    backup: &Backup,
+    saved: &Content,
+    began: Instant,
+) -> Result<(), String> {
+    let is_own = |key: &Vec<u8>| key.starts_with(BACKUP_PREFIX);
+    let own: Vec<_> = saved.rows.keys().filter(|key| is_own(key)).collect();
+    let Some((changed, deleted)) = own.split_first() else { return Ok(()) };
+    let (program, nodes) = (Program::with_env(env.clone(), [node]), [node.to_owned()]);
+    let mut wanted = saved.rows.clone();
+    // An empty value fits each limit. One of these keys may have it already.
+    let is_different = !saved.rows[*changed].0.is_empty();
+    for key in saved.rows.keys().find(|key| !is_own(key)).into_iter().chain([*changed]) {
+        program.set(key, b"").await.map_err(|failure| failure.to_string())?;
+        wanted.insert(key.clone(), (Vec::new(), None));
+    }
+    for key in deleted {
+        program.delete(key).await.map_err(|failure| failure.to_string())?;
+    }
+
+    let selection = Selection::prefix(BACKUP_PREFIX);
+    let preview = selection.preview(env, &nodes, backup, TRIES, || {}).await?;
+    let expected =
+        Preview { missing: deleted.len() as u64, different: is_different.into(), equal: (!is_different).into() };
+    if preview != expected {
+        return Err(format!("a dry run counts {preview:?}, not {expected:?}"));
+    }
+    let sums = selection.restore(env, &nodes, backup, false, TRIES, || {}).await?;
+    if (sums.done, sums.kept) != (expected.missing, 1) {
+        return Err(format!("a restore of the {} missing keys of a prefix gives {sums:?}", deleted.len()));
+    }
+    demand_rows(env, node, &wanted, began).await?;
+
+    selection.restore(env, &nodes, backup, true, TRIES, || {}).await?;
+    selection.moved_to(COPIES).restore(env, &nodes, backup, false, TRIES, || {}).await?;
+    for key in own {
+        wanted.insert(key.clone(), saved.rows[key].clone());
+        wanted.insert([COPIES, &key[BACKUP_PREFIX.len()..]].concat(), saved.rows[key].clone());
+    }
+    demand_rows(env, node, &wanted, began).await
+}
+
+async fn demand_rows(env: &SimEnv, node: &str, wanted: &Rows, began: Instant) -> Result<(), String> {
+    let found = read_rows(env, node).await?;
+    if found.keys().any(|key| !wanted.contains_key(key)) {
+        return Err("the restore of a prefix has written another key".into());
+    }
+    has_rows(&found, wanted, env.now().since(began)).map_err(|why| format!("after the restore of a prefix it {why}"))
+}
+
+/// All keys with their lifetimes. They are read as a client does, and not by an export.
+pub(super) async fn read_rows(env: &SimEnv, node: &str) -> Result<Rows, String> {
+    let program = Program::with_env(env.clone(), [node]);
+    let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
+    while let Some(start) = next {
+        let page = program.scan(start, 1000).await.map_err(|failure| failure.to_string())?;
+        let mut connection = Connection::open(env, node).await.map_err(|error| error.to_string())?;
+        for (key, value) in page.rows {
+            let head =
+                connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
+            let lifetime = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
+            // Its lifetime may have ended since the scan.
+            rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), lifetime))));
+        }
+        next = page.next;
+    }
+    Ok(rows)
+}

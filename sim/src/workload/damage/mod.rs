@@ -1,0 +1,96 @@
+//! Damage is noticed before an answer comes from it, and is repaired without an administrator. Read errors and a full
+//! disk cost no data. The simulator asks the disks whether marks are left, and reads every row from them at the end of
+//! each run.
+
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    bulk::Bulk,
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    check::sums::DAMAGE_MARK,
+    cluster::{Cluster, probe},
+    knobs::{KeyShape, Knobs, Mix, millis, pick},
+    plan::Plan,
+    world::World,
+};
+
+/// The families of damage, which have no knobs of their own.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Damage {}
+
+impl Workload for Damage {
+    const FAMILIES: &[Family] = &[
+        Family {
+            name: "damaged values",
+            weight: 4,
+            knobs: flush_values,
+            faults: &["bit-rot", "kill", "add-replica", "split-at", "transfer-leader"],
+            sources: &["damage", "node/scrub", "group/stall", "engine/renewal", "last_copies"],
+        },
+        Family {
+            name: "damaged files",
+            weight: 3,
+            knobs: flush_values,
+            faults: &["bit-flip", "drain"],
+            sources: &["node/refill", "node/aside", "node/damaged_files", "prophet/successors"],
+        },
+        Family {
+            name: "quarantine",
+            weight: 1,
+            knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
+            faults: &["damage"],
+            sources: &["store/lifecycle", "last_copies"],
+        },
+        Family {
+            name: "read errors",
+            weight: 2,
+            knobs: grow_tree,
+            faults: &["read-errors", "disk-error"],
+            sources: &["damage", "node/refill", "engine/start"],
+        },
+        Family {
+            name: "full disks",
+            weight: 2,
+            knobs: |knobs, rng| knobs.value_bytes_max = pick(rng, &[200, 4000]),
+            faults: &["disk-full", "full-start", "disk-stall", "add-replica"],
+            sources: &["disk_space", "engine/shrink", "engine/slack", "engine/extents", "engine/flush"],
+        },
+    ];
+
+    async fn simulate(self, world: World, _: Plan, phases: Phases) {
+        phases.wait_for(Phase::Idle).await;
+        let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
+        let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
+        probe::eventually(&world, async || has_no_mark()).await;
+    }
+}
+
+/// Clients write values that are long enough for their own file, and a small journal brings them there soon. Some of
+/// the keys are seldom written again.
+fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
+    (knobs.replicas, knobs.mix) = (knobs.replicas.max(3), Mix::Both);
+    knobs.starts.fill(millis(0));
+    if knobs.old_builds || knobs.get::<Bulk>().bulk_keys > 0 {
+        return;
+    }
+    (knobs.journal_bytes_max, knobs.value_bytes_max) = (8 << 10, pick(rng, &[200, 200, 4000]));
+    knobs.scrub_interval = millis(pick(rng, &[0, 4_000, 8_000]));
+    if knobs.shard_capacity <= 1024 {
+        knobs.shard_capacity = 8192;
+    }
+    knobs.keys = knobs.keys.max(16);
+}
+
+/// The tree has more pages than a start reads, so that a running node meets an error too.
+fn grow_tree(knobs: &mut Knobs, rng: &mut Rng) {
+    flush_values(knobs, rng);
+    if knobs.key_shape == KeyShape::Short && rng.chance(0.5) {
+        (knobs.keys, knobs.skew, knobs.value_bytes_max, knobs.shard_capacity) = (300, 1, 60, 64 << 20);
+        knobs.think_max = millis(20) * knobs.clients as u32;
+    }
+}

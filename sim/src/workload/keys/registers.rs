@@ -1,0 +1,299 @@
+//! The registers, and their clients.
+//!
+//! Invariants:
+//! - each value is written once in a run, so that a read shows which write it saw;
+//! - each client has a random generator of its own, or a script;
+//! - the requests are recorded as a script that repeats them.
+
+use std::{collections::VecDeque, time::Duration};
+
+use matrixkv::types::Rng;
+
+use super::Keys;
+use crate::{
+    client::{
+        Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, MILLIS_MAX, Observed, asker::Job, export, fast_clocks, foreign, once,
+        range, scan, swap,
+    },
+    cluster::Cluster,
+    history::Function,
+    knobs::{Knobs, Mix, pick, seeded_rng},
+    plan::Plan,
+    script::{Act, Step},
+};
+
+/// Where the requests of a client come from.
+enum Source {
+    /// A random generator, and how often the client has asked before.
+    Random(Rng, u64),
+    /// A list.
+    Script(VecDeque<Step>),
+}
+
+/// A client that repeats a write after the shards have changed.
+#[derive(Default)]
+struct Echo {
+    /// Its last write with an id, if that was acknowledged.
+    write: Option<Ask>,
+    /// The splits, steps of merges, snapshots and openings of replicas until it last did so, and that time.
+    changes: u64,
+    at: Duration,
+}
+
+/// The least time between two repetitions of one client.
+const ECHO_PERIOD: Duration = Duration::from_secs(2);
+
+/// The last reads of so many keys go through each node, and those of further keys through one.
+const READ_EVERYWHERE: usize = 32;
+
+/// All clients.
+pub fn clients<G: Cluster>(cluster: &G, plan: &Plan, own: Keys) -> Vec<Job> {
+    let until = plan.end_at;
+    let job = |number| -> Job {
+        let source = Source::of(plan, cluster.knobs(), number);
+        let mut client = Client::new(cluster.clone(), number);
+        client.clocks = fast_clocks(plan);
+        (number, Box::pin(client.work(own, source, until)))
+    };
+    (0..cluster.knobs().clients).map(job).collect()
+}
+
+/// Reads the registers through the nodes that run, trying again until `until`.
+pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
+    let (nodes, keys) = (reader.cluster.nodes_up(), reader.cluster.knobs().keys);
+    for (place, node) in nodes.iter().enumerate() {
+        for key in (0..keys).filter(|key| *key < READ_EVERYWHERE || key % nodes.len() == place) {
+            reader.insist(*node, &Ask::new(Function::Get, reader.cluster.knobs().key(key), None), until).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes some registers from all over their range, through the nodes in turn, trying again until `until`.
+pub async fn write_all<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
+    let (nodes, keys, mut client) = (cluster.nodes_up(), cluster.knobs().keys, Client::new(cluster, number));
+    for (key, node) in (0..keys).step_by(keys.div_ceil(READ_EVERYWHERE)).zip(nodes.iter().cycle()) {
+        client.insist_on_write(*node, key, until).await?;
+    }
+    Ok(())
+}
+
+/// Writes each key through one of `nodes` in turn and reads it through all of them, as client `number`, in the history
+/// as well, trying again until `until`; after that each must be done at the first try. Fails with the key that is not
+/// served.
+pub async fn serve_all<G: Cluster>(
+    cluster: G,
+    number: usize,
+    nodes: Vec<usize>,
+    until: Duration,
+) -> Result<(), String> {
+    let mut client = Client::new(cluster, number);
+    for key in 0..client.cluster.knobs().keys {
+        let name = client.cluster.knobs().key(key);
+        client.insist_on_write(nodes[key % nodes.len()], key, until).await?;
+        for node in &nodes {
+            client.insist(*node, &Ask::new(Function::Get, name.clone(), None), until).await?;
+        }
+    }
+    Ok(())
+}
+
+impl Source {
+    fn of(plan: &Plan, knobs: &Knobs, client: usize) -> Self {
+        match &plan.scripts {
+            None => Source::Random(seeded_rng(knobs.seed, &format!("client {client}")), 0),
+            Some(scripts) => {
+                let own = scripts.iter().filter(|script| script.client == client);
+                Source::Script(own.flat_map(|script| script.asks.iter().copied()).collect())
+            }
+        }
+    }
+
+    /// The next request; `None` at the end of a script.
+    fn next(&mut self, knobs: &Knobs, own: Keys, client: usize, last_was_done: bool) -> Option<Step> {
+        match self {
+            Source::Script(steps) => steps.pop_front(),
+            Source::Random(rng, asked) => {
+                let (last_was_done, only_reads) =
+                    ((*asked > 0).then_some(last_was_done), only_reads(knobs.mix, client, *asked));
+                *asked += 1;
+                let mut steps = std::iter::repeat_with(|| draw(knobs, own, rng, last_was_done));
+                // A swap reads too.
+                let fits =
+                    |act: Act| only_reads.is_none_or(|reads| act.is_read() == reads && !matches!(act, Act::Swap(_)));
+                let step = steps.find(|step| fits(step.act))?;
+                Some(if knobs.mix == Mix::Divided { Step { node: client % knobs.nodes, ..step } } else { step })
+            }
+        }
+    }
+}
+
+/// Whether a client that has asked so often reads and does not write, or the other way round; `None` if it does both.
+fn only_reads(mix: Mix, client: usize, asked: u64) -> Option<bool> {
+    match mix {
+        Mix::Both => None,
+        Mix::Divided => Some(client % 2 == 1),
+        Mix::Writes => Some(false),
+        Mix::Reads => Some(asked >= FIRST_WRITES),
+    }
+}
+
+/// The writes with which a client begins that only reads later.
+const FIRST_WRITES: u64 = 10;
+
+/// One scan in this many reads. One empty value in this many writes, one with a lifetime, one in several copies, and
+/// one large one where there are large ones.
+const SELDOM: u64 = 16;
+
+/// Bytes of the longest text that is appended.
+const APPENDED_BYTES_MAX: usize = 200;
+
+/// Keys of a range that is deleted. If the outcome is unknown, each of them may vanish at any later time.
+const RANGE_KEYS_MAX: u64 = 6;
+
+/// Half of it reads, a fifth of the writes deletes.
+fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
+    let (rest, think) = match last_was_done {
+        None => (rng.duration(Duration::ZERO, FIRST_PAUSE_MAX), Duration::ZERO),
+        Some(true) => (Duration::ZERO, rng.duration(Duration::ZERO, knobs.think_max)),
+        Some(false) => (rng.duration(BACK_OFF.0, BACK_OFF.1), rng.duration(Duration::ZERO, knobs.think_max)),
+    };
+    // The lowest of several random numbers prefers the first keys.
+    let key = (0..knobs.skew).map(|_| rng.below(knobs.keys as u64)).min().expect("skew is not zero") as usize;
+    // Long values that grow are too much for the checker.
+    let appends = knobs.has_redis() && knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
+    let act = match rng.below(10) {
+        0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
+        0..5 if own.exports && rng.below(SELDOM) == 0 => {
+            Act::ExportSlowly(pick(rng, &[0, 0, 0, 20, 20, 200, 200, 3000]))
+        }
+        0..5 => Act::Get,
+        5 if own.deletes_ranges && rng.chance(0.25) => Act::DeleteRange(rng.between(1, RANGE_KEYS_MAX) as usize),
+        5 => Act::Delete,
+        6 => Act::Swap(rng.between(1, knobs.value_bytes_max as u64) as usize),
+        _ => match (rng.below(SELDOM), rng.between(1, knobs.value_bytes_max as u64) as usize) {
+            (0, _) => Act::Set(0),
+            (1, _) if knobs.large_value_bytes > 0 => Act::Set(knobs.large_value_bytes),
+            // The end of a lifetime is written into the history as the end of one value, which an append would change.
+            (2 | 4..8, bytes) if appends && key % 2 == 1 => Act::Append(bytes),
+            (2, bytes) => Act::SetFor(bytes, rng.between(1, MILLIS_MAX)),
+            (3, bytes) => Act::SetOnce(bytes),
+            (8..12, bytes) if own.repeats_writes => Act::SetOnce(bytes),
+            (_, bytes) => Act::Set(bytes),
+        },
+    };
+    Step { rest, think, node: rng.below(knobs.nodes as u64) as usize, act, key }
+}
+
+impl<G: Cluster> Client<G> {
+    async fn work(mut self, own: Keys, mut source: Source, until: Duration) {
+        let (mut last_was_done, mut echo) = (true, Echo::default());
+        while let Some(mut step) = source.next(self.cluster.knobs(), own, self.number, last_was_done) {
+            if let Some(store) = self.cluster.foreign() {
+                step.act = foreign::plain(&store, step.act);
+            }
+            if !step.rest.is_zero() {
+                self.cluster.sleep(step.rest).await;
+            }
+            if !step.think.is_zero() {
+                self.cluster.think(step.think).await;
+            }
+            if self.cluster.now() >= until {
+                return;
+            }
+            if own.repeats_writes {
+                self.echo(&mut echo, step.node).await;
+            }
+            let number = self.cluster.record().asks(self.number, step, self.cluster.now());
+            let answered = match step.act {
+                Act::Scan(count) => scan::read_some(&mut self, step.node, step.key, count).await,
+                Act::Export => export::export_some(&mut self, step.node, step.key, Duration::ZERO).await,
+                Act::ExportSlowly(millis) => {
+                    export::export_some(&mut self, step.node, step.key, Duration::from_millis(millis)).await
+                }
+                Act::Get => self.operate(step.node, &self.ask(Function::Get, &step, None)).await,
+                Act::Swap(bytes) => {
+                    let new = self.new_value(bytes);
+                    let key = self.cluster.knobs().key(step.key);
+                    swap::swap(&mut self, step.node, key, new).await
+                }
+                Act::SetFor(bytes, millis) => {
+                    let value = self.new_value(bytes);
+                    let ask = self.ask(Function::Set, &step, Some(value));
+                    self.operate(step.node, &Ask { lifetime: Some(Duration::from_millis(millis)), ..ask }).await
+                }
+                Act::SetOnce(bytes) => {
+                    let value = self.new_value(bytes);
+                    // Long values would be too long for an id.
+                    let id = Some(value.trim_end_matches('.').to_owned());
+                    let ask = self.ask(Function::Set, &step, Some(value));
+                    let (answered, sent) = once::set(&mut self, step.node, Ask { id, ..ask }).await;
+                    echo.write = sent.filter(|_| matches!(answered, Observed::Done(_)));
+                    answered
+                }
+                Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
+                Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
+                Act::Append(bytes) if self.cluster.knobs().has_redis() => {
+                    // The last byte keeps the texts apart.
+                    let text = self.new_value(bytes) + ".";
+                    self.operate(step.node, &self.ask(Function::Append, &step, Some(text))).await
+                }
+                Act::Set(bytes) | Act::Append(bytes) => {
+                    let value = if bytes == 0 { String::new() } else { self.new_value(bytes) };
+                    self.operate(step.node, &self.ask(Function::Set, &step, Some(value))).await
+                }
+            };
+            self.cluster.record().answered(number, self.cluster.now());
+            last_was_done = matches!(answered, Observed::Done(_) | Observed::Unmet);
+        }
+    }
+
+    /// A write whose outcome is unknown may still act, so each try has a value of its own.
+    async fn insist_on_write(&mut self, node: usize, key: usize, until: Duration) -> Result<(), String> {
+        loop {
+            let write = Ask::new(Function::Set, self.cluster.knobs().key(key), Some(self.new_value(0)));
+            match self.insist(node, &write, Duration::ZERO).await {
+                Err(_) if self.cluster.now() < until => self.cluster.sleep(BACK_OFF.1).await,
+                end => return end,
+            }
+        }
+    }
+
+    /// If shards have changed, repeats the last write through `node`, and scans across the start of a shard. The model
+    /// and the history show a write that is applied again.
+    async fn echo(&mut self, echo: &mut Echo, node: usize) {
+        let cluster = self.cluster.clone();
+        let (observer, knobs, now) = (&cluster.record().observer, cluster.knobs(), cluster.now());
+        let tally = observer.tally();
+        let changes = tally.splits + tally.merge_steps + tally.snapshots + tally.opened;
+        // A recovery may have lost the id.
+        if changes == echo.changes || now < echo.at + ECHO_PERIOD || observer.recovered() > 0 {
+            return;
+        }
+        (echo.changes, echo.at) = (changes, now);
+        if let Some(write) = &echo.write {
+            self.exchange(node, write).await;
+            cluster.record().count("writes repeated after a change of shards", 1);
+        }
+        let shards = observer.descriptors();
+        let Some(shard) = (changes as usize).checked_rem(shards.len()).map(|place| &shards[place]) else { return };
+        let before = (0..knobs.keys).rfind(|key| knobs.key(*key).as_bytes() < &shard.range.start[..]);
+        scan::read_some(self, node, before.unwrap_or(0), 2).await;
+    }
+
+    /// Asks until it is done, or it is `until`.
+    async fn insist(&mut self, node: usize, ask: &Ask, until: Duration) -> Result<(), String> {
+        while !matches!(self.operate(node, ask).await, Observed::Done(_)) {
+            if self.cluster.now() >= until {
+                let key = self.cluster.record().observer.key(&ask.key);
+                return Err(format!("node{node} does not answer for {key}"));
+            }
+            self.cluster.sleep(BACK_OFF.1).await;
+        }
+        Ok(())
+    }
+
+    fn ask(&self, f: Function, step: &Step, value: Option<String>) -> Ask {
+        Ask::new(f, self.cluster.knobs().key(step.key), value)
+    }
+}

@@ -1,0 +1,69 @@
+//! V: once the clients have stopped, the borders of the shards come to rest. Emptied shards are merged, no shard is
+//! split and merged in turn, none is frozen or left over, and Prophet counts only those that live.
+
+use std::time::Duration;
+
+use matrixkv::config::parse_duration;
+use serde_json::Value;
+
+use crate::{
+    cluster::{Cluster, call::elements, probe},
+    show,
+    world::World,
+};
+
+/// No run waits for a longer `merge-after`.
+const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
+
+/// Waits for that rest, in a run that has had merges or is to have them.
+pub(super) async fn demand_settled_borders(world: &World) {
+    let (knobs, observer) = (world.knobs(), &world.record().observer);
+    let merge_after = merge_after(world);
+    if merge_after.is_none() && observer.tally().merge_steps == 0 {
+        return;
+    }
+    // A shard is reported as idle, and Prophet decides.
+    let round = merge_after.unwrap_or_default() + (knobs.shard_heartbeat + knobs.store_heartbeat) * 2;
+    let changes = || observer.tally().splits + observer.tally().merge_steps;
+    let (mut since, mut before) = (world.now(), changes());
+    let at_rest = probe::eventually(world, async || {
+        if std::mem::replace(&mut before, changes()) != before {
+            since = world.now();
+        }
+        let is_still = world.now() >= since + round;
+        let judged = if is_still { judge(world, merge_after.is_some()).await } else { Err("they still change".into()) };
+        judged.map_err(|why| format!("the shards are not at rest: {why}"))
+    });
+    world.record().count("runs whose borders came to rest", at_rest.await.into());
+}
+
+/// The longest `merge-after` that the cluster may have, if it surely merges within a run.
+fn merge_after(world: &World) -> Option<Duration> {
+    let mut truth = world.truth();
+    let possible = truth.settings.register("merge-after")?.since(world.now()).map(|value| parse_duration(value));
+    let soon = possible.map(|time| time.filter(|time| !time.is_zero() && *time <= MERGE_AFTER_MAX));
+    soon.collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+async fn judge(world: &World, merges: bool) -> Result<(), String> {
+    let observer = &world.record().observer;
+    if let Some(shard) = observer.merging().first().filter(|_| !world.has_stuck_merge()) {
+        return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));
+    }
+    // Only shards that have all their replicas are merged.
+    if let Some(shard) = observer.needless_shard().filter(|_| merges && !world.is_incomplete()) {
+        return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
+    }
+    let node = *world.nodes_up().last().ok_or("no node is up")?;
+    let view = async |path| {
+        serde_json::from_str::<Value>(&probe::get(world, node, path).await?).map_err(|why| why.to_string())
+    };
+    let (counted, shown) = (view("/status").await?["shards"].as_u64(), view("/shards").await?);
+    let mut shown: Vec<_> = elements(&shown["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()).collect();
+    shown.sort_unstable();
+    let living: Vec<_> = observer.descriptors().iter().map(|shard| shard.id.0).collect();
+    if counted != Some(living.len() as u64) || shown != living {
+        return Err(format!("node{node} counts {counted:?} shards and shows {shown:?}, and there are {living:?}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Splits and merges lose nothing, and the boundaries come to rest when the load does.
+
+mod borders;
+mod tide;
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    bulk::Bulk,
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    client::{
+        Client,
+        asker::{Job, jobs},
+        scan::read_group,
+    },
+    cluster::Cluster,
+    knobs::{Clients, Knobs, pick},
+    plan::Plan,
+    world::World,
+};
+
+/// The clients `tide`, which have no further knobs.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Merges {}
+
+impl Workload for Merges {
+    const FAMILIES: &[Family] = &[Family {
+        name: "merges",
+        weight: 5,
+        knobs: come_and_go,
+        faults: &["merge-at", "merge-and-split", "split-at", "at-moment", "rush", "pause"],
+        sources: &["merge", "split", "shard/deletion", "prophet/load", "requests/ranges"],
+    }];
+
+    fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
+        jobs(cluster, plan, Clients::Tide, |client, place, rng| Box::pin(tide::work(client, place, rng, plan.end_at)))
+    }
+
+    async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
+        read_group(reader, Clients::Tide, until).await
+    }
+
+    async fn simulate(self, world: World, _: Plan, phases: Phases) {
+        phases.wait_for(Phase::Healed).await;
+        borders::demand_settled_borders(&world).await;
+    }
+}
+
+fn come_and_go(knobs: &mut Knobs, rng: &mut Rng) {
+    if knobs.old_builds {
+        return;
+    }
+    knobs.workloads.insert(Clients::Tide);
+    knobs.merge_after = Duration::from_secs(pick(rng, &[1, 1, 2, 3]));
+    if knobs.get::<Bulk>().bulk_keys > 0 {
+        return;
+    }
+    // Where each key has a shard of its own, each delete makes a merge and each write a split. That takes time.
+    knobs.shard_capacity = pick(rng, &[256, 1024, 1024, 8192, 8192, 64 << 20]);
+    knobs.split_load = if knobs.shard_capacity > 8192 { 4 } else { pick(rng, &[0, 0, 0, 4, 10]) };
+    if knobs.shard_capacity <= 1024 {
+        knobs.keys = knobs.keys.min(6);
+        knobs.shards = knobs.shards.min(knobs.keys);
+    }
+}

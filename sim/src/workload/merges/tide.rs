@@ -1,0 +1,122 @@
+//! Keys that come and go, so that their shards split and merge again and again. During the *flood* the clients write
+//! values of half a shard, alone and in transactions, and delete parts of the range at the same moments. The *ebb*
+//! begins with a deletion of the whole prefix. Then one short value is written, whose lifetime outlasts the merges.
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+use serde_json::json;
+
+use crate::{
+    client::{Ask, Client, Observed, range},
+    cluster::Cluster,
+    history::Function,
+    knobs::Clients,
+};
+
+/// How the keys begin.
+const PREFIX: &str = Clients::Tide.prefix();
+
+/// The keys of the clients.
+const TIDE_KEYS: usize = 6;
+
+/// The time between two requests of a client.
+const ROUND: Duration = Duration::from_millis(500);
+
+/// The rounds of a flood, and those of a flood and its ebb.
+const FLOOD: u32 = 7;
+const CYCLE: u32 = 24;
+
+/// Bytes of the longest value.
+const VALUE_BYTES_MAX: u64 = 4096;
+
+struct Tide<G: Cluster> {
+    client: Client<G>,
+    rng: Rng,
+}
+
+/// Works as the client at `place` until `until`. The first one brings the ebb.
+pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, until: Duration) {
+    let (cluster, mut tide) = (client.cluster.clone(), Tide { client, rng });
+    let mut is_full = false;
+    loop {
+        let round = cluster.now().div_duration_f64(ROUND) as u32 + 1;
+        let jitter = tide.rng.duration(Duration::ZERO, cluster.knobs().latency_max() * 4);
+        cluster.think((ROUND * round + jitter).saturating_sub(cluster.now())).await;
+        if cluster.now() >= until {
+            return;
+        }
+        let node = tide.rng.below(cluster.knobs().nodes as u64) as usize;
+        let answered = if round % CYCLE < FLOOD {
+            is_full = place == 0;
+            tide.flood(node).await
+        } else if is_full {
+            let answered = tide.ebb(node).await;
+            is_full = answered == Observed::Refused;
+            answered
+        } else if tide.rng.chance(0.25) {
+            let read = Ask::new(Function::Get, tide.draw_key(), None);
+            tide.client.operate(node, &read).await
+        } else {
+            continue;
+        };
+        cluster.record().count("tide done", matches!(answered, Observed::Done(_)).into());
+    }
+}
+
+fn key(number: usize) -> String {
+    format!("{PREFIX}{number}")
+}
+
+impl<G: Cluster> Tide<G> {
+    fn draw_number(&mut self) -> usize {
+        self.rng.below(TIDE_KEYS as u64) as usize
+    }
+
+    fn draw_key(&mut self) -> String {
+        key(self.draw_number())
+    }
+
+    fn write(&mut self, number: usize) -> Ask {
+        let bytes = (self.client.cluster.knobs().shard_capacity / 2).min(VALUE_BYTES_MAX);
+        Ask::new(Function::Set, key(number), Some(self.client.new_value(bytes as usize)))
+    }
+
+    async fn flood(&mut self, node: usize) -> Observed {
+        let first = self.draw_number();
+        let write = self.write(first);
+        match self.rng.below(10) {
+            0..2 => {
+                let end = self.rng.between(first as u64 + 1, TIDE_KEYS as u64) as usize;
+                let body = json!({ "start": key(first), "end": key(end) });
+                range::delete(&mut self.client, node, body, (first..end).map(key).collect()).await
+            }
+            2..6 => {
+                let writes = [write, self.write((first + TIDE_KEYS / 2) % TIDE_KEYS)];
+                let steps = writes.each_ref().map(|ask| json!({ "op": "set", "key": ask.key, "value": ask.value }));
+                range::write_all(&mut self.client, node, "/txn", json!({ "then": steps }), &writes).await
+            }
+            6 => {
+                let lifetime = Some(self.draw_lifetime(FLOOD));
+                self.client.operate(node, &Ask { lifetime, ..write }).await
+            }
+            _ => self.client.operate(node, &write).await,
+        }
+    }
+
+    /// Gives the outcome of the deletion.
+    async fn ebb(&mut self, node: usize) -> Observed {
+        let keys = (0..TIDE_KEYS).map(key).collect();
+        let answered = range::delete(&mut self.client, node, json!({ "prefix": PREFIX }), keys).await;
+        let write = Ask::new(Function::Set, self.draw_key(), Some(self.client.new_value(0)));
+        let lifetime = Some(self.draw_lifetime(CYCLE - FLOOD));
+        self.client.operate(node, &Ask { lifetime, ..write }).await;
+        answered
+    }
+
+    /// Between half of so many rounds and all of them.
+    fn draw_lifetime(&mut self, rounds: u32) -> Duration {
+        let millis = (ROUND * rounds).as_millis() as u64;
+        Duration::from_millis(self.rng.between(millis / 2, millis))
+    }
+}

@@ -1,0 +1,113 @@
+//! A tool's write is applied once, whatever it has to retry. An administrator loads keys with the code of `ctl load`,
+//! which restores use too, while the node that it asks stands still. That node gets the first tries long after the tool
+//! has ended, and after a client has deleted those keys.
+
+use std::time::Duration;
+
+use futures_util::future::join;
+use matrixkv::{
+    backup::{Entry, Pairs, Sums, Tries, load},
+    types::Rng,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    check::reads::Write,
+    client::{Client, range},
+    cluster::Cluster,
+    history::Outcome,
+    knobs::{Knobs, READERS, pick, seeded_rng},
+    plan::Plan,
+    world::World,
+};
+
+const PREFIX: &str = "tool/";
+const KEYS: usize = 6;
+const TRIES: Tries = Tries { in_flight: 3, give_up: Duration::from_secs(30) };
+
+/// The longest pause before a load.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// The knobs of tools.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Tools {
+    /// Whether an administrator loads keys again and again, while the node that is asked stands still.
+    pub loads: bool,
+}
+
+impl Workload for Tools {
+    const FAMILIES: &[Family] = &[Family {
+        name: "tools",
+        weight: 2,
+        knobs: |knobs, _| knobs.set(Tools { loads: !knobs.old_builds }),
+        faults: &["split-at", "merge-at", "kill-leader", "reset"],
+        sources: &["shard/sessions", "client/"],
+    }];
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if self.loads && knobs.old_builds { Err("loads: older builds have no sessions".into()) } else { Ok(()) }
+    }
+
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if !self.loads {
+            return;
+        }
+        let loading = world.watcher().spawn(load_under_faults(world.clone(), plan));
+        let client = loading.await.expect("clients do not die");
+        phases.wait_for(Phase::Healed).await;
+        let node = world.nodes_up()[0];
+        world.watcher().spawn(async move { client.read_prefix(node, PREFIX).await }).await.expect("clients do not die");
+    }
+}
+
+async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
+    let mut client = Client::new(world.clone(), world.knobs().clients + READERS);
+    let mut rng = seeded_rng(world.knobs().seed, "loads");
+    // These plans allow no further fault.
+    let may_pause = plan.quiet(world.knobs()).is_none() && plan.liveness.is_none() && !plan.is_trial(world.knobs());
+    loop {
+        world.sleep(rng.duration(PAUSE_MAX / 5, PAUSE_MAX)).await;
+        if world.now() >= plan.heal_at {
+            return client;
+        }
+        let mut nodes = Vec::from_iter(0..world.knobs().nodes);
+        nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
+        // The tool asks for its sessions first, and passes over a node that is silent then.
+        let delay = rng.duration(Duration::ZERO, (world.knobs().latency_max() + world.knobs().sync_max()) * 12);
+        let pausing = async {
+            world.sleep(delay).await;
+            if may_pause && world.now() < plan.heal_at { pause(&world, nodes[0]) } else { None }
+        };
+        let (_, paused) = join(load_once(&mut client, &nodes, &mut rng), pausing).await;
+        let body = serde_json::json!({ "prefix": PREFIX });
+        range::write_all(&mut client, pick(&mut rng, &nodes[1..]), "/delete-range", body, &[]).await;
+        paused.into_iter().for_each(|incarnation| world.resume(nodes[0], incarnation));
+    }
+}
+
+fn pause(world: &World, node: usize) -> Option<u64> {
+    let incarnation = world.pause(node)?;
+    world.record().fault("pause", world.now(), Duration::ZERO, &format!("node{node} stands still under a load"));
+    Some(incarnation)
+}
+
+/// Loads new values through `nodes`, and gives the model each write.
+async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng) {
+    let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize).into_bytes());
+    let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry { value: value.clone(), millis: None });
+    let pairs: Pairs = (0..KEYS).map(entry).collect();
+    let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
+    let sums = load(&client.env, &addresses, pairs.clone(), TRIES, Sums::default(), || {}).await;
+    // The sums do not name the keys that are missing.
+    let outcome = if sums.done == KEYS as u64 { Outcome::Done } else { Outcome::Unknown };
+    for key in pairs.keys() {
+        world.record().observer.note_write(Write::new(key, &value, outcome, world.now()));
+    }
+    world.record().count("keys that a tool has loaded", sums.done);
+    world.record().count("writes that a tool has repeated", sums.tried_again);
+}

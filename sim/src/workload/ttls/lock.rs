@@ -1,0 +1,148 @@
+//! The end of a lifetime, watched closely. Other clients seldom ask just after it. So in the calm cluster one client
+//! takes locks, and asks for each at the first moment at which it must be gone: through every node, with every kind of
+//! request, and after its shard got another leader or was split.
+
+use std::time::Duration;
+
+use matrixkv::{client::http::Answer, types::Rng};
+
+use crate::{client::Client, cluster::Cluster, knobs::seeded_rng, show};
+
+const KEY: &str = "lock";
+const PATH: &str = "/kv/lock";
+const OWNER: &str = "the-owner";
+
+/// The requests that may find the lock: one that a follower answers, one for the leader, and a scan.
+const READS: [&str; 3] = ["/get?key=lock", PATH, "/scan?start=lock&end=lock0"];
+
+/// The lifetime of a lock whose leader changes, and its age at the change. The age exceeds what a change may cost.
+const LONG: Duration = Duration::from_secs(3);
+const AGE: Duration = Duration::from_millis(2500);
+
+/// The steps in which the client waits.
+const STEP: Duration = Duration::from_millis(2);
+
+/// Runs as client `number` in a calm cluster. Fails with the request that finds a lock too late.
+pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
+    let (rng, nodes) = (seeded_rng(cluster.knobs().seed, "locks"), cluster.nodes_up());
+    let mut locker = Locker { client: Client::new(cluster, number), rng, lock: Lock::default() };
+    for (turn, node) in nodes.iter().copied().enumerate() {
+        let lifetime = Duration::from_millis(locker.rng.between(1, 200));
+        // The lock before is over, so this one must be granted.
+        locker.take(node, lifetime).await?;
+        locker.wait_for_end().await;
+        locker.demand_gone(node, READS[0]).await?;
+        locker.take(node, lifetime).await?;
+        locker.wait_for_end().await;
+        if let Some(path) = READS.get(1 + turn % READS.len()) {
+            locker.demand_gone(node, path).await?;
+        }
+    }
+    let lifetime = Duration::from_millis(locker.rng.between(1, 200));
+    locker.take(nodes[0], lifetime).await?;
+    locker.wait_for_end().await;
+    locker.demand_gone_in_cut(nodes[0]).await?;
+    locker.take(nodes[0], LONG).await?;
+    locker.client.cluster.sleep(AGE).await;
+    locker.change_leader(nodes[0]).await;
+    locker.wait_for_end().await;
+    locker.demand_gone(nodes[0], PATH).await
+}
+
+#[derive(Default)]
+struct Lock {
+    granted: Duration,
+    lifetime: Duration,
+}
+
+struct Locker<G: Cluster> {
+    client: Client<G>,
+    rng: Rng,
+    /// The last one that was granted.
+    lock: Lock,
+}
+
+impl<G: Cluster> Locker<G> {
+    /// Takes the lock. An earlier one may be in the way only if a leader has changed meanwhile.
+    async fn take(&mut self, node: usize, lifetime: Duration) -> Result<(), String> {
+        let asked = self.client.cluster.now();
+        let path = format!("{PATH}?ttl={}ms", lifetime.as_millis());
+        let mut answer = self.ask(node, "PUT", &path, Some(("if-none-match", "*"))).await?;
+        if answer.status == 412 && !self.is_over(asked) {
+            answer = self.ask(node, "PUT", &path, None).await?;
+        }
+        self.lock = Lock { granted: self.client.cluster.now(), lifetime };
+        match answer.status {
+            200 => Ok(()),
+            status => Err(format!("node{node} answers {status} to PUT {path}, although the lock before is over")),
+        }
+    }
+
+    fn is_over(&self, at: Duration) -> bool {
+        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.lock.granted, self.lock.lifetime, at)
+    }
+
+    async fn wait_for_end(&self) {
+        let cluster = &self.client.cluster;
+        cluster.sleep((self.lock.granted + self.lock.lifetime).saturating_sub(cluster.now())).await;
+        while !self.is_over(cluster.now()) {
+            cluster.sleep(STEP).await;
+        }
+    }
+
+    async fn demand_gone(&mut self, node: usize, path: &str) -> Result<(), String> {
+        self.demand_gone_since(self.client.cluster.now(), node, path).await
+    }
+
+    async fn demand_gone_in_cut(&mut self, node: usize) -> Result<(), String> {
+        let asked = self.client.cluster.now();
+        let answer = self.ask(node, "POST", "/cuts", None).await?;
+        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        // Older builds have no cuts. The clients of transactions judge other refusals.
+        let Some(cut) = body["cut"].as_str() else { return Ok(()) };
+        self.demand_gone_since(asked, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
+        self.ask(node, "DELETE", &format!("/cuts?cut={cut}"), None).await.map(drop)
+    }
+
+    /// `path` shows a moment after `asked`.
+    async fn demand_gone_since(&mut self, asked: Duration, node: usize, path: &str) -> Result<(), String> {
+        let answer = self.ask(node, "GET", path, None).await?;
+        if String::from_utf8_lossy(&answer.body).contains(OWNER) && self.is_over(asked) {
+            let (lifetime, age) = (show::time(self.lock.lifetime), show::time(asked - self.lock.granted));
+            return Err(format!("GET {path} through node{node} finds a lock with a TTL of {lifetime} after {age}"));
+        }
+        Ok(())
+    }
+
+    /// Asks for a split at the lock, or for another leader of its shard. A shard that is changing may refuse.
+    async fn change_leader(&mut self, node: usize) {
+        let shards = self.client.cluster.record().observer.descriptors();
+        let shard = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes()));
+        let (path, body) = match shard.filter(|_| self.rng.chance(0.5)) {
+            Some(shard) => {
+                let store = shard.peers[self.rng.below(shard.peers.len() as u64) as usize].store;
+                (
+                    "/operators",
+                    serde_json::json!({ "command": "transfer-leader", "shard": shard.id.0, "store": store.0 }),
+                )
+            }
+            None => {
+                self.client.cluster.record().observer.may_split(KEY, self.client.cluster.now());
+                ("/split", serde_json::json!({ "key": KEY }))
+            }
+        };
+        self.client.send(node, "POST", path, None, body.to_string().as_bytes()).await;
+    }
+
+    async fn ask(
+        &mut self,
+        node: usize,
+        method: &str,
+        path: &str,
+        header: Option<(&str, &str)>,
+    ) -> Result<Answer, String> {
+        let body = if method == "PUT" { OWNER } else { "" };
+        let answer = self.client.send(node, method, path, header, body.as_bytes()).await.and_then(Result::ok);
+        answer.ok_or_else(|| format!("the cluster is calm, and node{node} does not answer {method} {path}"))
+    }
+}

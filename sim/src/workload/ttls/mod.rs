@@ -1,0 +1,99 @@
+//! A key goes when its TTL is over, and not before. In the end no key of any workload outlives a short TTL, and a trial
+//! watches the end of a TTL closely.
+
+mod ageing;
+mod lease;
+mod lock;
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    check::Invariant,
+    client::{
+        Client,
+        asker::{Job, asking},
+        scan::read_group,
+    },
+    cluster::{Cluster, probe::eventually},
+    fault::witness_keys,
+    knobs::Clients,
+    plan::Plan,
+    world::World,
+};
+
+/// A run waits for the end of TTLs up to this length.
+const AWAITED_MAX: Duration = Duration::from_secs(10);
+
+/// The knobs of TTLs.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Ttls {
+    /// Whether one client of a trial goes on alone for twelve minutes.
+    pub ages: bool,
+}
+
+impl Workload for Ttls {
+    const FAMILIES: &[Family] = &[Family {
+        name: "TTLs",
+        weight: 3,
+        knobs: |knobs, rng| {
+            if knobs.has_redis() {
+                knobs.workloads.insert(Clients::Leases);
+                // Minutes are cheap where shards are few and quiet.
+                let is_cheap = knobs.shard_capacity > 1024 && knobs.quiet_after_ticks > 0 && knobs.shards <= 2;
+                knobs.set(Ttls { ages: is_cheap && rng.chance(0.6) });
+            }
+        },
+        faults: &[
+            "kill-leader",
+            "transfer-leader",
+            "split-at",
+            "merge-at",
+            "add-replica",
+            "clock-jump",
+            "clock-freeze",
+        ],
+        sources: &["store/lifetimes", "shard/write", "shard/guard"],
+    }];
+
+    fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
+        asking(cluster, plan, (Clients::Leases, lease::pause_max(cluster.knobs())), lease::askers(cluster.knobs()))
+    }
+
+    async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
+        read_group(reader, Clients::Leases, until).await
+    }
+
+    async fn simulate(self, world: World, _: Plan, phases: Phases) {
+        let (record, number) = (world.record(), world.knobs().clients);
+        phases.wait_for(Phase::Healed).await;
+        // A frozen shard removes no key.
+        eventually(&world, async || match record.observer.expiring_key(AWAITED_MAX, &witness_keys()) {
+            Some(key) if !world.has_stuck_merge() => Err(format!("key {key} outlives its TTL")),
+            _ => Ok(()),
+        })
+        .await;
+        phases.wait_for(Phase::Read).await;
+        if !record.observer.is_calm_since(world.now()) {
+            return;
+        }
+        if world.knobs().workloads.contains(&Clients::Leases) {
+            match world.spawn(number, lock::watch_locks(world.clone(), number)).await.unwrap_or_else(Err) {
+                Ok(()) => record.count("runs whose locks ended on time", 1),
+                Err(why) => record.violation(Invariant::Converged, world.now(), why),
+            }
+        }
+        if self.ages {
+            match world.spawn(number, ageing::age(world.clone(), number)).await.unwrap_or_else(Err) {
+                Ok(()) => record.count("runs of twelve minutes", 1),
+                Err(why) => record.violation(Invariant::Answer, world.now(), why),
+            }
+        }
+    }
+}

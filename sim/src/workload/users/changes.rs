@@ -1,0 +1,225 @@
+//! An administrator adds, changes and removes users while faults go on.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::future::{join, join_all};
+use matrixkv::{
+    front::hash_digits,
+    types::{Rng, Role},
+};
+use serde_json::{Value, json};
+
+use super::accounts::{Account, Accounts, NAMES};
+use crate::{
+    check::{Invariant, register::Fate},
+    cluster::{
+        Cluster, PATIENCE,
+        call::{Call, Called, elements},
+        login::{NAME, TOKEN},
+    },
+    knobs::{pick, seeded_rng},
+    world::World,
+};
+
+/// The prefixes that users may write. Some contain others, and one is a whole key.
+const PREFIXES: [&str; 8] =
+    ["tenant/", "tenant/a", "tenant/a/", "tenant/a/b/", "tenant/a/x", "tenant/b", "tenant/y", "tenant/\u{e9}"];
+
+/// The longest pause between two changes. A node asks for the users every five seconds.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// A console sends its first events, and ends after the removal of its user, within this time.
+const CONSOLE_WITHIN: Duration = Duration::from_millis(1500);
+
+/// More wrong tokens than `failed-logins-per-client-max` allows in two seconds.
+const GUESSES: usize = 22;
+
+/// The answer to a wrong token over that limit waits a second, by the node's clock.
+const WRONG_TOKEN_WAITS: Duration = Duration::from_millis(900);
+
+/// The administrator of the users. Cheap to clone; all clones are one.
+#[derive(Clone)]
+pub struct Users {
+    pub world: World,
+    accounts: Arc<Mutex<Accounts>>,
+}
+
+pub(super) fn put(name: &str, Account { token, role, read, write }: &Account) -> Call {
+    let hash = hash_digits(token.as_bytes());
+    let body =
+        json!({ "command": "put", "name": name, "token-sha256": hash, "role": role, "read": read, "write": write });
+    Call::post("/users", body)
+}
+
+pub(super) fn remove(name: &str) -> Call {
+    Call::post("/users", json!({ "command": "remove", "name": name }))
+}
+
+fn without_prefixes(token: &str, role: Role) -> Account {
+    Account { token: token.into(), role, read: Vec::new(), write: Vec::new() }
+}
+
+/// The next state of a user. It keeps its token in half of the changes, but a token that was no administrator's never
+/// becomes one: its clients send `FLUSHDB`.
+fn draw(last: Option<&Account>, new_token: String, rng: &mut Rng) -> Option<Account> {
+    if rng.chance(if last.is_some() { 0.25 } else { 0.05 }) {
+        return None;
+    }
+    let role = pick(rng, &[Role::Client, Role::Client, Role::Client, Role::Viewer, Role::Viewer, Role::Admin]);
+    let kept = last.filter(|_| role != Role::Admin && rng.chance(0.5));
+    let mut prefixes = || (0..rng.below(4)).map(|_| pick(rng, &PREFIXES)).collect::<Vec<_>>();
+    let (mut read, write) = (prefixes(), prefixes());
+    read.extend(rng.chance(0.1).then_some(""));
+    Some(Account { token: kept.map_or(new_token, |last| last.token.clone()), role, read, write })
+}
+
+impl Users {
+    pub fn new(world: &World) -> Self {
+        Users { world: world.clone(), accounts: Arc::new(Mutex::new(Accounts::new())) }
+    }
+
+    pub fn accounts(&self) -> MutexGuard<'_, Accounts> {
+        self.accounts.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    pub fn violation(&self, message: String) {
+        self.world.record().violation(Invariant::Rights, self.world.now(), message);
+    }
+
+    /// Changes users until `until`.
+    pub async fn change_all_the_time(&self, until: Duration) {
+        let mut rng = seeded_rng(self.world.knobs().seed, "changes of users");
+        for number in (0..).take_while(|_| self.world.now() < until) {
+            let up = self.world.nodes_up();
+            if !up.is_empty() {
+                let user = if number < NAMES.len() { number } else { rng.below(NAMES.len() as u64) as usize };
+                let last = self.accounts().users[user].written().next_back().cloned().flatten();
+                let account = draw(last.as_ref(), format!("token-{number}"), &mut rng);
+                self.change(pick(&mut rng, &up), user, account).await;
+                self.list(pick(&mut rng, &up)).await;
+            }
+            if number >= NAMES.len() {
+                self.world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+            }
+        }
+    }
+
+    async fn change(&self, node: usize, user: usize, account: Option<Account>) {
+        let (world, began) = (&self.world, self.world.now());
+        let call = account.as_ref().map_or_else(|| remove(NAMES[user]), |account| put(NAMES[user], account));
+        let may_be_missing = self.accounts().users[user].since(began).any(Option::is_none);
+        let may_exist = self.accounts().users[user].since(began).any(Option::is_some);
+        let number = self.accounts().users[user].begin(account.clone(), began);
+        let called = call.to(world, node).await;
+        let (fate, mut accounts) = (called.fate(world.now()), self.accounts());
+        accounts.users[user].end(number, fate);
+        let is_right = match called.status() {
+            Some(200) => account.is_some() || may_exist,
+            Some(400) => account.is_none() && may_be_missing,
+            _ => called.is_undecided(),
+        };
+        if !is_right {
+            self.violation(format!("node{node} answers {call} with {called}"));
+        }
+        let Fate::Done(now) = fate else { return };
+        world.record().count("users changed", 1);
+        world.record().observer.event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
+        // The node answers when it knows the change itself, or at its deadline.
+        if now - began < world.knobs().request_deadline / 2 && !world.may_have_forgotten(node) {
+            let least = accounts.least(node, user, Duration::ZERO);
+            accounts.observe(node, user, least, |known| known == account.as_ref()).expect("the change itself fits");
+        }
+    }
+
+    /// `GET /users` shows each user as it was put. Gives the list.
+    async fn list(&self, node: usize) -> Vec<Value> {
+        let began = self.world.now();
+        let called = Call::get("/users").to(&self.world, node).await;
+        let listed = elements(&called.json()["users"]).to_vec();
+        for (name, register) in NAMES.iter().zip(&self.accounts().users).filter(|_| called.status() == Some(200)) {
+            let view = |one: &Account| json!({ "name": name, "role": one.role, "read": one.read, "write": one.write });
+            let shown = listed.iter().find(|user| user["name"] == *name).cloned();
+            if !register.since(began).any(|account| account.as_ref().map(view) == shown) {
+                self.violation(format!("{name} was changed, and node{node} answers GET /users with {called}"));
+            }
+        }
+        listed
+    }
+
+    pub(super) async fn demand(&self, node: usize, call: Call, status: u16) {
+        let called = call.to(&self.world, node).await;
+        if called.status() != Some(status) {
+            self.violation(format!("node{node} answers {call} with {called} instead of {status}"));
+        }
+    }
+
+    /// Answers to many wrong tokens wait. A valid token from the same address does not, and load balancers need none.
+    async fn guess(&self, node: usize) {
+        let world = &self.world;
+        let timed = async |path: &str, address: String| {
+            let began = world.now();
+            (Call::get(path).at(world, address, PATIENCE).await.status(), world.now() - began >= WRONG_TOKEN_WAITS)
+        };
+        let address = world.http_address(node);
+        let guesses = join_all((0..GUESSES).map(|_| timed("/metrics", format!("guess@{address}"))));
+        let others = async {
+            world.sleep(WRONG_TOKEN_WAITS / 4).await;
+            let valid = timed("/metrics", world.client_address(node)).await;
+            [valid, timed("/health", address.clone()).await, timed("/ready", address.clone()).await]
+        };
+        let (guesses, others) = join(guesses, others).await;
+        let are_slowed = guesses.iter().all(|(status, _)| *status == Some(401)) && guesses.contains(&(Some(401), true));
+        if !are_slowed || others != [(Some(200), false); 3] {
+            self.violation(format!(
+                "node{node} answers wrong tokens {guesses:?} and others {others:?} (status, waited)"
+            ));
+        }
+    }
+
+    /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
+    /// removed user ends.
+    pub async fn audit(&self, node: usize) {
+        if !self.world.knobs().old_builds {
+            self.audit_ranges(node).await;
+        }
+        self.guess(node).await;
+        for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
+            self.demand(node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
+        }
+        self.demand(node, put("twin", &without_prefixes(TOKEN, Role::Client)), 400).await;
+        self.demand(node, put("viewer", &without_prefixes("console", Role::Viewer)), 200).await;
+        self.demand(node, put(NAME, &without_prefixes(TOKEN, Role::Viewer)), 400).await;
+        self.demand(node, remove(NAME), 400).await;
+        let (world, events) = (&self.world, Call::get("/ui/events"));
+        let watching = events.at(world, format!("console@{}", world.http_address(node)), CONSOLE_WITHIN * 3);
+        let removal = async {
+            world.sleep(CONSOLE_WITHIN).await;
+            self.demand(node, remove("viewer"), 200).await;
+        };
+        let (called, ()): (Called, ()) = join(watching, removal).await;
+        let has = |name: &&str| called.text().contains(&format!("event: {name}\n"));
+        if !["stores", "shards", "sizes", "status", "operators"].iter().all(has) || !counts_all(&called.text()) {
+            self.violation(format!(
+                "a console must show the cluster, and end with its user: node{node} sends {called}"
+            ));
+        }
+    }
+}
+
+/// Whether the `events` of a console have the counts of requests of each store that is up and answers.
+fn counts_all(events: &str) -> bool {
+    let named = |name: &str| -> Vec<Value> {
+        let head = format!("event: {name}\ndata: ");
+        events.split("\n\n").filter_map(|event| serde_json::from_str(event.strip_prefix(&head)?).ok()).collect()
+    };
+    let (stores, status, traffic) = (named("stores"), named("status"), named("traffic"));
+    let is_silent = |id: &Value| status.iter().any(|status| elements(&status["silent-store-ids"]).contains(id));
+    let is_counted = |id: &Value| {
+        traffic.iter().flat_map(elements).any(|node| node["store-id"] == *id && node["counts"]["requests"].is_u64())
+    };
+    let up = stores.iter().take(1).flat_map(|first| elements(&first["stores"])).filter(|store| store["state"] == "up");
+    !traffic.is_empty() && up.map(|store| &store["store-id"]).all(|id| is_silent(id) || is_counted(id))
+}

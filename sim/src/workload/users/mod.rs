@@ -1,0 +1,172 @@
+//! A user may do what was granted, and nothing else. Where the cluster has a user, all clients send its token, and no
+//! node that has refused a request without it takes one later. Further users may come and go ([`changes`]), and a
+//! client asks with their tokens ([`tenant`]).
+
+mod accounts;
+mod changes;
+mod http;
+mod ranges;
+mod redis;
+mod tenant;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::join;
+use madsim::task::spawn;
+use matrixkv::front::hash_digits;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use self::{
+    accounts::{Login, NAMES},
+    changes::Users,
+    http::Http,
+    redis::Redis,
+    tenant::{SPREAD_WITHIN, Tenant},
+};
+use super::{
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    check::Invariant,
+    cluster::{
+        Cluster,
+        login::{NAME, TOKEN, ask_without_token},
+        probe,
+    },
+    knobs::pick,
+    plan::Plan,
+    world::World,
+};
+
+/// How long until the user is added again, and between the strangers' questions.
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// The longest pause of the tenant between two requests.
+const THINK_MAX: Duration = Duration::from_millis(150);
+
+/// The knobs of users.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Rights {
+    /// Whether further users are added, changed and removed, where the cluster has users. A client asks with their
+    /// tokens.
+    pub changes_users: bool,
+}
+
+impl Workload for Rights {
+    const FAMILIES: &[Family] = &[Family {
+        name: "users",
+        weight: 3,
+        knobs: |knobs, _| {
+            knobs.has_users = !knobs.old_builds;
+            knobs.set(Rights { changes_users: knobs.has_users });
+        },
+        faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],
+        sources: &["node/users", "front/access", "prophet/requests"],
+    }];
+
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if !world.knobs().has_users {
+            return;
+        }
+        spawn(try_as_stranger(world.clone()));
+        if !self.changes_users {
+            return add(world).await;
+        }
+        let tenancy = world.watcher().spawn(change(world.clone(), plan.heal_at, plan.end_at)).await;
+        phases.wait_for(Phase::Healed).await;
+        world.watcher().spawn(tenancy.expect("clients do not die").audit()).await.expect("clients do not die");
+    }
+}
+
+/// Adds the user, from whichever node decides it first.
+async fn add(cluster: impl Cluster) {
+    let digits = hash_digits(TOKEN.as_bytes());
+    let body = json!({ "command": "put", "name": NAME, "role": "admin", "token-sha256": digits }).to_string();
+    loop {
+        for node in cluster.nodes_up() {
+            if probe::post(&cluster, node, "/users", body.clone()).await == Ok(200) {
+                return cluster.record().count("users added", 1);
+            }
+        }
+        cluster.sleep(PAUSE).await;
+    }
+}
+
+/// The users that change, and their client, after their work.
+struct Tenancy(Tenant);
+
+/// Adds the first user. Then others change until `heal_at`, and the tenant asks until `end_at`. To be run on the
+/// watcher's machine.
+async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
+    add(world.clone()).await;
+    let users = Users::new(&world);
+    let mut tenant = Tenant::new(users.clone());
+    let asking = async {
+        let (mut http, mut redis) = (Http::new(world.watcher_env()), Redis::new(world.watcher_env()));
+        let (nodes, mut closed): (Vec<_>, _) = ((0..world.knobs().nodes).collect(), BTreeSet::new());
+        while world.now() < end_at {
+            world.think(tenant.rng.duration(Duration::ZERO, THINK_MAX)).await;
+            let node = pick(&mut tenant.rng, &nodes);
+            if !world.nodes_up().contains(&node) || world.may_have_forgotten(node) {
+                continue;
+            }
+            if !closed.contains(&node) {
+                // Until a node hears of the first user, it lets every client do everything.
+                closed.extend((ask_without_token(&world, node).await == Ok(401)).then_some(node));
+            } else if tenant.rng.chance(0.5) {
+                let login = tenant.draw_login();
+                http.ask(&mut tenant, node, login).await;
+            } else {
+                redis.ask(&mut tenant, node).await;
+            }
+        }
+    };
+    join(users.change_all_the_time(heal_at), asking).await;
+    Tenancy(tenant)
+}
+
+impl Tenancy {
+    /// In a calm cluster every node goes by the last change of each user. To be run on the watcher's machine.
+    async fn audit(self) {
+        let Tenancy(mut tenant) = self;
+        let world = tenant.world().clone();
+        let settled_since = world.truth().settled_since.expect("the cluster has converged");
+        world.sleep_until(settled_since + SPREAD_WITHIN).await;
+        let mut http = Http::new(world.watcher_env());
+        let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
+        for user in 0..NAMES.len() {
+            let last: Vec<_> = tenant.users.accounts().users[user].written().rev().flatten().take(2).cloned().collect();
+            for account in last {
+                for node in &nodes {
+                    http.ask(&mut tenant, *node, Login { user, token: account.token.clone(), name: None }).await;
+                }
+            }
+        }
+        tenant.users.audit(pick(&mut tenant.rng, &nodes)).await;
+    }
+}
+
+/// Asks all nodes without a token, again and again: one that has refused must not forget the user.
+async fn try_as_stranger(cluster: impl Cluster) {
+    let mut closed = BTreeSet::new();
+    loop {
+        for node in cluster.nodes_up() {
+            let status = ask_without_token(&cluster, node).await;
+            // An old copy of a folder may lack the user, and so does a second cluster.
+            let may_have_forgotten = cluster.lost_its_folder(node);
+            match status {
+                Ok(401) => drop(closed.insert(node)),
+                Ok(200) if closed.contains(&node) && !may_have_forgotten => {
+                    let message = format!("node{node} serves a request without a token, and had refused one before");
+                    cluster.record().violation(Invariant::Access, cluster.now(), message);
+                    return;
+                }
+                _ => {}
+            }
+        }
+        cluster.sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,152 @@
+//! A client with the tokens of the users that change, the old ones too. It works on keys of its own, outside of the
+//! history, and judges each answer at once: by the user's rights, and by the values that the keys may have.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::Rng;
+
+use super::{
+    accounts::{Account, Login, NAMES, Need, Verdict},
+    changes::Users,
+};
+use crate::{
+    check::register::{Fate, Register},
+    cluster::call::{Call, encoded},
+    knobs::{pick, seeded_rng},
+    world::World,
+};
+
+/// Its keys, ascending. They lie at the beginning of prefixes, inside them, and right behind their end.
+pub const KEYS: [&str; 8] =
+    ["tenant/", "tenant/a", "tenant/a/", "tenant/a/b/x", "tenant/a/x", "tenant/a0", "tenant/b", "tenant/\u{e9}1"];
+
+/// In a calm cluster every node knows a change after this time. The documentation promises about five seconds.
+pub const SPREAD_WITHIN: Duration = Duration::from_secs(7);
+
+/// The client.
+pub struct Tenant {
+    pub users: Users,
+    pub rng: Rng,
+    values: BTreeMap<&'static str, Register<Option<String>>>,
+    written: u64,
+}
+
+/// A request that is under way.
+pub struct Asking {
+    pub node: usize,
+    pub login: Login,
+    began: Duration,
+    /// The oldest change of the user that the node may go by.
+    least: usize,
+}
+
+/// The keys that a read of several has found, with their values if it shows them.
+pub type Found = BTreeMap<String, Option<String>>;
+
+impl Tenant {
+    pub fn new(users: Users) -> Self {
+        let rng = seeded_rng(users.world.knobs().seed, "tenant");
+        Tenant { users, rng, values: KEYS.map(|key| (key, Register::new(None))).into(), written: 0 }
+    }
+
+    pub fn world(&self) -> &World {
+        &self.users.world
+    }
+
+    /// Mostly the newest token of a user, or the one before; now and then with a wrong name, or none that a user had.
+    pub fn draw_login(&mut self) -> Login {
+        let user = self.rng.below(NAMES.len() as u64) as usize;
+        let age = pick(&mut self.rng, &[0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2, 99]);
+        let accounts = self.users.accounts();
+        let token = accounts.users[user].written().rev().flatten().nth(age).map_or("guess", |account| &account.token);
+        let names = [NAMES[user], NAMES[user], "default", NAMES[(user + 1) % NAMES.len()]];
+        let name = self.rng.chance(0.3).then(|| pick(&mut self.rng, &names));
+        Login { user, token: token.to_owned(), name }
+    }
+
+    pub fn draw_key(&mut self) -> &'static str {
+        pick(&mut self.rng, &KEYS)
+    }
+
+    /// A value that no other write has.
+    pub fn new_value(&mut self) -> String {
+        self.written += 1;
+        format!("t{}", self.written)
+    }
+
+    /// A request to `node` begins.
+    pub fn begin(&self, node: usize, login: Login) -> Asking {
+        let began = self.world().now();
+        let spread_by = began.checked_sub(SPREAD_WITHIN).filter(|at| self.world().truth().is_settled_since(*at));
+        let least = self.users.accounts().least(node, login.user, spread_by.unwrap_or_default());
+        Asking { node, login, began, least }
+    }
+
+    /// The answer to a request, which `what` describes, must fit a state of the user that the node may know.
+    fn observe(&self, asking: &Asking, what: &str, fits: impl Fn(Option<&Account>) -> bool) {
+        let Asking { node, login, least, .. } = asking;
+        if let Err(known) = self.users.accounts().observe(*node, login.user, *least, fits) {
+            self.users.violation(format!("node{node} answers {what} for {login:?}, and {known}"));
+        }
+    }
+
+    /// The node has given this verdict, if any, on a request with this need.
+    pub fn judge(&self, asking: &Asking, need: &Need, verdict: Option<Verdict>, what: &str) {
+        let Some(verdict) = verdict else { return };
+        self.world().record().count(&format!("requests of users: {verdict:?}").to_lowercase(), 1);
+        self.observe(asking, what, |account| asking.login.verdict(account, need) == verdict);
+    }
+
+    /// A read has found this value. No refused write has left one.
+    pub fn judge_value(&self, began: Duration, key: &str, found: Option<&str>) {
+        let possible: Vec<_> = self.values[key].since(began).map(Option::as_deref).collect();
+        if !possible.contains(&found) {
+            self.users
+                .violation(format!("{key:?} is {found:?}, and the writes that were not refused left {possible:?}"));
+        }
+    }
+
+    /// The same for a request of a user.
+    pub fn judge_read(&self, asking: &Asking, key: &str, found: Option<&str>) {
+        self.judge_value(asking.began, key, found);
+    }
+
+    /// A read of all keys that are `covered` has found exactly those that the user may read.
+    pub fn judge_listing(&self, asking: &Asking, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
+        for (key, value) in found.iter().filter(|(key, value)| value.is_some() && KEYS.contains(&key.as_str())) {
+            self.judge_read(asking, key, value.as_deref());
+        }
+        let is_there = |key: &&&str| self.values[**key].since(asking.began).all(Option::is_some);
+        let hidden: Vec<_> =
+            KEYS.iter().filter(|key| covered(key) && !found.contains_key(**key)).filter(is_there).collect();
+        let fits = |account: &Account| {
+            found.keys().all(|key| account.may_read(key)) && !hidden.iter().any(|key| account.may_read(key))
+        };
+        let what = format!("{what}, without {hidden:?},");
+        self.observe(asking, &what, |account| asking.login.opens(account).is_some_and(fits));
+    }
+
+    /// A write of `key` has this outcome.
+    pub fn note_write(&mut self, asking: &Asking, key: &str, value: Option<String>, fate: Fate) {
+        let register = self.values.get_mut(key).expect("it is one of KEYS");
+        let number = register.begin(value, asking.began);
+        register.end(number, fate);
+    }
+
+    /// Whether the node may know the user as one who may write `key`.
+    pub fn may_have_written(&self, asking: &Asking, key: &str) -> bool {
+        let accounts = self.users.accounts();
+        let mut possible = accounts.users[asking.login.user].since_write(asking.least);
+        possible.any(|(_, account)| asking.login.opens(account.as_ref()).is_some_and(|account| account.may_write(key)))
+    }
+
+    /// The administrator reads `key` after a write was refused.
+    pub async fn verify(&self, node: usize, key: &str) {
+        let began = self.world().now();
+        let called = Call::get(format!("/get?key={}", encoded(key))).to(self.world(), node).await;
+        if called.status() == Some(200) {
+            let read = called.json();
+            self.judge_value(began, key, read["value"].as_str().filter(|_| read["found"] == true));
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Watchers of the other clients' keys. Each follows one watch after the other, and resumes it by its token on any
+//! node: when its stream ends, and at random. Now and then one stops reading. [`crate::check::watch`] judges the
+//! events.
+//!
+//! The last watch of each goes on until it has caught up. Then the values that it has heard must be those of a scan.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use madsim::task::JoinHandle;
+use matrixkv::{
+    api::watch::{Code, Event, Message, Position},
+    client::Client as Program,
+    env::within,
+    types::{KeyRange, Rng},
+};
+
+use super::{
+    stream::{Refusal, Stream},
+    subject::Subject,
+};
+use crate::{
+    check::{
+        Invariant,
+        watch::{Change, Heard, Watched, Wrong},
+    },
+    client::BACK_OFF,
+    cluster::Cluster,
+    env::SimEnv,
+    knobs::{pick, seeded_rng},
+    show,
+    world::World,
+};
+
+/// A stream has an event every five seconds at least.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+
+/// A watch has caught up so long after the last request.
+const CATCHING_UP_MAX: Duration = World::SETTLES_WITHIN;
+
+/// The interval at which a watcher looks whether it is to catch up, or has done so.
+pub(super) const GLANCE: Duration = Duration::from_millis(400);
+
+/// The longest time of a watch that is not the last one.
+const WATCH_MAX: Duration = Duration::from_secs(25);
+
+/// The longest time for which a slow watcher reads nothing.
+const STALL_MAX: Duration = Duration::from_secs(8);
+
+/// A watcher's queue holds this part of the bytes of a store's history. An event in JSON may be six times its change.
+const QUEUE_PART: u64 = 4;
+const EVENT_GROWTH: u64 = 6;
+
+/// The watchers of a run.
+pub struct Watchers {
+    tasks: Vec<JoinHandle<()>>,
+    /// The time by which all changes must be heard, once it has come.
+    due: Arc<OnceLock<Duration>>,
+    /// See [`Self::stay`].
+    stays: Arc<AtomicBool>,
+}
+
+pub(super) struct Watcher {
+    pub world: World,
+    pub env: SimEnv,
+    pub rng: Rng,
+    pub due: Arc<OnceLock<Duration>>,
+    stays: Arc<AtomicBool>,
+    is_slow: bool,
+    /// The bytes of events that a node keeps for one watcher.
+    queue_bytes: u64,
+}
+
+/// A watch, over all its connections.
+pub(super) struct Watch {
+    pub subject: Subject,
+    pub position: Position,
+    pub watched: Watched,
+    /// The values according to the events.
+    mirror: BTreeMap<Bytes, Option<Bytes>>,
+    /// The node of the last connection.
+    pub node: usize,
+}
+
+impl Watchers {
+    /// Starts so many. None begins a watch after `end_at`.
+    pub fn start(world: &World, count: usize, end_at: Duration) -> Watchers {
+        let (due, stays) = (Arc::new(OnceLock::new()), Arc::new(AtomicBool::new(false)));
+        let start = |number| {
+            let (own, due, stays) = (world.clone(), due.clone(), stays.clone());
+            let mut rng = seeded_rng(world.knobs().seed, &format!("watcher {number}"));
+            let is_slow = number == 1 || rng.chance(0.2);
+            world.watcher().spawn(async move {
+                let queue_bytes = own.knobs().history_bytes_max() / QUEUE_PART;
+                Watcher { env: own.watcher_env(), world: own, rng, due, stays, is_slow, queue_bytes }.work(end_at).await
+            })
+        };
+        Watchers { tasks: (0..count).map(start).collect(), due, stays }
+    }
+
+    /// Each keeps its connection until it is to catch up. A watch that is resumed reads its shards, which is load.
+    pub fn stay(&self) {
+        self.stays.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until each has heard all changes up to `now`, and ends it.
+    pub async fn catch_up(&mut self, now: Duration) {
+        self.due.get_or_init(|| now);
+        for task in self.tasks.drain(..) {
+            task.await.expect("clients do not die");
+        }
+    }
+}
+
+impl Drop for Watchers {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
+}
+
+impl Watcher {
+    async fn work(mut self, end_at: Duration) {
+        self.world.sleep(self.rng.duration(Duration::ZERO, end_at / 8)).await;
+        loop {
+            let until = self.world.now() + self.rng.duration(Duration::ZERO, WATCH_MAX);
+            let until = if until < end_at && self.rng.chance(0.7) { until } else { Duration::MAX };
+            let mut watch = Watch::new(Subject::draw(self.world.knobs(), &mut self.rng));
+            if let Err(why) = self.follow(&mut watch, until).await {
+                let message = format!("{} through node{}: {why}", watch.subject, watch.node);
+                return self.world.record().violation(Invariant::Watch, self.world.now(), message);
+            }
+            if until == Duration::MAX {
+                return;
+            }
+        }
+    }
+
+    /// Resumes the watch until `until`, or until it has caught up at the end of the run.
+    async fn follow(&mut self, watch: &mut Watch, until: Duration) -> Result<(), String> {
+        if self.rng.chance(0.2) {
+            self.follow_by_program(watch, until).await?;
+        }
+        while !self.has_caught_up(watch).await? && self.world.now() < until {
+            let away = pick(&mut self.rng, &[Duration::ZERO, BACK_OFF.1, BACK_OFF.1, BACK_OFF.1 * 8]);
+            let away = if self.due.get().is_some() { BACK_OFF.1 } else { away };
+            self.world.sleep(self.rng.duration(BACK_OFF.0, BACK_OFF.0 + away)).await;
+            let lasts = pick(&mut self.rng, &[20, 300, 3000, 3000, 20_000, 20_000]);
+            let leaves_at = self.world.now() + self.rng.duration(Duration::ZERO, Duration::from_millis(lasts));
+            self.connect(watch, leaves_at.min(until)).await?;
+        }
+        Ok(())
+    }
+
+    /// Follows one connection, until `leaves_at` at most.
+    async fn connect(&mut self, watch: &mut Watch, leaves_at: Duration) -> Result<(), String> {
+        let (world, asked) = (self.world.clone(), self.world.now());
+        watch.node = self.rng.below(world.knobs().nodes as u64) as usize;
+        let (is_up, address) = (world.nodes_up().contains(&watch.node), world.client_address(watch.node));
+        let opening = Stream::open(&self.env, &address, watch.subject.call(watch.position.token(), &mut self.rng));
+        let opened = within(&self.env, world.knobs().request_deadline + SILENCE_MAX, opening).await;
+        let ended = match opened.unwrap_or_else(|| Err(Refusal { status: None, why: "no answer in time".into() })) {
+            Ok(stream) => {
+                match watch.position.content() {
+                    Some(_) => world.record().count("watches resumed", 1),
+                    None => (watch.watched.asked, watch.watched.began) = (asked, world.now()),
+                }
+                self.read(watch, stream, leaves_at).await?
+            }
+            Err(Refusal { status: Some(400 | 403), why }) if !world.lost_its_folder(watch.node) => return Err(why),
+            Err(Refusal { status: Some(404), .. }) if world.knobs().old_builds => None,
+            Err(Refusal { why, .. }) => Some(why),
+        };
+        match ended {
+            Some(why) if is_up && world.record().observer.is_calm_since(asked) => {
+                Err(format!("the cluster is calm, and it ends with {why}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The reason for which the stream has ended before the watcher has left it, unless the watcher was too slow.
+    async fn read(
+        &mut self,
+        watch: &mut Watch,
+        mut stream: Stream,
+        leaves_at: Duration,
+    ) -> Result<Option<String>, String> {
+        let world = self.world.clone();
+        let (mut heard_at, mut has_stalled) = (world.now(), false);
+        if self.is_slow && self.due.get().is_none() && self.rng.chance(0.4) {
+            world.sleep(self.rng.duration(Duration::ZERO, STALL_MAX)).await;
+            (heard_at, has_stalled) = (world.now(), true);
+        }
+        // Messages take no time, so the watcher would never leave between two that have come together.
+        let mut messages_left = if self.rng.chance(0.3) { self.rng.between(1, 12) } else { u64::MAX };
+        let mut leaves_at = leaves_at.max(world.now() + if has_stalled { GLANCE } else { Duration::ZERO });
+        while self.must_stay() || messages_left > 0 && world.now() < leaves_at {
+            if self.due.get().is_some() {
+                leaves_at = leaves_at.min(heard_at + GLANCE);
+            }
+            let Some(next) = within(&self.env, GLANCE, stream.next()).await else {
+                if world.now() > heard_at + SILENCE_MAX {
+                    return Ok(Some(format!("a silence of {}", show::time(SILENCE_MAX))));
+                }
+                continue;
+            };
+            // The node closes the connection of a watcher that does not even take its last event.
+            let Some(message) = next? else { return Ok((!has_stalled).then(|| "a broken connection".into())) };
+            (heard_at, messages_left) = (world.now(), messages_left.saturating_sub(1));
+            watch.advance(&message)?;
+            self.hear(watch, message.event.clone())?;
+            let may_be_slow = has_stalled || self.may_overflow(watch);
+            match message.event {
+                Event::Error { code: Code::Slow, .. } if may_be_slow => return Ok(None),
+                Event::Error { code: Code::Slow, error } => return Err(format!("{error}, although it reads at once")),
+                Event::Error { code: Code::Forbidden, error } if !world.lost_its_folder(watch.node) => {
+                    return Err(error);
+                }
+                Event::Error { error, .. } => return Ok(Some(error)),
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    fn must_stay(&self) -> bool {
+        self.stays.load(Ordering::Relaxed) && self.due.get().is_none()
+    }
+
+    pub fn hear(&self, watch: &mut Watch, event: Event) -> Result<(), String> {
+        let record = self.world.record();
+        let kind = if let Event::Error { code, .. } = event { code.into() } else { event.name() };
+        record.count(&format!("events of watches: {kind}"), 1);
+        let Some(heard) = watch.apply(event) else { return Ok(()) };
+        // The check of the events knows more of each key that has changed.
+        if let Heard::ReadAgain(range) = &heard
+            && !record.observer.has_lost_history(range, watch.watched.asked)
+        {
+            return Err(format!("it must read {} again, although no replica has lost a change", show::range(range)));
+        }
+        watch.watched.heard.push((self.world.now(), heard));
+        Ok(())
+    }
+
+    /// Whether more has changed since the watch began than its queue holds. It may have been away for all that time.
+    fn may_overflow(&self, watch: &Watch) -> bool {
+        let changed = self.world.record().observer.bytes_changed_since(watch.watched.asked);
+        changed * EVENT_GROWTH > self.queue_bytes
+    }
+
+    /// Judges the events so far. True if the run is over, and the watch has all its changes.
+    async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
+        let (world, due) = (&self.world, self.due.get().copied());
+        let behind = match world.record().observer.judge_watch(&watch.watched, due.unwrap_or_default()) {
+            Err(Wrong::Event(why)) => return Err(why),
+            _ if due.is_none() => return Ok(false),
+            // A cluster with older builds may never get watches.
+            _ if watch.position.content().is_none() && world.knobs().old_builds => return Ok(true),
+            _ if watch.position.content().is_none() => "it has not begun".into(),
+            Err(Wrong::Behind(why)) => why,
+            Ok(()) => match self.compare(watch).await {
+                Ok(()) => {
+                    world.record().count("watches that caught up", 1);
+                    return Ok(true);
+                }
+                Err(why) => why,
+            },
+        };
+        match due.is_some_and(|due| world.now() > due + CATCHING_UP_MAX) {
+            true => {
+                Err(format!("{} after the last request it has not caught up: {behind}", show::time(CATCHING_UP_MAX)))
+            }
+            false => Ok(false),
+        }
+    }
+
+    /// The first difference between a scan and the events. Only a watch with a list knows all its keys.
+    async fn compare(&self, watch: &Watch) -> Result<(), String> {
+        let nodes = self.world.nodes_up().into_iter().map(|node| self.world.client_address(node));
+        let (program, range) = (Program::with_env(self.env.clone(), nodes), &watch.subject.range);
+        let (mut rows, mut next) = (BTreeMap::new(), Some(Bytes::from(range.start.clone())));
+        while let Some(start) = next.filter(|start| range.contains(start)) {
+            let page = program.scan(start, 50).await.map_err(|failure| failure.to_string())?;
+            rows.extend(page.rows.into_iter().filter(|(key, _)| range.contains(key)));
+            next = page.next;
+        }
+        let mut keys = watch.mirror.keys().chain(rows.keys().filter(|_| watch.subject.lists));
+        match keys.find(|key| watch.mirror.get(*key).and_then(Option::as_ref) != rows.get(*key)) {
+            Some(key) => Err(format!("key {} has another value in a scan than by the events", show::bytes(key))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Watch {
+    fn new(subject: Subject) -> Watch {
+        let (range, lists) = (subject.range.clone(), subject.lists);
+        let (asked, began, unknown) = (Duration::MAX, Duration::MAX, crate::fault::witness_keys());
+        let watched = Watched { range, lists, asked, began, heard: Vec::new(), unknown };
+        Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }
+    }
+
+    /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed
+    /// there.
+    fn advance(&mut self, message: &Message) -> Result<(), String> {
+        let before = self.position.clone();
+        self.position.apply(message).map_err(|why| why.to_string())?;
+        let tokens = before.content().zip(self.position.content());
+        let Some((old, new)) = tokens.filter(|_| !matches!(message.event, Event::ReadAgain { .. })) else {
+            return Ok(());
+        };
+        for (start, end, had) in old.spans.within(&old.start, &old.end) {
+            if let Some((key, _, has)) = new.spans.within(start, end).find(|(.., has)| *has < had) {
+                return Err(format!("its token goes back from revision {had:?} to {has:?} at {}", show::bytes(key)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the mirror. Gives the event as the check takes it, if it concerns keys.
+    fn apply(&mut self, event: Event) -> Option<Heard> {
+        let mut set = |key: &Bytes, value| self.mirror.insert(key.clone(), value);
+        let heard = match event {
+            Event::Put { key, value, version, listed, .. } => {
+                set(&key, Some(value));
+                if listed { Heard::Row(key, version) } else { Heard::Key(key, Change::Put(version)) }
+            }
+            Event::Delete { key } => {
+                set(&key, None);
+                Heard::Key(key, Change::Delete)
+            }
+            Event::Expire { key } => {
+                set(&key, None);
+                Heard::Key(key, Change::Expire)
+            }
+            Event::DeleteRange { start, end } => Heard::Range(KeyRange { start: start.into(), end: end.into() }),
+            Event::ReadAgain { start, end } => Heard::ReadAgain(KeyRange { start: start.into(), end: end.into() }),
+            Event::Listed => Heard::Listed,
+            Event::Position | Event::Error { .. } => return None,
+        };
+        if let Heard::Range(range) | Heard::ReadAgain(range) = &heard {
+            self.mirror.retain(|key, _| !range.contains(key));
+        }
+        Some(heard)
+    }
+}

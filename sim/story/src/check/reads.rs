@@ -1,0 +1,246 @@
+//! L and D, by the [sequential model](super::changes). Each read, scan, export and backup equals the model at some
+//! point within its request. An acknowledged write is in the model once, a refused one never, and any other once at
+//! most.
+//!
+//! The model comes from the nodes' facts, so the clients' history stays as the witness that believes none of them. That
+//! history also judges the keys of a shard that has lost its majority, which the model leaves out.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::types::KeyRange;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Invariant, Violation,
+    changes::{Applied, Changes, Content},
+};
+use crate::{history::Outcome, show};
+
+/// A read of some keys.
+#[derive(Clone, Debug)]
+pub struct Read {
+    /// The request in words.
+    pub what: String,
+    /// The invariant that it breaks if it is wrong.
+    pub invariant: Invariant,
+    /// From the question to the answer.
+    pub during: RangeInclusive<Duration>,
+    /// The keys that it covers.
+    pub range: KeyRange,
+    /// Whether all these keys are read at the same moment. They are in one shard then.
+    pub is_one_moment: bool,
+    /// The hashes of the values that it has found.
+    rows: BTreeMap<Bytes, u64>,
+}
+
+impl Read {
+    /// A read of `range` that has found nothing yet.
+    pub fn new(what: String, during: RangeInclusive<Duration>, range: KeyRange) -> Read {
+        Read { what, invariant: Invariant::Linearizable, during, range, is_one_moment: false, rows: BTreeMap::new() }
+    }
+
+    /// A read of one key.
+    pub fn of_key(what: String, during: RangeInclusive<Duration>, key: &[u8], value: Option<&[u8]>) -> Read {
+        let mut read = Read::new(what, during, KeyRange::of_key(key));
+        value.into_iter().for_each(|value| read.found(key, value));
+        read
+    }
+
+    /// It has found this row.
+    pub fn found(&mut self, key: &[u8], value: &[u8]) {
+        self.rows.insert(Bytes::copy_from_slice(key), xxh3_64(value));
+    }
+}
+
+/// A write of a value that no other write of its key has.
+#[derive(Clone, Debug)]
+pub struct Write {
+    key: Bytes,
+    hash: u64,
+    outcome: Outcome,
+    ended: Duration,
+}
+
+impl Write {
+    /// A write whose client has stopped waiting at `ended`.
+    pub fn new(key: &[u8], value: &[u8], outcome: Outcome, ended: Duration) -> Write {
+        Write { key: Bytes::copy_from_slice(key), hash: xxh3_64(value), outcome, ended }
+    }
+}
+
+/// The reads and writes of a run. They are judged at its end, when all changes of transactions are applied.
+#[derive(Default)]
+pub(super) struct Requests {
+    pub reads: Vec<Read>,
+    pub writes: Vec<Write>,
+}
+
+type Spans = Vec<RangeInclusive<Duration>>;
+
+/// The model, with the changes of each key put into their order once.
+struct Model<'a> {
+    changes: &'a Changes,
+    /// Keys whose changes are lost on purpose.
+    unknown: &'a KeyRange,
+    ordered: BTreeMap<Bytes, Vec<Applied>>,
+}
+
+impl Requests {
+    /// The requests that the model cannot explain, by time.
+    pub fn judge(&self, changes: &Changes, unknown: &KeyRange) -> Vec<Violation> {
+        let mut model = Model { changes, unknown, ordered: BTreeMap::new() };
+        let mut wrong = Vec::new();
+        for read in &self.reads {
+            if let Err(why) = model.judge_read(read) {
+                let (what, asked) = (&read.what, show::time(*read.during.start()));
+                wrong.push(Violation::new(read.invariant, *read.during.end(), format!("{what} from {asked} on {why}")));
+            }
+        }
+        wrong.extend(self.writes.iter().filter_map(|write| model.judge_write(write)));
+        wrong.sort_by_key(|violation| violation.at);
+        wrong
+    }
+}
+
+impl Model<'_> {
+    fn of_key(&mut self, key: &Bytes) -> Option<&[Applied]> {
+        if self.unknown.contains(key) || self.changes.was_recovered(key) {
+            return None;
+        }
+        Some(self.ordered.entry(key.clone()).or_insert_with(|| self.changes.of_key(key)))
+    }
+
+    fn judge_read(&mut self, read: &Read) -> Result<(), String> {
+        let mut moments = vec![read.during.clone()];
+        let missing = self.changes.keys(&read.range).filter(|key| !read.rows.contains_key(*key));
+        for key in read.rows.keys().chain(missing) {
+            let (found, Some(changes)) = (read.rows.get(key).copied(), self.of_key(key)) else { continue };
+            let spans = spans(changes, found);
+            if overlap(&spans, std::slice::from_ref(&read.during)).is_empty() {
+                return Err(explain(key, changes, found, *read.during.start()));
+            }
+            if read.is_one_moment {
+                moments = overlap(&spans, &moments);
+            }
+            if moments.is_empty() {
+                return Err(format!("has key {} of another moment than the keys before it", show::bytes(key)));
+            }
+        }
+        Ok(())
+    }
+
+    fn judge_write(&mut self, Write { key, hash, outcome, ended }: &Write) -> Option<Violation> {
+        let changes = self.of_key(key)?.iter().filter(|applied| applied.content.hash == Some(*hash));
+        let times: Vec<_> = changes.map(|applied| applied.at).collect();
+        let (invariant, what) = match (outcome, times.len()) {
+            (Outcome::Done, 0) => (Invariant::Durable, "was acknowledged, and is never applied"),
+            (Outcome::Failed, 1..) => (Invariant::Linearizable, "was refused, and is applied"),
+            (_, 2..) => (Invariant::Linearizable, "is applied more than once"),
+            _ => return None,
+        };
+        let at = times.last().map_or(*ended, |last| *last.max(ended));
+        let times = times.into_iter().map(|at| format!(", at {}", show::time(at))).collect::<String>();
+        let (key, ended) = (show::bytes(key), show::time(*ended));
+        Some(Violation::new(invariant, at, format!("the write of key {key} that ended at {ended} {what}{times}")))
+    }
+}
+
+/// The times at which a read may find the value with this hash, or none.
+fn spans(changes: &[Applied], found: Option<u64>) -> Spans {
+    let states = [(Duration::ZERO, Content::default())].into_iter();
+    let states = states.chain(changes.iter().map(|applied| (applied.at, applied.content)));
+    let ends = changes.iter().map(|next| next.at).chain([Duration::MAX]);
+    // A read hides a value whose TTL is over before a change removes it. The history shows whether that is too early.
+    let fits = |content: &Content| content.hash == found || found.is_none() && content.has_ttl;
+    let span = |((at, content), end): ((Duration, Content), Duration)| {
+        if content.is_of_transaction { Duration::ZERO..=end } else { at..=end }
+    };
+    states.zip(ends).filter(|((_, content), _)| fits(content)).map(span).collect()
+}
+
+fn overlap(these: &[RangeInclusive<Duration>], those: &[RangeInclusive<Duration>]) -> Spans {
+    let pairs = these.iter().flat_map(|this| those.iter().map(move |that| (this, that)));
+    let common = pairs.map(|(this, that)| *this.start().max(that.start())..=*this.end().min(that.end()));
+    let mut common: Spans = common.filter(|span| !span.is_empty()).collect();
+    common.dedup();
+    common
+}
+
+fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration) -> String {
+    let describe = |Applied { change, at, .. }: &Applied| format!("the {change} at {}", show::time(*at));
+    let last = changes.iter().rfind(|applied| applied.at < asked).map_or("none".into(), describe);
+    let has = match changes.iter().find(|applied| found.is_some() && applied.content.hash == found) {
+        Some(applied) => format!("has the value of {} for", describe(applied)),
+        None if found.is_some() => "has a value that was never written to".into(),
+        None => "lacks".into(),
+    };
+    format!("{has} key {}, whose last change before was {last}", show::bytes(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Cause, Epoch, Fact, ReplicaId, RowChange, RowState, ShardId};
+
+    use super::*;
+
+    const fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// `a` is 1 from second 10 on, 2 from 30 on, and deleted at 50. `b` is 1 from 20 on, and 1 again from 40 on.
+    fn judge(requests: Requests) -> Option<String> {
+        let mut changes = Changes::default();
+        let writes = [("a", Some("1")), ("b", Some("1")), ("a", Some("2")), ("b", Some("1")), ("a", None)];
+        for (index, (key, value)) in (1..).zip(writes) {
+            let state = |version| RowState { version, ..RowState::default() };
+            let change = RowChange {
+                key: key.into(),
+                epoch: Epoch::FIRST,
+                time: 0,
+                cause: Cause::Write { id: None, is_done: true },
+                before: state(Some(0)),
+                after: state(value.map(|_| index)),
+                is_held: false,
+                value_hash: value.map(|value| xxh3_64(value.as_bytes())),
+            };
+            let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, change };
+            changes.fact(0, secs(10 * index), &fact);
+        }
+        requests.judge(&changes, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)
+    }
+
+    fn read(from: u64, until: u64, is_one_moment: bool, rows: &[(&str, &str)]) -> Option<String> {
+        let mut read = Read { is_one_moment, ..Read::new("a scan".into(), secs(from)..=secs(until), KeyRange::all()) };
+        rows.iter().for_each(|(key, value)| read.found(key.as_bytes(), value.as_bytes()));
+        judge(Requests { reads: vec![read], writes: Vec::new() })
+    }
+
+    #[test]
+    fn a_read_equals_the_model_at_a_point_within_its_request() {
+        assert_eq!(read(21, 22, true, &[("a", "1"), ("b", "1")]), None);
+        assert_eq!(read(51, 52, true, &[("b", "1")]), None);
+        assert!(read(31, 32, false, &[("a", "1"), ("b", "1")]).unwrap().contains("the value of the put of version 1"));
+        assert!(read(21, 22, false, &[("a", "2"), ("b", "1")]).unwrap().contains("the value of the put of version 3"));
+        assert!(read(21, 22, false, &[("a", "1")]).unwrap().contains("lacks key \"b\""));
+        assert!(read(1, 2, false, &[("c", "1")]).unwrap().contains("never written"));
+    }
+
+    #[test]
+    fn the_keys_of_an_export_are_of_one_moment() {
+        assert_eq!(read(11, 35, false, &[("a", "2")]), None);
+        assert!(read(11, 35, true, &[("a", "2")]).unwrap().contains("of another moment"));
+    }
+
+    #[test]
+    fn a_write_is_applied_as_often_as_its_outcome_allows() {
+        let write = |key: &str, value: &str, outcome| {
+            let writes = vec![Write::new(key.as_bytes(), value.as_bytes(), outcome, secs(60))];
+            judge(Requests { reads: Vec::new(), writes }).unwrap_or_default()
+        };
+        assert_eq!([write("a", "2", Outcome::Done), write("a", "3", Outcome::Unknown)], ["", ""]);
+        assert!(write("a", "3", Outcome::Done).contains("never applied"));
+        assert!(write("a", "2", Outcome::Failed).contains("was refused"));
+        assert!(write("b", "1", Outcome::Unknown).contains("more than once"));
+    }
+}
