@@ -234,7 +234,9 @@ impl Store {
         // Without holes their space may not return. So only a tiny one takes the space that an empty one would need.
         let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
         let is_tiny = if planted(Bug::SnapshotTakesLastSpace) { true } else { is_tiny };
-        let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 4);
+        // A flush may need a quarter. With no more than that left, the next few writes would forbid it for good.
+        let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
+        let kept = if planted(Bug::SnapshotLeavesOneFlush) { kept.min(reserve / 4) } else { kept };
         let kept = if planted(Bug::OverrateFlush) { reserve / 4 } else { kept };
         let frees = new < own && self.disk_space.available >= kept + needed;
         probe!(frees, "a follower on a full disk takes a snapshot that frees space");
