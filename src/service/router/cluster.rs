@@ -73,16 +73,14 @@ impl<E: Env> Router<E> {
             return;
         }
         let own = lock(&self.state).store;
-        let stores: Vec<String> = {
+        let mut stores: Vec<_> = {
             let address_book = lock(&self.address_book);
-            address_book
-                .stores
-                .values()
-                .filter(|store| store.id != own)
-                .map(|store| store.client_address.clone())
-                .collect()
+            let others = address_book.stores.values().filter(|store| store.id != own);
+            others.map(|store| (store.id, store.client_address.clone())).collect()
         };
-        for address in stores {
+        // The node that has made the routes useless would use up another `PEER_PATIENCE`.
+        stores.sort_by_key(|(store, _)| lock(&self.state).rotation.avoids(*store));
+        for (_, address) in stores {
             let answer =
                 self.rpc.call(Channel::Client, &address, Request::Routes, self.rpc.patience(PEER_PATIENCE)).await;
             if let Ok(Response::Routes { routes, stores }) = answer {

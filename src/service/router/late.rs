@@ -65,6 +65,10 @@ impl<E: Env> Router<E> {
                     self.detours.begin_search(address);
                     self.no_answer(route, store)
                 };
+                // No other replica can name a newer route, and the tries beside this one would wait for the same store.
+                if route.shard.peers.len() == 1 && !planted(Bug::KeepLoneRoute) {
+                    self.refresh();
+                }
                 let mut beside = tries.beside(why);
                 Some(Next::Beside(self.try_until_done(op, until, Duration::MAX, &mut beside).await))
             };

@@ -23,6 +23,11 @@ impl Rotation {
         self.avoided_until.insert(store, now + AVOID_FOR);
     }
 
+    /// Whether `store` has been silent lately.
+    pub fn avoids(&self, store: StoreId) -> bool {
+        self.avoided_until.contains_key(&store)
+    }
+
     /// The next replica for a request that was tried `tries` times.
     pub fn next(&mut self, peers: &[Peer], tries: u32, now: Instant) -> Option<Peer> {
         self.turn = self.turn.wrapping_add(1);
