@@ -8,7 +8,7 @@ default:
 
 # Formatting and lints, as CI has them
 check:
-    cargo fmt --all -- --check
+    bash .ci/format.sh --check
     cargo clippy --workspace --all-targets -- -D warnings
 
 # All tests, simulations included
@@ -44,10 +44,10 @@ twice seeds *more:
 mutants *more:
     cargo run --release -p matrixkv-sim --features planted -- mutants {{more}}
 
-# The tables of docs/testing/evidence.md, measured here and written there
-evidence:
+# The tables of docs/testing/evidence.md, measured here and written there: `just evidence blind path/to/patched/matrixkv-sim`
+evidence table="reversals" sim="target/debug/matrixkv-sim" *more:
     cargo build -p matrixkv-sim --features planted
-    bash tests/bench/evidence.sh target/debug/matrixkv-sim
+    python3 tests/bench/evidence.py {{table}} {{sim}} {{more}}
 
 # Accept what the stories say now; read the diff before it is committed
 bless:
