@@ -123,7 +123,7 @@ impl Observed {
         (observed, format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body)))
     }
 
-    /// The outcome of a request without an answer. One that never left did not happen.
+    /// The outcome of a request without an answer. A request that never left did not happen.
     pub fn of_error(error: &RequestError) -> Observed {
         if matches!(error, RequestError::NotSent(_)) { Observed::Refused } else { Observed::Unknown }
     }

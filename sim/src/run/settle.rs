@@ -36,8 +36,8 @@ pub(super) async fn demand_whole(world: &World) -> bool {
     true
 }
 
-/// No client writes any more, so every replica gets all that any has. One that never catches up serves no request, and
-/// would only show when the others are gone.
+/// No client writes any more, so every replica gets all that any has. A replica that never catches up serves no
+/// request, and would only show when the others are gone.
 pub(super) async fn demand_equal_replicas(world: &World) -> bool {
     eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
 }

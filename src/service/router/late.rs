@@ -66,7 +66,9 @@ impl<E: Env> Router<E> {
                     self.no_answer(route, store)
                 };
                 // No other replica can name a newer route, and the tries beside this one would wait for the same store.
-                if route.shard.peers.len() == 1 && !planted(Bug::KeepLoneRoute) {
+                let is_lone = route.shard.peers.len() == 1;
+                let is_lone = if planted(Bug::KeepLoneRoute) { false } else { is_lone };
+                if is_lone {
                     self.refresh();
                 }
                 let mut beside = tries.beside(why);

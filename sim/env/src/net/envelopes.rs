@@ -148,7 +148,7 @@ impl Fabric {
         }
     }
 
-    /// Whether the node gets an envelope that is out of its order. One that finds the queue full is lost.
+    /// Whether the node gets an envelope that is out of its order. It is lost if the queue is full.
     fn hand_up(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
         let (inbox, peer, seq) = (&self.inboxes[&number], arrival.sender.identity, arrival.sender.seq);
         let cluster = inbox.identity.get().cluster;
