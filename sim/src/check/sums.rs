@@ -61,6 +61,12 @@ pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, 
     look(node, disk, kept, &mut Vec::new())
 }
 
+/// The key of a damaged value in a replica on this disk, which no node runs on.
+pub fn damaged_value(disk: &SimDisk) -> Option<String> {
+    let rows = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| read(0, &engine.view()));
+    if let Err(EngineError::DamagedValue(key)) = rows { Some(show::bytes(&key)) } else { None }
+}
+
 /// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas`.
 fn look(node: usize, disk: &SimDisk, kept: &mut Kept, replicas: &mut Vec<Rows>) -> Vec<(Invariant, String)> {
     disk.revive();

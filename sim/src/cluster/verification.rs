@@ -1,5 +1,5 @@
 //! An administrator's `ctl verify`. After damage it has to end with all data sound, and it never finds replicas that
-//! differ. The simulator does not believe that verdict: in the end it reads every row from the disks.
+//! differ. The simulator does not believe that verdict: it reads the values from the disks.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use super::{
     call::{Call, elements},
 };
 use crate::{
-    check::Invariant,
+    check::{Invariant, sums},
+    env::{SimDisk, Trace},
     knobs::Knobs,
     show,
     world::{State, World},
@@ -49,7 +50,12 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
             // Some nodes run an older build for good.
             Some(404) if world.knobs().old_builds => break,
             Some(200) => match see(world, &answer, must_begin) {
-                Seen::Sound => break,
+                Seen::Sound => match damaged_value(world) {
+                    Some((node, key)) => {
+                        return Err(format!("a verification passes, and {key} is damaged on node{node}"));
+                    }
+                    None => break,
+                },
                 Seen::Waits(why) => {
                     must_begin = false;
                     why
@@ -68,6 +74,18 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
     }
     world.record().count("verifications that found all data sound", 1);
     Ok(())
+}
+
+/// Looks at copies of the disks at once, since the next write of a key would hide its damage.
+fn damaged_value(world: &World) -> Option<(usize, String)> {
+    if !world.truth().has_rot {
+        return None;
+    }
+    world.nodes_in(State::Up).into_iter().filter(|node| world.is_store(*node)).find_map(|node| {
+        let copy = SimDisk::new(0, 0, Trace::new());
+        copy.put_back(&world.disk(node).image());
+        Some((node, matrixkv::probe::muted(|| sums::damaged_value(&copy))?))
+    })
 }
 
 fn see(world: &World, answer: &Value, has_just_begun: bool) -> Seen {

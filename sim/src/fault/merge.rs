@@ -110,6 +110,9 @@ pub struct MergeAndSplit {
     /// How long the node stands still.
     #[serde(with = "span")]
     pub lasts: Duration,
+    /// Whether the split is at the clients' next key instead, among those that were absorbed.
+    #[serde(default, rename = "is-further")]
+    pub is_further: bool,
 }
 
 impl FaultType for MergeAndSplit {
@@ -118,7 +121,8 @@ impl FaultType for MergeAndSplit {
     /// A merge takes about ten messages and commits, one after the other.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let delay = rng.duration(Duration::ZERO, (knobs.latency_max() + knobs.disk_latency.1) * 6);
-        MergeAndSplit { group: rng.below(64), node: draw_node(knobs, rng), delay, lasts: draw_span(rng, 500, 4000) }
+        let (group, node, lasts) = (rng.below(64), draw_node(knobs, rng), draw_span(rng, 500, 4000));
+        MergeAndSplit { group, node, delay, lasts, is_further: rng.chance(0.4) }
     }
 
     fn lasts(&self) -> Duration {
@@ -143,6 +147,8 @@ impl FaultType for MergeAndSplit {
         };
         let commands = async {
             let is_merged = merge_and_judge(site, self.group, &key).await;
+            let next = (0..world.knobs().keys).map(|number| world.knobs().key(number)).find(|next| *next > key);
+            let key = next.filter(|_| self.is_further).unwrap_or_else(|| key.clone());
             while is_merged && world.now() < until {
                 if split(world, self.group, &key).await {
                     return world.record().count("shards split where they were merged", 1);

@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
-use matrixkv::types::Fact;
+use matrixkv::types::{DiskFact, Fact};
 
 use super::{World, tap::Tapped};
 use crate::{
     check::{Invariant, beginning::Beginning, progress::Progress, rivals::Rivals, settings::Settings},
-    knobs::{Knobs, Place},
+    knobs::{Knobs, LastingFault, Place},
 };
 
 /// A decision of Prophet is reported within this time.
@@ -97,6 +97,13 @@ impl World {
         truth.rivals.fact(node, now, fact);
         if truth.has_disaster && matches!(fact, Fact::Split { .. } | Fact::Installed { .. } | Fact::Recovers { .. }) {
             truth.row_sources.push((now, node, fact.clone()));
+        }
+        // An administrator may delete a lost value, and only one fault destroys all copies.
+        if let Fact::Disk(DiskFact::ValueLost(key)) = fact
+            && !matches!(self.knobs().lasting_fault, Some(LastingFault::LostValues { .. }))
+        {
+            let message = format!("node{node} takes the value of \"{key}\" for lost, and another disk has it");
+            self.record().violation(Invariant::Recovery, now, message);
         }
         truth.progress.fact(node, fact);
         let Truth { beginning, settings, .. } = &mut *truth;

@@ -62,8 +62,13 @@ pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
 #[test]
 pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
     let knobs = Knobs { shards: 3, merge_after: Duration::ZERO, workloads: [Clients::Leases].into(), ..merging(501) };
-    let again =
-        |n: u32| MergeAndSplit { group: n.into(), node: n as usize % 4, delay: millis(2) * n, lasts: millis(1200) };
+    let again = |n: u32| MergeAndSplit {
+        group: n.into(),
+        node: n as usize % 4,
+        delay: millis(2) * n,
+        lasts: millis(1200),
+        is_further: false,
+    };
     let plan = Plan { heal_at: secs(21), end_at: secs(24), ..repeated(secs(5), secs(2), 8, again) };
     at_least(&must_hold(knobs, plan), "shards split where they were merged", 4);
 }

@@ -474,4 +474,6 @@ pub enum DiskFact {
     Flushed(&'static str),
     /// A commit wrote itself and all rows in memory to this file, since the journal had no space for it.
     WroteThrough(&'static str),
+    /// The node takes the value of this key for damaged on all its replicas.
+    ValueLost(String),
 }

@@ -21,7 +21,7 @@ use crate::{
     planted::{Bug, planted},
     shard::readable_version,
     store::{self, Damaged, StoredReplica, stored_replicas},
-    types::{ClusterVersion, Instant, StoreId, brief},
+    types::{ClusterVersion, DiskFact, Fact, Instant, StoreId, brief},
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
@@ -135,6 +135,7 @@ impl<E: Env> Repairer<E> {
             if fate == Fate::Lost && sought.fate != Fate::Lost {
                 let key = brief(&sought.value.key);
                 log::error!(key, "a value is damaged on all its replicas: overwrite or delete its key");
+                self.parts.env.observe(&Fact::Disk(DiskFact::ValueLost(key)));
             }
             sought.fate = fate;
         }

@@ -29,7 +29,7 @@ impl Workload for Damage {
             name: "damaged values",
             weight: 4,
             knobs: flush_values,
-            faults: &["bit-rot", "kill", "add-replica", "split-at", "transfer-leader"],
+            faults: &["bit-rot", "kill", "isolate", "add-replica", "split-at", "transfer-leader"],
             sources: &["damage", "node/scrub", "group/stall", "engine/renewal", "last_copies"],
         },
         Family {
@@ -57,7 +57,7 @@ impl Workload for Damage {
             name: "full disks",
             weight: 2,
             knobs: |knobs, rng| knobs.value_bytes_max = pick(rng, &[200, 4000]),
-            faults: &["disk-full", "full-start", "disk-stall", "add-replica"],
+            faults: &["disk-full", "full-start", "disk-stall", "add-replica", "isolate", "kill"],
             sources: &["disk_space", "engine/shrink", "engine/slack", "engine/extents", "engine/flush"],
         },
     ];

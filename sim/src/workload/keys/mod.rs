@@ -62,6 +62,16 @@ impl Workload for Keys {
             sources: &["raft/group/", "raft/log", "raft/pending", "router/"],
         },
         Family {
+            name: "detours",
+            weight: 2,
+            knobs: |knobs, rng| {
+                knobs.mix = Mix::Both;
+                knobs.think_max = millis(pick(rng, &[20, 40, 60])) * knobs.clients as u32;
+            },
+            faults: &["cut-link", "cut-pair", "loss", "reset", "bad-link"],
+            sources: &["router/detours"],
+        },
+        Family {
             name: "long values",
             weight: 2,
             knobs: lengthen,

@@ -81,7 +81,13 @@ impl Http {
     /// Sends any request to `node`, and judges the answer.
     pub async fn ask(&mut self, tenant: &mut Tenant, node: usize, login: Login) {
         let asking = tenant.begin(node, login);
-        match tenant.rng.below(12) {
+        match tenant.rng.below(14) {
+            12.. => {
+                // The range has no key, so a deletion that comes late removes nothing.
+                let key = tenant.draw_key();
+                let call = Call::post("/delete-range", json!({ "prefix": format!("{key}~") }));
+                self.judged(tenant, &asking, &call, &Need::Write(vec![key])).await;
+            }
             10.. => self.transact(tenant, &asking).await,
             0..2 => self.read(tenant, &asking).await,
             2..6 => self.write(tenant, &asking).await,

@@ -36,6 +36,7 @@ impl Workload for Watches {
         faults: &[
             "split-at",
             "merge-at",
+            "merge-and-split",
             "add-replica",
             "remove-replica",
             "transfer-leader",

@@ -148,7 +148,7 @@ impl Watcher {
             self.follow_by_program(watch, until).await?;
         }
         while !self.has_caught_up(watch).await? && self.world.now() < until {
-            let away = pick(&mut self.rng, &[Duration::ZERO, BACK_OFF.1, BACK_OFF.1, BACK_OFF.1 * 8]);
+            let away = pick(&mut self.rng, &[Duration::ZERO, BACK_OFF.1, BACK_OFF.1, BACK_OFF.1 * 8, STALL_MAX]);
             let away = if self.due.get().is_some() { BACK_OFF.1 } else { away };
             self.world.sleep(self.rng.duration(BACK_OFF.0, BACK_OFF.0 + away)).await;
             let lasts = pick(&mut self.rng, &[20, 300, 3000, 3000, 20_000, 20_000]);

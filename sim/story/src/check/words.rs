@@ -66,6 +66,7 @@ impl Known {
             Fact::Destroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
             Fact::Quarantined { shard, replica, why } => format!("{replica} of {shard} is quarantined: {why}"),
             Fact::Disk(DiskFact::Failed(why)) => format!("the disk failed: {why}"),
+            Fact::Disk(DiskFact::ValueLost(key)) => format!("takes the value of \"{key}\" for lost"),
             Fact::Disk(DiskFact::Flushing(file)) => format!("a flush to {file} begins"),
             Fact::Disk(DiskFact::Flushed(file)) => format!("the flush to {file} ends"),
             Fact::Disk(DiskFact::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
