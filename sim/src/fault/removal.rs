@@ -267,6 +267,8 @@ impl Procedure {
         world.dismiss(node);
         self.remove_store(store).await;
         world.forget_store(node);
+        // After a rash removal that was done, the node has ended already.
+        world.restart(node);
         self.wait_for_end(node).await;
         // The node stays out with its old folder.
         world.sleep(down).await;
