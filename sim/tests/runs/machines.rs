@@ -221,16 +221,20 @@ pub fn a_bit_flips_at_rest() {
     let noticed = |part, seeds: std::ops::Range<u64>| -> u64 {
         let noticed = seeds.map(|seed| {
             let fault = BitFlip { node: Target::Node(seed as usize % 4), part };
-            // Only one bit flips: the second fault is for runs in which shards were moving at the time of the first.
+            // The second fault is for runs in which shards were moving at the time of the first.
             let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
             let report = must_hold(Knobs { key_shape: KeyShape::Short, ..patient(eager(moving(280 + seed))) }, plan);
             at_least(&report, "fault bit-flip", 1);
-            report.counters.get("flipped bits that were noticed")
+            let noticed = report.counters.get("flipped bits that were noticed");
+            if part == Part::Log {
+                assert_eq!(noticed, report.counters.faults("bit-flip"), "a node reads all of its logs when it starts");
+            }
+            noticed
         });
         noticed.sum()
     };
     assert!(noticed(Part::Any, 16..22) > 0, "no flipped bit was in a block that was read");
-    assert_eq!(noticed(Part::Log, 4..6), 2, "a node reads all of its logs when it starts");
+    noticed(Part::Log, 4..6);
     assert!(noticed(Part::Data, 8..10) > 0, "no key was read on the node whose row it was");
     assert!(noticed(Part::ProphetJournal, 12..15) > 0, "no member of Prophet's reads its journal when it starts");
 }

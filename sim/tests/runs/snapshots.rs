@@ -40,7 +40,9 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
                 .with(away + millis(1500), in_operation(u64::from(4 + 3 * n)))
                 .with(away + millis(1510), while_it_is_installed)
         });
-        let report = must_hold(Knobs { chunks_max, ..chunky(seed) }, plan);
+        // A leader keeps its log for some election time-outs after a follower has gained on it.
+        let knobs = Knobs { chunks_max, tick: millis(30), heartbeat_ticks: 1, election_ticks: 8, ..chunky(seed) };
+        let report = must_hold(knobs, plan);
         assert!(report.counters.faults("armed-crash") >= 10, "{report}");
         assert!(report.counters.faults("at-moment") >= 2, "{report}");
         at_least(&report, "snapshots installed", 4);
