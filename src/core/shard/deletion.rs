@@ -21,9 +21,9 @@ use crate::{
 /// Deleted ranges that a machine remembers. Its row is written in each turn, so it must stay small.
 const RANGES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 /// A sweep ends after so many rows, or bytes of rows.
-const SLICE: (usize, usize) = (2048, 1 << 20);
+const SLICE: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The same for the deletion itself. A small range needs no further command.
-const FIRST_SLICE: (usize, usize) = (4, 16 << 10);
+const FIRST_SLICE: (Threshold<usize>, usize) = (threshold!("first-sweep-rows", 4), 16 << 10);
 
 impl KvMachine {
     /// No value of `key` up to this version exists any more.
@@ -106,11 +106,15 @@ impl KvMachine {
         self.sweep_last(SLICE, batch).map(|()| Reply::Done)
     }
 
-    fn sweep_last(&mut self, (rows_max, bytes_max): (usize, usize), batch: &mut Batch) -> Result<(), EngineError> {
+    fn sweep_last(
+        &mut self,
+        (rows_max, bytes_max): (Threshold<usize>, usize),
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         let Some(Deleted { range, .. }) = self.tail.as_ref().and_then(|tail| tail.deleted.last()) else {
             return Ok(());
         };
-        let (mut rows, mut bytes, mut next) = (Vec::new(), 0, None);
+        let (rows_max, mut rows, mut bytes, mut next) = (rows_max.get(), Vec::new(), 0, None);
         for row in batch.scan_glimpses(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
             if rows.len() == rows_max || bytes >= bytes_max {
