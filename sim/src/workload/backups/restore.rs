@@ -6,7 +6,7 @@ use std::{path::Path, pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use madsim::{runtime::Handle, time::sleep};
 use matrixkv::{
-    backup::{Backup, Moments, RestoreOptions, Tries, back_up, back_up_since, restore},
+    backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
     env::{Disk, Env, Raise},
     front::hash_digits,
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{
     content::Content,
-    copy::{BACKUP_FOLDERS, BACKUP_PACE, BackedUp},
+    copy::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp},
     undo,
 };
 use crate::{
@@ -36,6 +36,9 @@ const GLANCE: Duration = Duration::from_millis(100);
 
 /// Name and token of the administrator that some new clusters have before the restore.
 const OWNER: &str = "owner";
+
+/// The same of one that is added after the restore.
+const KEEPER: &str = "keeper";
 
 /// The network of the new cluster, and its knobs.
 #[derive(Clone)]
@@ -107,14 +110,18 @@ impl Site {
         }
         let owner = [format!("{OWNER}@{first}")];
         if has_owner {
-            let hash = hash_digits(OWNER.as_bytes());
-            let put = json!({ "command": "put", "name": OWNER, "role": "admin", "token-sha256": hash });
-            ask(env, &first, "POST", "/users", &put.to_string()).await?;
+            ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
         }
 
         let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
         backup.verify(env.disk())?;
         let tries = Tries { in_flight: 8, give_up: PATIENCE };
+        if !has_owner && !saved.users().is_empty() {
+            let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, tries, || {}).await;
+            if !refusal.is_err_and(|why| why.contains("open to every client")) {
+                return Err("keys of a protected cluster are restored into an open one".into());
+            }
+        }
         let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
         let restoring = pin!(restore(env, &owner, &backup, options, || {}));
         let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
@@ -135,6 +142,7 @@ impl Site {
         }
         saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
         undo::demand_undo(env, &reader, &backup, saved, began).await?;
+        let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
         demand_refusal(env, &reader, &backup).await?;
         match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
             Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
@@ -152,6 +160,41 @@ async fn stranger_reads(env: &SimEnv, node: &str, saved: &Content) {
 
 fn has_row(scan: Value) -> bool {
     !scan["rows"][0].is_null()
+}
+
+/// A cluster with keys takes a restore only with `overwrite`, and the users that were removed since stay out. Gives the
+/// address with the token of the administrator that is left.
+async fn restore_in_use(
+    env: &SimEnv,
+    node: &str,
+    backup: &Backup,
+    saved: &Content,
+    tries: Tries,
+) -> Result<String, String> {
+    ask(env, node, "POST", "/users", &put_administrator(KEEPER)).await?;
+    let nodes = [format!("{KEEPER}@{}", node.rsplit('@').next().unwrap_or_default())];
+    let [node] = &nodes;
+    for user in saved.users() {
+        ask(env, node, "POST", "/users", &json!({ "command": "remove", "name": user["name"] }).to_string()).await?;
+    }
+    ask(env, node, "POST", "/set", r#"{"key":"in use","value":""}"#).await?;
+    let users = ask(env, node, "GET", "/users", "").await?;
+    for overwrite in [false, true] {
+        let options = RestoreOptions { overwrite, tries, token: "another-token".into() };
+        let refusal = restore(env, &nodes, backup, options, || {}).await.err();
+        if refusal.is_none() != overwrite {
+            return Err(format!("a restore into a cluster in use, with overwrite = {overwrite}, gives {refusal:?}"));
+        }
+    }
+    if ask(env, node, "GET", "/users", "").await?["users"] != users["users"] {
+        return Err("a restore into a cluster in use changes its users".into());
+    }
+    Ok(node.clone())
+}
+
+/// The command for an administrator whose token is its name.
+fn put_administrator(name: &str) -> String {
+    json!({ "command": "put", "name": name, "role": "admin", "token-sha256": hash_digits(name.as_bytes()) }).to_string()
 }
 
 /// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must

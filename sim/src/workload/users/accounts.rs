@@ -34,6 +34,8 @@ pub enum Need {
     Role(Role),
     Read(Vec<&'static str>),
     Write(Vec<&'static str>),
+    /// The rights to read the first key, and to write the second one.
+    Copy(&'static str, &'static str),
     /// The right to write any key at all.
     WriteSome,
 }
@@ -83,6 +85,7 @@ impl Login {
             Need::WriteSome => account.role == Role::Admin || !account.write.is_empty(),
             Need::Read(keys) => keys.iter().all(|key| account.may_read(key)),
             Need::Write(keys) => keys.iter().all(|key| account.may_write(key)),
+            Need::Copy(from, to) => account.may_read(from) && account.may_write(to),
         };
         if is_allowed { Verdict::Allowed } else { Verdict::Denied }
     }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 23] = [
+const ROUTES: [(&str, &str, Role); 24] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -47,6 +47,7 @@ const ROUTES: [(&str, &str, Role); 23] = [
     ("POST", "/operators", Role::Admin),
     ("POST", "/prophet", Role::Admin),
     ("POST", "/split", Role::Admin),
+    ("POST", "/merge", Role::Admin),
     ("POST", "/set", Role::Client),
     ("GET", "/scan?limit=0", Role::Client),
 ];
@@ -81,7 +82,8 @@ impl Http {
     /// Sends any request to `node`, and judges the answer.
     pub async fn ask(&mut self, tenant: &mut Tenant, node: usize, login: Login) {
         let asking = tenant.begin(node, login);
-        match tenant.rng.below(14) {
+        match tenant.rng.below(16) {
+            14.. => self.read_in_transaction(tenant, &asking).await,
             12.. => {
                 // The range has no key, so a deletion that comes late removes nothing.
                 let key = tenant.draw_key();
@@ -145,14 +147,33 @@ impl Http {
         }
     }
 
-    /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages.
+    /// Each way in which a transaction reads. A key with `~` has the rights of that without, and never a value.
+    async fn read_in_transaction(&mut self, tenant: &mut Tenant, asking: &Asking) {
+        let (key, other) = (tenant.draw_key(), tenant.draw_key());
+        let (from, to) = (format!("{key}~"), format!("{other}~"));
+        let (condition, deletion) = (json!({ "key": from, "exists": true }), json!({ "op": "delete", "key": to }));
+        let (body, need) = match tenant.rng.below(3) {
+            0 => (json!({ "then": [{ "op": "get", "key": from }] }), Need::Read(vec![key])),
+            1 => (json!({ "if": [condition], "then": [deletion] }), Need::Copy(key, other)),
+            _ => (json!({ "then": [{ "op": "copy", "from": from, "key": to }] }), Need::Copy(key, other)),
+        };
+        self.judged(tenant, asking, &Call::post("/txn", body), &need).await;
+    }
+
+    /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages. Some
+    /// scans are of one moment.
     async fn scan(&mut self, tenant: &mut Tenant, first: &Asking) {
         let mut start = if tenant.rng.chance(0.5) { "tenant" } else { tenant.draw_key() }.to_owned();
         let end = Some(tenant.draw_key()).filter(|end| **end > *start && tenant.rng.chance(0.5)).unwrap_or("tenant0");
         let limit = pick(&mut tenant.rng, &[1, 3, 100]);
+        let mut moment = tenant.rng.chance(0.3).then(|| "&consistent=true".to_owned());
         for _ in 0..KEYS.len() {
-            let asking = tenant.begin(first.node, first.login.clone());
-            let call = Call::get(format!("/scan?start={}&end={}&limit={limit}", encoded(&start), encoded(end)));
+            let mut asking = tenant.begin(first.node, first.login.clone());
+            if moment.is_some() {
+                asking.began = first.began;
+            }
+            let (from, to, more) = (encoded(&start), encoded(end), moment.as_deref().unwrap_or_default());
+            let call = Call::get(format!("/scan?start={from}&end={to}&limit={limit}{more}"));
             let called = self.judged(tenant, &asking, &call, &Need::Role(Role::Client)).await;
             if called.status() != Some(200) {
                 return;
@@ -171,6 +192,7 @@ impl Http {
             tenant.judge_listing(&asking, &found, covered, &format!("{call} with {called}"));
             let Some(next) = next else { return };
             start = next;
+            moment = text(&page["cut"]).map(|cut| format!("&cut={cut}")).or(moment);
         }
     }
 

@@ -1,11 +1,11 @@
-//! The rights of a user on ranges, in a calm cluster. A watch shows only the keys that the user may read, and ends with
-//! that right. A range is deleted only if the user may write all of it.
+//! The rights of a user on ranges, in a calm cluster. A watch shows only the keys that the user may read, and ends when
+//! that right changes. A range is deleted only if the user may write all of it.
 
 use std::time::Duration;
 
 use futures_util::future::join;
 use matrixkv::{
-    api::watch::{Code, Event, Parser},
+    api::watch::{Code, Event, Message, Parser, Position},
     types::Role,
 };
 use serde_json::json;
@@ -21,6 +21,9 @@ const NAME: &str = "follower";
 
 /// The prefix that it may read and write at first.
 const OWN: &str = "follow/own/";
+
+/// Another one, which it gains and loses.
+const MORE: &str = "follow/more/";
 
 /// A watch has begun, and has sent a change, within this time.
 const STEP: Duration = Duration::from_millis(700);
@@ -55,18 +58,52 @@ impl Users {
             self.demand(node, loss, 200).await;
             set("follow/own/after").await;
         };
-        let (called, ()) = join(call.at(world, address, PATIENCE * 2), changes).await;
+        let (called, ()) = join(call.at(world, address.clone(), PATIENCE * 2), changes).await;
         world.record().count("watches that lost their rights", 1);
         if !is_right(&called.text()) {
             self.violation(format!("a watch must show {OWN} alone, and end with its right: node{node} sends {called}"));
         }
+        set("follow/more/listed").await;
+        if let Err(why) = self.resume_with_other_rights(node, &address).await {
+            self.violation(format!("a watch through node{node} {why}"));
+        }
+    }
+
+    /// The user gains a prefix and loses it again. Each time its watch ends, and is resumed.
+    async fn resume_with_other_rights(&self, node: usize, address: &str) -> Result<(), String> {
+        let (world, both) = (&self.world, Account { write: vec![OWN, MORE], ..account(OWN) });
+        self.demand(node, put(NAME, &account(OWN)), 200).await;
+        let (mut position, mut call) = (Position::default(), Call::get("/watch?prefix=follow%2F&list=true"));
+        for (may_read_more, next) in [(false, both), (true, account(OWN))] {
+            let change = async {
+                world.sleep(STEP).await;
+                self.demand(node, put(NAME, &next), 200).await;
+                self.demand(node, Call::post("/set", json!({ "key": "follow/own/next", "value": "" })), 200).await;
+            };
+            let (called, ()) = join(call.at(world, address.to_owned(), PATIENCE * 2), change).await;
+            let messages = messages(&called.text());
+            messages.iter().try_for_each(|message| position.apply(message)).map_err(|why| why.to_string())?;
+            let is_more =
+                |one: &Message| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
+            let has_ended = messages.last().is_some_and(|last| matches!(last.event, Event::Error { .. }));
+            if !has_ended || messages.iter().any(is_more) != may_read_more {
+                return Err(format!("does not follow the right to read {MORE}: {called}"));
+            }
+            call = Call::post("/watch", json!({ "token": position.token() }));
+        }
+        let called = call.at(world, address.to_owned(), PATIENCE).await;
+        if called.status() == Some(403) { Ok(()) } else { Err(format!("is resumed without its right: {called}")) }
     }
 }
 
-fn is_right(body: &str) -> bool {
+fn messages(body: &str) -> Vec<Message> {
     let mut parser = Parser::default();
     parser.push(body.as_bytes());
-    let events: Vec<_> = std::iter::from_fn(|| Some(parser.next_message().ok()??.event)).collect();
+    std::iter::from_fn(|| parser.next_message().ok()?).collect()
+}
+
+fn is_right(body: &str) -> bool {
+    let events: Vec<_> = messages(body).into_iter().map(|message| message.event).collect();
     let mut keys: Vec<_> =
         events.iter().filter_map(|event| if let Event::Put { key, .. } = event { Some(key) } else { None }).collect();
     // A key is listed twice if its shard was merged.

@@ -92,7 +92,17 @@ impl Session {
         }
         let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
         let (any, read) = (Need::Role(Role::Client), Need::Read(vec![key]));
-        match tenant.rng.below(26) {
+        match tenant.rng.below(29) {
+            28 => {
+                let args: &[&str] = if tenant.rng.chance(0.5) { &["SLOWLOG", "LEN"] } else { &["CLIENT", "LIST"] };
+                self.only_judge(tenant, args, &Need::Role(Role::Admin)).await
+            }
+            27 => self.only_judge(tenant, &["EVAL_RO", "return redis.call('GET', KEYS[1])", "1", key], &read).await,
+            // A key with `~` has the rights of that without, and never a value.
+            26 => {
+                let (from, to) = (format!("{key}~1"), format!("{other}~2"));
+                self.only_judge(tenant, &["COPY", &from, &to], &Need::Copy(key, other)).await
+            }
             24.. => {
                 let script = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('SET', KEYS[2], ARGV[1]) return 1";
                 self.write(tenant, &["EVAL", script, "2", key, other, &value], &[key, other], Some(&value)).await

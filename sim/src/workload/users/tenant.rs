@@ -35,7 +35,8 @@ pub struct Tenant {
 pub struct Asking {
     pub node: usize,
     pub login: Login,
-    began: Duration,
+    /// The time from which on its answer may show values.
+    pub began: Duration,
     /// The oldest change of the user that the node may go by.
     least: usize,
 }
