@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use clients::{Clients, Mix, USUAL_ANSWER};
 pub use last_fault::LastFault;
-pub use lasting_fault::LastingFault;
+pub use lasting_fault::{Keeper, LastingFault};
 
 use crate::span;
 

@@ -496,6 +496,12 @@ bugs! {
     KeepLoneRoute = "keep-lone-route",
     /// A router does not learn a leader from a list, so each poll of a watch may go to a replica that has left.
     ForgetListingLeader = "forget-listing-leader",
+    /// A node with a damaged page looks for a peer's damaged value only through its tree.
+    MissCopyBehindDamage = "miss-copy-behind-damage",
+    /// A scrub leaves out the shard with the last keys.
+    ScrubSkipsLastShard = "scrub-skips-last-shard",
+    /// A damaged value counts as lost although a replica has not answered.
+    LoseValueOnSilence = "lose-value-on-silence",
 }
 
 /// Whether this build can plant bugs.

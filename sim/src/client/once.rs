@@ -17,7 +17,9 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
         return (client.operate(node, &Ask { id: None, ..ask }).await, None);
     }
     let number = session_number(client);
-    let in_session = |number| format!("client{} {number}", client.number);
+    // The next write of a session would restore an entry that a shard has lost, so most sessions have only one.
+    let session = number.filter(|number| !number.is_multiple_of(3)).unwrap_or_default();
+    let in_session = |number| format!("client{}-{session} {number}", client.number);
     let acknowledged = number.map(|number| in_session(number - 1));
     let ask = Ask { id: number.map(in_session).or(ask.id), ..ask };
     let answered = client.operate(node, &ask).await;

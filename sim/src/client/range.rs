@@ -24,8 +24,10 @@ pub async fn delete_registers(client: &mut Client<impl Cluster>, node: usize, fi
 
 /// Sends `POST /delete-range` with a `body` that covers these `keys`.
 pub async fn delete(client: &mut Client<impl Cluster>, node: usize, body: Json, keys: Vec<String>) -> Observed {
-    let asks: Vec<_> = keys.into_iter().map(|key| Ask::new(Function::Delete, key, None)).collect();
+    let asks: Vec<_> = keys.iter().map(|key| Ask::new(Function::Delete, key.clone(), None)).collect();
+    let asked = client.cluster.now();
     let answered = write_all(client, node, "/delete-range", body, &asks).await;
+    client.cluster.record().observer.note_deletion(&keys, asked, client.cluster.now(), answered.outcome());
     client.cluster.record().count("range deletions done", matches!(answered, Observed::Done(_)).into());
     answered
 }

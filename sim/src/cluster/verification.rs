@@ -77,7 +77,7 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
 }
 
 /// Looks at copies of the disks at once, since the next write of a key would hide its damage.
-fn damaged_value(world: &World) -> Option<(usize, String)> {
+pub fn damaged_value(world: &World) -> Option<(usize, String)> {
     if !world.truth().has_rot {
         return None;
     }

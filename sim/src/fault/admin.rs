@@ -55,7 +55,7 @@ async fn shards_on(world: &impl Cluster, node: usize) -> Vec<u64> {
 }
 
 /// The store of `node`, if it runs.
-pub(super) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
+pub(crate) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
     if !world.nodes_up().contains(&node) {
         return None;
     }
@@ -83,7 +83,7 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
 }
 
 /// Asks for a split at `key`. Whether it was done.
-pub(super) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
+pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
     let command = world.record().observer.may_split(key, world.now());
     let is_done = post(world, number, "/split", serde_json::json!({ "key": key }).to_string()).await;
     if is_done {

@@ -25,14 +25,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running};
 use crate::{
     check::Invariant,
+    cluster::PATIENCE,
     env::{SimEnv, SimStream},
     knobs::Knobs,
     target::Target,
     world::{FIRST_CLIENT, World},
 };
-
-/// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A node that is in no cluster yet. Every node lets it connect, so that it can join.
 const NEWCOMER: Identity =

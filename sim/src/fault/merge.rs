@@ -34,7 +34,7 @@ async fn choose_border(cluster: &impl Cluster, number: u64) -> Option<String> {
 }
 
 /// Asks for a merge of the shard that begins at `key`. Whether it was done.
-pub(super) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
+pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
     let command = cluster.record().observer.may_merge(key, cluster.now());
     let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
     if is_done {

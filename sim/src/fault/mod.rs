@@ -65,7 +65,14 @@ pub use self::{
     stranger::{Stranger, Who},
     upkeep::Upkeep,
 };
-pub(crate) use self::{disaster::witness_keys, links::check_links, moment::draw_soon, network::heal_links};
+pub(crate) use self::{
+    admin::{split, store_of},
+    disaster::witness_keys,
+    links::check_links,
+    merge::merge,
+    moment::draw_soon,
+    network::heal_links,
+};
 use crate::{
     cluster::Cluster,
     knobs::{Knobs, pick},

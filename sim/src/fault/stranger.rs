@@ -22,13 +22,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, pick};
 use crate::{
     check::Invariant,
-    cluster::probe,
+    cluster::{PATIENCE, probe},
     knobs::Knobs,
     world::{FIRST_CLIENT, World},
 };
-
-/// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A kind of stranger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -85,6 +85,25 @@ pub enum LastingFault {
         /// Whether a write needs one of them before any node knows of it, which stops its shard.
         stalls: bool,
     },
+    /// Bits flip in a value on all nodes but one.
+    LastCopy {
+        /// What happens to that one.
+        keeper: Keeper,
+    },
+    /// Values of a node are damaged, and a row is missing, and no client or administrator asks.
+    ColdDamage {},
+}
+
+/// What happens to the node with the last sound copy of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Keeper {
+    /// It is down while an administrator deletes the keys of lost values.
+    Away,
+    /// An administrator removes its replica.
+    Removed,
+    /// A page of it is damaged, so that it has to be refilled.
+    Refilled,
 }
 
 impl LastingFault {
@@ -114,14 +133,14 @@ impl LastingFault {
     /// One of those that concern a disk's size or damage.
     pub(crate) fn draw_of_disk(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting disk fault");
-        if seeded_rng(seed, "has lost values").chance(0.25) {
-            return LastingFault::LostValues { stalls: rng.chance(0.5) };
-        }
-        match rng.below(5) {
-            4 => LastingFault::WrongBlock {},
-            0 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
-            1 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
-            _ => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
+        match rng.below(12) {
+            0 => LastingFault::WrongBlock {},
+            1 | 2 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
+            3 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            4 | 5 => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
+            6 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
+            8 => LastingFault::ColdDamage {},
+            _ => LastingFault::LastCopy { keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled]) },
         }
     }
 
@@ -161,6 +180,12 @@ impl LastingFault {
             LastingFault::DamagedFiles { nodes } if !(1..knobs.nodes).contains(&nodes) || knobs.prophet_nodes < 3 => {
                 Err(format!("nodes: {nodes}, must leave a sound one, and Prophet needs three members"))
             }
+            LastingFault::LastCopy { .. } | LastingFault::ColdDamage {} if knobs.prophet_nodes < 3 => {
+                Err("it needs three nodes, and three members of Prophet".into())
+            }
+            LastingFault::ColdDamage {} if !(millis(1)..=SPAN_MAX).contains(&knobs.scrub_interval) => {
+                Err("it needs a scrub-interval of 1ms to 1m".into())
+            }
             _ => Ok(()),
         }
     }
@@ -173,7 +198,6 @@ impl Knobs {
         let usual = usual_knobs();
         Knobs {
             seed,
-            lasting_fault: Some(LastingFault::draw(seed)),
             nodes: 3,
             prophet_nodes: 3,
             replicas: 3,
@@ -202,6 +226,13 @@ impl Knobs {
             links: Links { latency: (micros(100), micros(500)), ..usual.links },
             ..usual
         }
+        .enduring(LastingFault::draw(seed))
+    }
+
+    /// These knobs with another lasting fault.
+    pub fn enduring(self, fault: LastingFault) -> Self {
+        let scrub_interval = millis(if fault == (LastingFault::ColdDamage {}) { 8000 } else { 0 });
+        Knobs { lasting_fault: Some(fault), scrub_interval, ..self }
     }
 }
 
@@ -231,6 +262,12 @@ impl fmt::Display for LastingFault {
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
             LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
             LastingFault::WrongBlock {} => f.write_str("a bit flips in a page of a nearly full disk"),
+            LastingFault::LastCopy { keeper: Keeper::Away } => f.write_str("the last copy of a value is away"),
+            LastingFault::LastCopy { keeper: Keeper::Removed } => f.write_str("the last copy of a value is to go"),
+            LastingFault::LastCopy { keeper: Keeper::Refilled } => {
+                f.write_str("the last copy of a value lies beside a damaged page")
+            }
+            LastingFault::ColdDamage {} => f.write_str("rows are damaged that no request reads"),
             LastingFault::LostValues { stalls } => {
                 write!(f, "values are damaged on all nodes{}", if stalls { ", and a write needs one" } else { "" })
             }

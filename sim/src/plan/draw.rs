@@ -123,6 +123,11 @@ impl Plan {
         Some(Quiet { from: loss.at, until })
     }
 
+    /// Whether a workload may harm nodes beside the faults of this plan.
+    pub(crate) fn allows_more_faults(&self, knobs: &Knobs) -> bool {
+        self.quiet(knobs).is_none() && self.liveness.is_none() && !self.is_trial(knobs)
+    }
+
     /// Most probes of a run's faults are to be those that its families exist to reach.
     fn aim_at_probes(&mut self, knobs: &Knobs, sources: &[&str]) {
         let (mut rng, mut probes) = (seeded_rng(knobs.seed, "aimed probes"), probe::declared());

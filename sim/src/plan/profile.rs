@@ -26,20 +26,31 @@ const KNOWN: [(&str, &str); 9] = [
 ];
 
 /// A profile.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Profile {
+    #[serde(skip)]
     name: String,
     about: String,
+    #[serde(default)]
     liveness: f64,
+    #[serde(default)]
     sparse: f64,
+    #[serde(default, rename = "lasting-fault")]
     has_lasting_fault: bool,
+    #[serde(default)]
     lasting_disk_fault: f64,
+    #[serde(default)]
     lasting_slow_fault: f64,
+    #[serde(default)]
     trial: f64,
+    #[serde(default)]
     short: f64,
+    #[serde(default)]
     aimed: f64,
     faults: BTreeMap<String, Frequency>,
     /// Parts of the names of the files whose probes `at-probe` prefers.
+    #[serde(skip)]
     sources: Vec<&'static str>,
 }
 
@@ -51,29 +62,6 @@ pub struct Frequency {
     pub chance: f64,
     /// How often it comes at most in a seed that has it, 1 to [`MOST_MAX`].
     pub most: u64,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Written {
-    about: String,
-    #[serde(default)]
-    liveness: f64,
-    #[serde(default)]
-    sparse: f64,
-    #[serde(default, rename = "lasting-fault")]
-    has_lasting_fault: bool,
-    #[serde(default, rename = "lasting-disk-fault")]
-    lasting_disk_fault: f64,
-    #[serde(default, rename = "lasting-slow-fault")]
-    lasting_slow_fault: f64,
-    #[serde(default)]
-    trial: f64,
-    #[serde(default)]
-    short: f64,
-    #[serde(default)]
-    aimed: f64,
-    faults: BTreeMap<String, Frequency>,
 }
 
 /// The part of its usual chance that a kind has in an aimed seed whose families do not name it.
@@ -140,7 +128,7 @@ impl Profile {
 
     /// The knobs of `seed`, if its run ends with a lasting fault.
     pub fn lasting_knobs(&self, seed: u64) -> Option<Knobs> {
-        let with = |fault| Some(Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(seed) });
+        let with = |fault| Some(Knobs::draw_lasting(seed).enduring(fault));
         if self.has_lasting_fault {
             Some(Knobs::draw_lasting(seed))
         } else if seeded_rng(seed, "has a lasting disk fault").chance(self.lasting_disk_fault) {
@@ -209,32 +197,22 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written {
-            about,
-            liveness,
-            sparse,
-            has_lasting_fault,
-            lasting_disk_fault,
-            lasting_slow_fault,
-            trial,
-            short,
-            aimed,
-            faults,
-        } = toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
+        let read: Profile =
+            toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
         for (key, chance) in [
-            ("liveness", liveness),
-            ("sparse", sparse),
-            ("lasting-disk-fault", lasting_disk_fault),
-            ("lasting-slow-fault", lasting_slow_fault),
-            ("trial", trial),
-            ("short", short),
-            ("aimed", aimed),
+            ("liveness", read.liveness),
+            ("sparse", read.sparse),
+            ("lasting-disk-fault", read.lasting_disk_fault),
+            ("lasting-slow-fault", read.lasting_slow_fault),
+            ("trial", read.trial),
+            ("short", read.short),
+            ("aimed", read.aimed),
         ] {
             if !(0.0..=1.0).contains(&chance) {
                 return Err(format!("{name}: {key}: {chance}, must be 0 to 1"));
             }
         }
-        for (kind, Frequency { chance, most }) in &faults {
+        for (kind, Frequency { chance, most }) in &read.faults {
             if !Fault::kinds().iter().any(|known| known.name == kind) {
                 return Err(format!("{name}: faults.{kind}: there is no such fault"));
             }
@@ -245,20 +223,7 @@ impl Profile {
                 return Err(format!("{name}: faults.{kind}.most: {most}, must be 1 to {MOST_MAX}"));
             }
         }
-        Ok(Profile {
-            name: name.to_owned(),
-            about,
-            liveness,
-            sparse,
-            has_lasting_fault,
-            lasting_disk_fault,
-            lasting_slow_fault,
-            trial,
-            short,
-            aimed,
-            faults,
-            sources: Vec::new(),
-        })
+        Ok(Profile { name: name.to_owned(), ..read })
     }
 }
 

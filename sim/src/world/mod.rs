@@ -254,6 +254,13 @@ impl World {
         self.0.rush.notify_waiters();
     }
 
+    /// Pauses `node` in the midst of a workload's `request`, and records that as a fault. Gives its incarnation.
+    pub(crate) fn pause_under(&self, node: usize, request: &str) -> Option<u64> {
+        let incarnation = self.pause(node)?;
+        self.record().fault("pause", self.now(), Duration::ZERO, &format!("node{node} stands still under {request}"));
+        Some(incarnation)
+    }
+
     /// The disk of `node`.
     pub fn disk(&self, node: usize) -> SimDisk {
         self.nodes()[node].disk.clone()

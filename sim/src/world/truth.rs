@@ -35,6 +35,8 @@ pub struct Truth {
     pub procedure: Option<String>,
     /// Whether the loss of a majority has been prepared.
     pub has_disaster: bool,
+    /// The node that has kept its lost files as set aside.
+    pub has_files_aside: Option<usize>,
     /// The splits, snapshots and recoveries that gave replicas their rows in a run with a disaster, with time and node.
     pub row_sources: Vec<(Duration, usize, Fact)>,
     /// Since when the cluster is fully replicated and without faults, if it is.
@@ -57,6 +59,7 @@ impl Truth {
             removed_stores: Vec::new(),
             procedure: None,
             has_disaster: false,
+            has_files_aside: None,
             row_sources: Vec::new(),
             settled_since: None,
             clients_wait_until: Duration::ZERO,

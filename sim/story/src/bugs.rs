@@ -417,8 +417,11 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ProposeCommandTwice => (ANY, &[Plan("doubled-command.toml")]),
         Bug::RepeatUnknownCommand => (ANY, &[Plan("drain-that-came-back.toml")]),
         Bug::RefillNeedsStore => (ANY, &[Scenario("damage::a_node_whose_store_cannot_open_is_refilled")]),
+        Bug::MissCopyBehindDamage => (ANY, &[Plan("last-copy-behind-a-damaged-page.toml")]),
         Bug::KeepLoneRoute => (ANY, &[Plan("first-node-dies-with-the-only-known-replica.toml")]),
         Bug::ForgetListingLeader => (ANY, &[Seeds]),
+        Bug::ScrubSkipsLastShard => (ANY, &[Scenario("damage::the_slow_scrub_finds_what_no_request_reads")]),
+        Bug::LoseValueOnSilence => (ANY, &[Scenario("damage::the_last_copy_of_a_value_is_kept")]),
         Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
 
         // Their author had not read the simulator.

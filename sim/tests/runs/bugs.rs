@@ -44,6 +44,8 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     damage::files_are_damaged_on_two_nodes,
     damage::read_errors_meet_all_running_nodes,
     damage::read_errors_meet_the_starts_of_all_nodes,
+    damage::the_last_copy_of_a_value_is_kept,
+    damage::the_slow_scrub_finds_what_no_request_reads,
     damage::values_are_damaged_on_all_nodes,
     lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader,
     lasting::a_node_catches_up_behind_a_narrow_link,

@@ -2,7 +2,7 @@
 
 use matrixkv_sim::{
     fault::{BitRot, Kill, ReadErrors},
-    knobs::{Clients, KeyShape, Knobs, LastingFault},
+    knobs::{Clients, Keeper, KeyShape, Knobs, LastingFault},
     plan::Plan,
     plan_file::PlanFile,
     run::Report,
@@ -12,7 +12,7 @@ use matrixkv_sim::{
 use crate::support::{at_least, busy, must_hold, secs};
 
 fn endure(fault: LastingFault, seed: u64) -> Report {
-    let report = must_hold(Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(seed) }, Plan::empty(secs(8)));
+    let report = must_hold(Knobs::draw_lasting(seed).enduring(fault), Plan::empty(secs(8)));
     at_least(&report, "fault lasting", 1);
     report
 }
@@ -44,6 +44,22 @@ fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
 #[ignore = "long: run by `just soak`"]
 fn a_refill_survives_a_power_cut_at_each_step() {
     (2..62).for_each(|seed| drop(endure(LastingFault::DamagedFiles { nodes: 1 }, seed)));
+}
+
+/// Aims at recovery and durability.
+#[test]
+#[ignore = "long: run by `just soak`"]
+pub fn the_last_copy_of_a_value_is_kept() {
+    for keeper in [Keeper::Away, Keeper::Removed, Keeper::Refilled] {
+        endure(LastingFault::LastCopy { keeper }, 1);
+    }
+}
+
+/// Aims at recovery.
+#[test]
+#[ignore = "long: run by `just soak`"]
+pub fn the_slow_scrub_finds_what_no_request_reads() {
+    endure(LastingFault::ColdDamage {}, 1);
 }
 
 /// A follower's disk fills up, and all keys are deleted. Aims at recovery and cost.

@@ -40,7 +40,7 @@ fn dense(seed: u64, latency: (u64, u64), request_deadline: Duration) -> Knobs {
         workloads: [Clients::Transactions].into(),
         ..usual
     }
-    .with(Transactions { transaction_round: millis(20) })
+    .with(Transactions { transaction_round: millis(20), ..Transactions::default() })
 }
 
 fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
@@ -62,8 +62,8 @@ pub fn hot_keys_over_slow_links() {
 /// other nodes commit.
 #[test]
 pub fn readers_reach_one_shard_late() {
-    let knobs =
-        Knobs { mix: Mix::Divided, ..dense(2, (1, 3), secs(2)) }.with(Transactions { transaction_round: millis(100) });
+    let knobs = Knobs { mix: Mix::Divided, ..dense(2, (1, 3), secs(2)) }
+        .with(Transactions { transaction_round: millis(100), ..Transactions::default() });
     let links = Links { latency: (millis(100), millis(110)), ..knobs.links };
     let plan = repeated(secs(4), secs(5), 2, |n| BadLink { from: 1, to: 2 * n as usize, links, lasts: secs(5) });
     must_transact(knobs, plan, secs(14));

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
+    planted::{Bug, planted},
     raft::GroupRow,
     shard::{KvMachine, Sums},
     types::{Shard, ShardId},
@@ -145,6 +146,11 @@ impl Scrub {
             replica = ahead.next();
             self.listed = ahead.map(|replica| replica.shard).collect();
         }
+        let replica = if planted(Bug::ScrubSkipsLastShard) {
+            replica.filter(|replica| !replica.shard.range.end.is_empty())
+        } else {
+            replica
+        };
         let Some(replica) = replica else {
             self.from = None;
             return Ok(None);

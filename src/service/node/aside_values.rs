@@ -1,5 +1,6 @@
 //! Finds long values in the [files that were set aside](super::damaged_files). A node whose files cannot be opened
-//! gives them up without asking, so they may have the last sound copy of a value.
+//! gives them up without asking, so they may have the last sound copy of a value. A node with a damaged page searches
+//! its own file in the same way, since that page may be the one that points to the value.
 //!
 //! A search reads the whole files, which may take longer than a peer waits. So it runs apart for all values that were
 //! asked for, and the peer's next try gets the result.
@@ -14,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::damaged_files::DamagedFiles;
+use super::{damaged_files::DamagedFiles, folder::STORE_FILE};
 use crate::{
     config::Config,
     engine::{ValueId, ValueSearch},
@@ -52,9 +53,24 @@ struct State {
 pub(super) struct AsideValues(Arc<Mutex<State>>);
 
 impl AsideValues {
-    /// Gives the result of the search for a value, or begins that search.
+    /// Gives the result of the search for a value in the files that were set aside, or begins that search.
     pub async fn look_up<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> Lookup {
         let Ok(paths) = DamagedFiles::new(env, config).values_aside() else { return Lookup::Undecided };
+        self.look_up_in(env, paths, id).await
+    }
+
+    /// The same for the file that is in use.
+    pub async fn look_up_own<E: Env>(&self, env: &E, config: &Config, id: ValueId) -> Lookup {
+        let path = config.dir_data.join(STORE_FILE).with_extension("values");
+        let lookup = self.look_up_in(env, vec![path], id.clone()).await;
+        if let Lookup::Found(_) = lookup {
+            // The value may have moved since the search. Then the peer refuses these bytes, and asks again.
+            self.state().results.remove(&id);
+        }
+        lookup
+    }
+
+    async fn look_up_in<E: Env>(&self, env: &E, paths: Vec<PathBuf>, id: ValueId) -> Lookup {
         if paths.is_empty() {
             return Lookup::Missing;
         }

@@ -8,6 +8,7 @@ use super::{aside_values::Lookup, damaged_files::DamagedFiles, parts::Parts, tic
 use crate::{
     engine::{DamagedValue, Engine, EngineError, Table},
     env::{Disk, Env},
+    planted::{Bug, planted},
     store::{self, StoredReplica},
     types::ShardId,
     wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
@@ -61,9 +62,19 @@ pub(super) fn answer<E: Env>(parts: &Parts<E>, ticket: u64, mut reply: DiskReply
 fn send_copy<E: Env>(parts: Arc<Parts<E>>, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
     parts.env.clone().spawn("send a copy", async move {
         let (engine, id) = (parts.engine.clone(), (key.clone(), hash));
-        let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
         // A report says neither that this node has a copy, nor that it has none.
         let undecided = || DiskReply::Report(Box::default());
+        // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
+        let has_damage = parts.disk_state.report().damaged_file.is_some();
+        let has_damage = if planted(Bug::MissCopyBehindDamage) { false } else { has_damage };
+        if has_damage {
+            match parts.disk_state.own_values.look_up_own(&parts.env, &parts.config, id.clone()).await {
+                Lookup::Found(value) => return answer(&parts, ticket, DiskReply::Copy(value)),
+                Lookup::Undecided => return answer(&parts, ticket, undecided()),
+                Lookup::Missing => {}
+            }
+        }
+        let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
         let reply = match found {
             Ok(copy @ DiskReply::Copy(_)) => copy,
             Ok(none) => match parts.disk_state.aside_values.look_up(&parts.env, &parts.config, id).await {

@@ -25,6 +25,8 @@ pub(super) struct DiskState {
     pub wake_scrub: Notify,
     pub must_verify: AtomicBool,
     pub aside_values: AsideValues,
+    /// The searches in the file of values that is in use, beside a damaged page.
+    pub own_values: AsideValues,
     /// Prophet's engine, if the folder has one.
     pub prophet: Option<Engine>,
 }

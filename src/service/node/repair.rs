@@ -259,9 +259,11 @@ impl<E: Env> Repairer<E> {
 fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other } if applied > own || applied == own && has_other);
     let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoDamaged | DiskReply::NoCopy { .. }));
+    let is_lost = replies.iter().all(has_none);
+    let is_lost = if planted(Bug::LoseValueOnSilence) { is_lost || replies.contains(&None) } else { is_lost };
     if replies.iter().flatten().any(is_ahead) {
         Fate::Superseded
-    } else if replies.iter().all(has_none) {
+    } else if is_lost {
         Fate::Lost
     } else {
         Fate::Sought

@@ -10,9 +10,13 @@ mod administrator;
 mod merging;
 mod preview;
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
-use matrixkv::types::{KeyRange, Rng, Shard, ShardId};
+use futures_util::future::join;
+use matrixkv::{
+    env::Disk,
+    types::{KeyRange, Rng, Shard, ShardId},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -30,13 +34,14 @@ use crate::{
     check::{
         Invariant,
         register::{Fate, Register},
+        sums::STORE,
     },
     cluster::{
         Cluster,
         call::{Call, Called, encoded},
         probe,
     },
-    env::KillKind,
+    env::{Image, KillKind},
     knobs::{Knobs, pick},
     show, span,
     target::Target,
@@ -57,6 +62,9 @@ const AGAIN: Duration = Duration::from_millis(300);
 
 /// The time for which a special kind of loss is tried, before it is a plain one.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The time for which a node that is left may be down while the others are given up.
+const SURVIVOR_AWAY: Duration = Duration::from_secs(20);
 
 /// The replicas of the witness that are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +122,8 @@ impl FaultType for LoseMajority {
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         use Loss::{All, Behind, Forgotten, Majority, Wider};
         let loss = pick(rng, &[Majority, Wider, Behind, Behind, All, Forgotten, Forgotten, Forgotten]);
+        // Only then two voters are left, whose logs differ.
+        let loss = if knobs.replicas == 5 && rng.chance(0.7) { Behind } else { loss };
         let pick = rng.below(60) as usize;
         LoseMajority { pick, loss: if knobs.merges() && rng.chance(0.5) { Loss::Merging } else { loss }, down }
     }
@@ -159,7 +169,11 @@ impl FaultType for LoseMajority {
             Some(special) => special,
             None => (disaster.wait_for_moment(self).await, None),
         };
+        let files = world.disk(lost[0]).image();
         disaster.destroy(&lost);
+        if pick % 4 == 1 && !world.knobs().old_builds {
+            set_aside(world, lost[0], &files);
+        }
         world.truth().clients_wait_until = Duration::ZERO;
         site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
         Procedure::begin(world, async move |mut procedure| {
@@ -426,8 +440,30 @@ impl Disaster {
         if !may_start_at_once {
             administrator.start_lost(procedure);
         }
-        administrator.give_up_stores(procedure).await;
-        preview.inspect(|preview| preview.judge(world));
+        let late = pick.is_multiple_of(2).then(|| self.keep_survivor_away(lost, renewed)).flatten();
+        let returning = async {
+            if let Some(node) = late {
+                world.sleep(SURVIVOR_AWAY).await;
+                world.bring_back(node);
+            }
+        };
+        join(administrator.give_up_stores(procedure), returning).await;
+        // Prophet may have replaced the replicas of the node that was away.
+        preview.filter(|_| late.is_none()).inspect(|preview| preview.judge(world));
+    }
+
+    /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.
+    fn keep_survivor_away(&self, lost: &[usize], renewed: Option<usize>) -> Option<usize> {
+        let (world, members) = (&self.world, self.world.truth().members.clone());
+        let shards = world.record().observer.descriptors();
+        let mut voters = shards.iter().filter(|shard| is_witness(shard)).flat_map(|shard| self.voters(shard));
+        let node = voters.find(|node| !lost.contains(node) && !members.contains(node) && Some(*node) != renewed)?;
+        if self.may_lose_half || !world.end(node, KillKind::Process) {
+            return None;
+        }
+        world.keep_away(node);
+        world.record().count("recoveries that had to wait for a survivor", 1);
+        Some(node)
     }
 
     /// The preview must be there, and be right about Prophet. Returns the members that are left, if they are too few.
@@ -483,6 +519,20 @@ impl Disaster {
             self.world.record().violation(Invariant::Keys, self.world.now(), message);
         }
     }
+}
+
+/// The empty folder of `node` gets its old `files`, as those that it has set aside.
+fn set_aside(world: &World, node: usize, files: &Image) {
+    let (disk, folder) = (world.disk(node), Path::new(STORE).parent().expect("it lies in a folder"));
+    disk.put_back(files);
+    disk.revive();
+    let mount = disk.mount();
+    for name in mount.list(folder).expect("a new disk has no faults") {
+        mount.rename(&folder.join(&name), &folder.join(format!("damaged-1.{name}"))).expect("it has no faults");
+    }
+    mount.sync_dir(folder).expect("it has no faults");
+    world.truth().has_files_aside = Some(node);
+    disk.fence();
 }
 
 fn read_first_key() -> Call {

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::{
     Broken,
+    last_copy::lose_row,
     load::{Load, VALUE_BYTES},
     recovery::{GRACE, HEALS_WITHIN, WRITE_INTERVAL_MIN, write},
 };
@@ -89,12 +90,9 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     let nodes: Vec<_> = (first..first + count).map(|node| node % all).collect();
     let is_over = Raise::new();
     for &node in &nodes {
-        world.kill(node, KillKind::Process).await;
         let number = rng.below(COLD_VALUES / 2);
-        let key = load.key(number);
+        spoil_page(load, node, number).await;
         drop(spawn(use_key(Load::new(world, node), node, number, is_over.signal())));
-        let place = page_of(world, node, key.as_bytes()).expect("the disk was sound");
-        assert!(world.spoil(node, STORE, Some(place.expect("the key is in the tree"))));
     }
     let mut supervisors = Vec::new();
     for &node in &nodes {
@@ -126,7 +124,15 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
         }
         sleep(GRACE / 10).await;
     }
-    Ok(())
+    // The cluster has a store that is gone now, and none to spare.
+    lose_row(load, first, Some(Call::post("/verify", json!({})))).await
+}
+
+/// Kills `node`, and flips a bit in its page with the key of this number.
+pub(super) async fn spoil_page(load: &Load, node: usize, number: u64) {
+    load.world.kill(node, KillKind::Process).await;
+    let place = page_of(&load.world, node, load.key(number).as_bytes()).expect("the disk was sound");
+    assert!(load.world.spoil(node, STORE, Some(place.expect("the key is in the tree"))));
 }
 
 /// Writes a key whose page is damaged on `node`, and reads it through that node. A node that the cluster needs must

@@ -43,7 +43,7 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     // The last two are in one shard.
     let lost @ [read, deleted, needed, unread] = [0, 1, 2, 2 + world.knobs().keys as u64].map(|offset| from + offset);
     let others = || (from..COLD_VALUES).step_by(31).filter(|number| !lost.contains(number));
-    lost.into_iter().try_for_each(|number| destroy(world, number))?;
+    lost.into_iter().try_for_each(|number| destroy(world, number, nodes(world)))?;
 
     demand_named(load, read).await?;
     read_everywhere(load, others()).await?;
@@ -79,10 +79,10 @@ fn nodes(world: &World) -> Range<usize> {
     0..world.knobs().nodes
 }
 
-/// Flips a bit in each copy of a value, behind its marker.
-fn destroy(world: &World, number: u64) -> Result<(), Broken> {
+/// Flips a bit in each copy of a value on these nodes, behind its marker.
+pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = usize>) -> Result<(), Broken> {
     let marker = Load::marker(number);
-    for node in nodes(world) {
+    for node in nodes {
         let content = world.disk(node).content(VALUES).unwrap_or_default();
         let copies = content.windows(marker.len()).zip(0..).filter(|(window, _)| *window == marker.as_bytes());
         let starts: Vec<u64> = copies.map(|(_, start)| start).collect();
@@ -196,7 +196,7 @@ fn advises_deletion(problem: &Value) -> bool {
     problem["remedy"].as_str().is_some_and(|remedy| remedy.contains(DELETE_LOST))
 }
 
-fn delete_lost() -> Call {
+pub(super) fn delete_lost() -> Call {
     Call::post("/verify", json!({ "delete-lost": true }))
 }
 

@@ -5,6 +5,7 @@
 mod administrator;
 mod damage;
 mod greed;
+mod last_copy;
 mod load;
 mod loss;
 mod recovery;
@@ -63,11 +64,13 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
         LastingFault::WrongBlock {} => damage::rewrite(&load, node).await,
         LastingFault::LostValues { stalls } => loss::give_up(&load, node, stalls).await,
+        LastingFault::LastCopy { keeper } => last_copy::keep(&load, node, keeper).await,
+        LastingFault::ColdDamage {} => last_copy::scrub(&load, node).await,
     };
     // Damage needs the nodes one after the other to be killed.
     let harms_others =
         matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
-    let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. });
+    let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. } | LastingFault::LastCopy { .. });
     let is_sound = |other| other != node && !harms_others;
     let lost = world.truth().tapped.wire.lost_leaders();
     let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {

@@ -10,7 +10,7 @@ use super::{
     administrator::follow_status,
     load::{Load, VALUE_BYTES},
 };
-use crate::{check::Invariant, env::KillKind, show, world::World};
+use crate::{check::Invariant, cluster::Cluster, env::KillKind, show, world::World};
 
 /// The time for a start, an election or a flush, beyond what the bytes take.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
@@ -71,6 +71,15 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
     }
     // A leader with a full disk may refuse these.
     load.steady((0..values).map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN).await;
+    // Where most disks have space, each shard takes writes again by itself.
+    let until = world.now() + World::SETTLES_WITHIN;
+    for number in (0..world.knobs().keys as u64).filter(|_| !is_majority) {
+        while let Err(refusal) = load.insist(load.put(number, 100)).await {
+            if world.now() > until {
+                return Err(refusal);
+            }
+        }
+    }
     for number in 0..values {
         load.insist(load.delete(number)).await?;
     }

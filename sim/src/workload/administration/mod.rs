@@ -75,7 +75,9 @@ impl Workload for Administration {
         Family {
             name: "disasters",
             weight: 4,
-            knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
+            knobs: |knobs, rng| {
+                knobs.replicas = if knobs.nodes == 5 && rng.chance(0.4) { 5 } else { knobs.replicas.max(3) };
+            },
             faults: &["lose-majority", "split-at", "configure"],
             sources: &["survivor", "recover"],
         },

@@ -1,14 +1,15 @@
 //! An administrator writes awkward keys, and backs the cluster up with the product's code while the faults go on. The
 //! backup is interrupted and continued, and must have what was acknowledged before it began. Where clients make
-//! transactions it is of one moment, and counts as one read of all their keys. Increments follow in the same way, each
+//! transactions it is always of one moment, and counts as one read of all their keys. Increments follow in the same way, each
 //! after some of these keys were changed.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, pin::pin, time::Duration};
 
+use futures_util::future::{Either, select};
 use matrixkv::{
-    backup::{Backup, Moments, Pace, back_up_since},
+    backup::{Backup, Moments, Pace, Progress, back_up_since},
     client::{Client as Program, Failure},
-    env::{Disk, Env, within},
+    env::{Disk, Env, Raise, within},
     types::{KeyRange, Rng},
 };
 use serde_json::{Value, json};
@@ -39,6 +40,9 @@ const BACKUP_KEYS: usize = 4;
 /// No run sees its end, and no jump of a clock takes a tenth of it.
 const LIFETIME: Duration = Duration::from_secs(1000 * 24 * 3600);
 
+/// A backup that rests so long has lost its cut, and must begin again.
+const OUTLASTS_CUT: Duration = Duration::from_secs(12);
+
 /// A complete backup.
 pub struct BackedUp {
     /// The disk with [`BACKUP_FOLDERS`].
@@ -64,8 +68,9 @@ fn awkward_rows() -> Rows {
 pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: usize) -> Option<BackedUp> {
     let (env, mut rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, "backup"));
     let mut at = rng.duration(heal_at / 4, heal_at * 3 / (3 + increments as u32));
-    let moments = if world.knobs().has_transactions() { Moments::One } else { Moments::PerShard };
-    if moments == Moments::One {
+    let has_transactions = world.knobs().has_transactions();
+    let moments = if has_transactions || rng.chance(0.5) { Moments::One } else { Moments::PerShard };
+    if has_transactions {
         // Transactions are under way then.
         let (round, latency) = (world.knobs().get::<Transactions>().transaction_round, world.knobs().latency_max());
         at = round * at.div_duration_f64(round) as u32 + rng.duration(Duration::ZERO, latency * 8);
@@ -90,10 +95,11 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         let backup = copy(&world, &env, &mut rng, (folder, base.as_ref()), moments).await?;
         content = content.with_files(&text(env.disk(), folder));
         compare_with_model(&world, &content, folder, at);
-        if backup.is_of_one_moment() {
-            note_read(&world, &content, at);
-        } else if moments == Moments::One && !world.knobs().old_builds {
+        if moments == Moments::One && !backup.is_of_one_moment() && !world.knobs().old_builds {
             return wrong(&world, "is not of one moment".into());
+        }
+        if has_transactions && backup.is_of_one_moment() {
+            note_read(&world, &content, at);
         }
         if let Err(why) = judge(&world, &backup, &content, &keys, has_user, at) {
             return wrong(&world, why);
@@ -102,7 +108,8 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
     Some(BackedUp { disk: env.disk().clone(), content })
 }
 
-/// Makes a backup in the folder, since the base if there is one. The first try is interrupted.
+/// Makes a backup in the folder, since the base if there is one. The first try is interrupted, at any time or
+/// after its first file.
 async fn copy(
     world: &World,
     env: &SimEnv,
@@ -111,12 +118,23 @@ async fn copy(
     moments: Moments,
 ) -> Option<Backup> {
     let mut patience = Some(rng.duration(Duration::from_millis(5), Duration::from_millis(300)));
+    let is_after_file = rng.chance(0.4);
     loop {
         let began = world.now();
         let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
-        let copying = back_up_since(env, &nodes, Path::new(folder), base, BACKUP_PACE, moments, |_| {});
+        let file = Raise::new();
+        let on_progress = |progress: Progress<'_>| {
+            if let Progress::File(_) = progress {
+                file.raise();
+            }
+        };
+        let copying = back_up_since(env, &nodes, Path::new(folder), base, BACKUP_PACE, moments, on_progress);
         let copied = match patience.take() {
+            Some(_) if is_after_file => match select(pin!(copying), pin!(file.signal().raised())).await {
+                Either::Left((copied, _)) => Some(copied),
+                Either::Right(_) => None,
+            },
             Some(patience) => within(env, patience, copying).await,
             None => Some(copying.await),
         };
@@ -127,7 +145,12 @@ async fn copy(
             // The interruption may come after the last file, while the cut is ended.
             None => match Backup::open(env.disk(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
-                Err(_) => world.record().count("backups interrupted", 1),
+                Err(_) => {
+                    world.record().count("backups interrupted", 1);
+                    if is_after_file && rng.chance(0.5) {
+                        world.sleep(OUTLASTS_CUT).await;
+                    }
+                }
             },
         }
     }
@@ -144,8 +167,9 @@ fn compare_with_model(world: &World, content: &Content, folder: &str, began: Dur
     let mut read = Read::new(format!("the backup in {folder}"), began..=world.now(), KeyRange::all());
     read.invariant = Invariant::Backup;
     // A restore leaves out a key whose TTL has run out in the chain.
-    for (key, (value, _)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
-        read.found(key, value);
+    for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
+        // An older build exports no TTLs.
+        read.found_with_ttl(key, value, (!world.knobs().old_builds).then_some(ttl.is_some()));
     }
     world.record().observer.note_read(read);
 }
@@ -183,14 +207,19 @@ impl OwnKeys {
         }
     }
 
-    /// Changes two keys before the increment with this number: a deletion and a new value, or a renewed and a removed
+    /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a new
     /// TTL.
     async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
         let [timed, empty, zeros, long] =
             <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
+        let ones = vec![1; zeros.1.0.len()];
         let changes = match number {
-            1 => [(empty.0, None), (zeros.0, Some((vec![1; zeros.1.0.len()], None)))],
-            _ => [(timed.0, Some(timed.1)), (long.0, Some((long.1.0, None)))],
+            1 => vec![(empty.0, None), (zeros.0, Some((ones, None)))],
+            _ => vec![
+                (timed.0, Some(timed.1)),
+                (long.0, Some((long.1.0, None))),
+                (zeros.0, Some((ones, Some(LIFETIME)))),
+            ],
         };
         for (key, row) in changes {
             if self.written.contains_key(&key) && !self.unsure.contains(&key) {

@@ -2,21 +2,27 @@
 //! disk cost no data. The simulator asks the disks whether marks are left, and reads every row from them at the end of
 //! each run.
 
+use std::time::Duration;
+
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{
     bulk::Bulk,
     family::{Family, Workload},
+    keys::Keys,
     phases::{Phase, Phases},
 };
 use crate::{
-    check::sums::DAMAGE_MARK,
+    check::{Invariant, sums::DAMAGE_MARK},
     cluster::{Cluster, probe},
     knobs::{KeyShape, Knobs, Mix, millis, pick},
     plan::Plan,
     world::World,
 };
+
+/// In a healthy cluster a node that may remove its old files does so within this time.
+const TIME_TO_REMOVE: Duration = Duration::from_secs(20);
 
 /// The families of damage, which have no knobs of their own.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -67,6 +73,15 @@ impl Workload for Damage {
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
         probe::eventually(&world, async || has_no_mark()).await;
+        let Some(node) = world.truth().has_files_aside else { return };
+        if world.record().observer.descriptors().iter().any(|shard| shard.epoch.losses() > 0) {
+            world.sleep(TIME_TO_REMOVE).await;
+            if world.disk(node).content("damaged-1.store.redb").is_none() {
+                let why =
+                    format!("node{node} removes the files that it has set aside, although a recovery lost writes");
+                world.record().violation(Invariant::Durable, world.now(), why);
+            }
+        }
     }
 }
 
@@ -83,7 +98,8 @@ fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
     if knobs.shard_capacity <= 1024 {
         knobs.shard_capacity = 8192;
     }
-    knobs.keys = knobs.keys.max(16);
+    knobs.keys = knobs.keys.max(pick(rng, &[16, 60]));
+    knobs.set(Keys { cold_every: 2, ..knobs.get() });
 }
 
 /// The tree has more pages than a start reads, so that a running node meets an error too.

@@ -50,6 +50,9 @@ pub struct Keys {
     /// Whether each repeats its last write that had an id, and scans across a boundary, after a split, a merge, a
     /// snapshot or a restart.
     pub repeats_writes: bool,
+    /// One register in so many is written at the start, and hardly ever asked for; 0 is none. So no later write hides
+    /// its loss, and no read repairs its damage.
+    pub cold_every: usize,
 }
 
 impl Workload for Keys {
@@ -60,6 +63,13 @@ impl Workload for Keys {
             knobs: contend,
             faults: &["cut-leader", "kill-leader", "old-messages", "held-messages", "at-vote", "at-transfer", "pause"],
             sources: &["raft/group/", "raft/log", "raft/pending", "router/"],
+        },
+        Family {
+            name: "deleted ranges",
+            weight: 2,
+            knobs: sweep_slowly,
+            faults: &["split-at", "merge-at", "add-replica", "kill-leader", "cut-leader", "slow-disk", "rush", "reset"],
+            sources: &["shard/deletion", "requests/ranges", "router/ranges"],
         },
         Family {
             name: "detours",
@@ -107,6 +117,7 @@ impl Workload for Keys {
             deletes_ranges: rng.chance(0.6),
             repeats_writes: rng.chance(0.2),
             bursts: false,
+            cold_every: pick(rng, &[0, 0, 3, 8]),
         }
     }
 
@@ -155,6 +166,13 @@ fn contend(knobs: &mut Knobs, rng: &mut Rng) {
     if knobs.has_redis() {
         knobs.workloads.insert(Clients::Counter);
     }
+}
+
+/// A sweep takes a command for each row, so requests and changes of shards meet a range that is not swept.
+fn sweep_slowly(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.thresholds.extend([("first-sweep-rows".into(), 0), ("sweep-rows".into(), 1)]);
+    (knobs.mix, knobs.think_max) = (Mix::Both, millis(pick(rng, &[20, 40])) * knobs.clients as u32);
+    knobs.set(Keys { deletes_ranges: true, bursts: true, cold_every: 0, ..knobs.get() });
 }
 
 fn lengthen(knobs: &mut Knobs, rng: &mut Rng) {

@@ -24,8 +24,14 @@ use crate::{
 
 /// Where the requests of a client come from.
 enum Source {
-    /// A random generator, and how often the client has asked before.
-    Random(Rng, u64),
+    /// Random requests.
+    Random {
+        rng: Rng,
+        /// How often the client has asked before.
+        asked: u64,
+        /// The cold keys that it has yet to write. The last one is next, or under way.
+        cold: Vec<usize>,
+    },
     /// A list.
     Script(VecDeque<Step>),
 }
@@ -38,7 +44,12 @@ struct Echo {
     /// The splits, steps of merges, snapshots and openings of replicas until it last did so, and that time.
     changes: u64,
     at: Duration,
+    /// Its first acknowledged writes in sessions.
+    in_sessions: Vec<Ask>,
 }
+
+/// The writes that a client repeats when it ends.
+const LAST_ECHOES: usize = 12;
 
 /// The least time between two repetitions of one client.
 const ECHO_PERIOD: Duration = Duration::from_secs(2);
@@ -50,7 +61,7 @@ const READ_EVERYWHERE: usize = 32;
 pub fn clients<G: Cluster>(cluster: &G, plan: &Plan, own: Keys) -> Vec<Job> {
     let until = plan.end_at;
     let job = |number| -> Job {
-        let source = Source::of(plan, cluster.knobs(), number);
+        let source = Source::of(plan, cluster.knobs(), own, number);
         let mut client = Client::new(cluster.clone(), number);
         client.clocks = fast_clocks(plan);
         (number, Box::pin(client.work(own, source, until)))
@@ -99,9 +110,13 @@ pub async fn serve_all<G: Cluster>(
 }
 
 impl Source {
-    fn of(plan: &Plan, knobs: &Knobs, client: usize) -> Self {
+    fn of(plan: &Plan, knobs: &Knobs, own: Keys, client: usize) -> Self {
         match &plan.scripts {
-            None => Source::Random(seeded_rng(knobs.seed, &format!("client {client}")), 0),
+            None => {
+                let mut cold = Vec::from_iter((0..knobs.keys).filter(|key| own.is_cold(*key, knobs)));
+                cold = cold.into_iter().skip(client).step_by(knobs.clients).collect();
+                Source::Random { rng: seeded_rng(knobs.seed, &format!("client {client}")), asked: 0, cold }
+            }
             Some(scripts) => {
                 let own = scripts.iter().filter(|script| script.client == client);
                 Source::Script(own.flat_map(|script| script.asks.iter().copied()).collect())
@@ -113,18 +128,39 @@ impl Source {
     fn next(&mut self, knobs: &Knobs, own: Keys, client: usize, last_was_done: bool) -> Option<Step> {
         match self {
             Source::Script(steps) => steps.pop_front(),
-            Source::Random(rng, asked) => {
+            Source::Random { rng, asked, cold } => {
                 let (last_was_done, only_reads) =
                     ((*asked > 0).then_some(last_was_done), only_reads(knobs.mix, client, *asked));
                 *asked += 1;
-                let mut steps = std::iter::repeat_with(|| draw(knobs, own, rng, last_was_done));
+                cold.pop_if(|_| last_was_done == Some(true));
+                if let Some(&key) = cold.last() {
+                    let step = draw(knobs, own, rng, last_was_done);
+                    return Some(Step { think: Duration::ZERO, act: Act::Set(knobs.value_bytes_max), key, ..step });
+                }
                 // A swap reads too.
                 let fits =
                     |act: Act| only_reads.is_none_or(|reads| act.is_read() == reads && !matches!(act, Act::Swap(_)));
-                let step = steps.find(|step| fits(step.act))?;
+                let step = loop {
+                    let step = draw(knobs, own, rng, last_was_done);
+                    if fits(step.act) && (!own.meets_cold(&step, knobs) || rng.chance(COLD_IS_MET)) {
+                        break step;
+                    }
+                };
                 Some(if knobs.mix == Mix::Divided { Step { node: client % knobs.nodes, ..step } } else { step })
             }
         }
+    }
+}
+
+impl Keys {
+    /// The last key is cold, and the first one never is.
+    fn is_cold(self, key: usize, knobs: &Knobs) -> bool {
+        key > 0 && (knobs.keys - 1 - key).checked_rem(self.cold_every) == Some(0)
+    }
+
+    fn meets_cold(self, step: &Step, knobs: &Knobs) -> bool {
+        let count = if let Act::Scan(count) | Act::DeleteRange(count) = step.act { count } else { 1 };
+        (step.key..knobs.keys).take(count).any(|key| self.is_cold(key, knobs))
     }
 }
 
@@ -144,6 +180,9 @@ const FIRST_WRITES: u64 = 10;
 /// One scan in this many reads. One empty value in this many writes, one with a lifetime, one in several copies, and
 /// one large one where there are large ones.
 const SELDOM: u64 = 16;
+
+/// The share of the requests for a cold key that are sent.
+const COLD_IS_MET: f64 = 0.02;
 
 /// Bytes of the longest text that is appended.
 const APPENDED_BYTES_MAX: usize = 200;
@@ -199,7 +238,7 @@ impl<G: Cluster> Client<G> {
                 self.cluster.think(step.think).await;
             }
             if self.cluster.now() >= until {
-                return;
+                return self.echo_sessions(echo.in_sessions, step.node).await;
             }
             if own.repeats_writes {
                 self.echo(&mut echo, step.node).await;
@@ -229,6 +268,10 @@ impl<G: Cluster> Client<G> {
                     let ask = self.ask(Function::Set, &step, Some(value));
                     let (answered, sent) = once::set(&mut self, step.node, Ask { id, ..ask }).await;
                     echo.write = sent.filter(|_| matches!(answered, Observed::Done(_)));
+                    let is_in_session =
+                        |write: &Ask| write.id.as_deref().map(once::header_of) == Some("client-session");
+                    echo.in_sessions.extend(echo.write.clone().filter(is_in_session));
+                    echo.in_sessions.truncate(LAST_ECHOES);
                     answered
                 }
                 Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
@@ -279,6 +322,18 @@ impl<G: Cluster> Client<G> {
         let Some(shard) = (changes as usize).checked_rem(shards.len()).map(|place| &shards[place]) else { return };
         let before = (0..knobs.keys).rfind(|key| knobs.key(*key).as_bytes() < &shard.range.start[..]);
         scan::read_some(self, node, before.unwrap_or(0), 2).await;
+    }
+
+    /// The model shows a write that is applied again, whenever in the run its session was lost.
+    async fn echo_sessions(&mut self, writes: Vec<Ask>, node: usize) {
+        for write in writes {
+            // A recovery may have lost it, and a node that does not answer would prolong the run.
+            if self.cluster.record().observer.recovered() > 0
+                || self.exchange(node, &write).await.0 == Observed::Unknown
+            {
+                return;
+            }
+        }
     }
 
     /// Asks until it is done, or it is `until`.

@@ -68,8 +68,7 @@ impl Workload for Tools {
 async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
     let mut client = Client::new(world.clone(), world.knobs().clients + READERS);
     let mut rng = seeded_rng(world.knobs().seed, "loads");
-    // These plans allow no further fault.
-    let may_pause = plan.quiet(world.knobs()).is_none() && plan.liveness.is_none() && !plan.is_trial(world.knobs());
+    let may_pause = plan.allows_more_faults(world.knobs());
     loop {
         world.sleep(rng.duration(PAUSE_MAX / 5, PAUSE_MAX)).await;
         if world.now() >= plan.heal_at {
@@ -81,19 +80,13 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
         let delay = rng.duration(Duration::ZERO, (world.knobs().latency_max() + world.knobs().sync_max()) * 12);
         let pausing = async {
             world.sleep(delay).await;
-            if may_pause && world.now() < plan.heal_at { pause(&world, nodes[0]) } else { None }
+            if may_pause && world.now() < plan.heal_at { world.pause_under(nodes[0], "a load") } else { None }
         };
         let (_, paused) = join(load_once(&mut client, &nodes, &mut rng), pausing).await;
         let body = serde_json::json!({ "prefix": PREFIX });
         range::write_all(&mut client, pick(&mut rng, &nodes[1..]), "/delete-range", body, &[]).await;
         paused.into_iter().for_each(|incarnation| world.resume(nodes[0], incarnation));
     }
-}
-
-fn pause(world: &World, node: usize) -> Option<u64> {
-    let incarnation = world.pause(node)?;
-    world.record().fault("pause", world.now(), Duration::ZERO, &format!("node{node} stands still under a load"));
-    Some(incarnation)
 }
 
 /// Loads new values through `nodes`, and gives the model each write.

@@ -4,6 +4,7 @@
 
 mod draw;
 mod http;
+mod pairs;
 mod program;
 mod redis;
 mod rounds;
@@ -14,7 +15,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::family::{Family, Workload};
+use super::{
+    family::{Family, Workload},
+    phases::Phases,
+};
 use crate::{
     client::{
         Client,
@@ -24,6 +28,7 @@ use crate::{
     knobs::{Clients, Knobs, millis, pick},
     plan::Plan,
     span,
+    world::World,
 };
 
 /// The knobs of the clients `transactions`.
@@ -33,11 +38,13 @@ pub struct Transactions {
     /// The time between two rounds of the clients `transactions`.
     #[serde(with = "span")]
     pub transaction_round: Duration,
+    /// Whether further clients write pairs of keys through one node at once, which stands still in the midst of some.
+    pub writes_pairs: bool,
 }
 
 impl Default for Transactions {
     fn default() -> Self {
-        Transactions { transaction_round: millis(1500) }
+        Transactions { transaction_round: millis(1500), writes_pairs: false }
     }
 }
 
@@ -45,7 +52,7 @@ impl Transactions {
     /// Adds these clients to a run.
     pub fn add_to(knobs: &mut Knobs, transaction_round: Duration) {
         knobs.workloads.insert(Clients::Transactions);
-        knobs.set(Transactions { transaction_round });
+        knobs.set(Transactions { transaction_round, ..knobs.get() });
     }
 }
 
@@ -53,7 +60,15 @@ impl Workload for Transactions {
     const FAMILIES: &[Family] = &[Family {
         name: "transactions",
         weight: 7,
-        knobs: |knobs, rng| Transactions::add_to(knobs, millis(pick(rng, &[500, 1000]))),
+        knobs: |knobs, rng| {
+            Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
+            // In tiny shards each of their keys would get one of its own.
+            if !knobs.old_builds && knobs.shard_capacity > 64 && rng.chance(0.6) {
+                knobs.set(Transactions { writes_pairs: true, ..knobs.get() });
+                // A coordinator that was aborted begins again only before its deadline.
+                knobs.request_deadline = millis(5000);
+            }
+        },
         faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
         sources: &["txn", "requests/holds", "requests/cuts", "coordinator/cut", "redis/transaction", "redis/together"],
     }];
@@ -74,5 +89,11 @@ impl Workload for Transactions {
 
     async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
         if reader.cluster.knobs().has_transactions() { rounds::read_all(reader, until).await } else { Ok(()) }
+    }
+
+    async fn simulate(self, world: World, plan: Plan, _: Phases) {
+        if self.writes_pairs {
+            world.watcher().spawn(pairs::write_all(world.clone(), plan)).await.expect("clients do not die");
+        }
     }
 }

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     check::{
         Invariant,
+        reads::Read,
         watch::{Change, Heard, Watched, Wrong},
     },
     client::BACK_OFF,
@@ -216,6 +217,7 @@ impl Watcher {
             (heard_at, messages_left) = (world.now(), messages_left.saturating_sub(1));
             watch.advance(&message)?;
             self.hear(watch, message.event.clone())?;
+            self.compare_with_model(watch, &message.event);
             let may_be_slow = has_stalled || self.may_overflow(watch);
             match message.event {
                 Event::Error { code: Code::Slow, .. } if may_be_slow => return Ok(None),
@@ -228,6 +230,19 @@ impl Watcher {
             }
         }
         Ok(None)
+    }
+
+    /// Some events count as a read: the key has had that value, with or without a TTL.
+    fn compare_with_model(&mut self, watch: &Watch, event: &Event) {
+        if let Event::Put { key, value, ttl_ms, .. } = event
+            && self.rng.chance(0.2)
+        {
+            let what = format!("an event of {}", watch.subject);
+            let mut read = Read::new(what, Duration::ZERO..=self.world.now(), KeyRange::of_key(key));
+            read.invariant = Invariant::Watch;
+            read.found_with_ttl(key, value, Some(ttl_ms.is_some()));
+            self.world.record().observer.note_read(read);
+        }
     }
 
     fn must_stay(&self) -> bool {

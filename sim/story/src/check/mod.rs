@@ -421,6 +421,15 @@ impl Observer {
         self.lock().requests.writes.push(write);
     }
 
+    /// A client has tried to delete a range with these keys.
+    pub fn note_deletion(&self, keys: &[String], asked: Duration, ended: Duration, outcome: crate::history::Outcome) {
+        use crate::history::Outcome::{Done, Failed};
+        let during = (outcome != Failed).then_some(asked..=if outcome == Done { ended } else { Duration::MAX });
+        let requests = &mut self.lock().requests;
+        keys.iter().for_each(|key| requests.deletions.entry(key.clone().into()).or_default().push(during.clone()));
+        requests.deleted_until = ended;
+    }
+
     /// Compares those reads and writes with the sequential model, except for the keys of `unknown`.
     pub fn judge_requests(&self, unknown: &KeyRange) {
         let mut inner = self.lock();

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Invariant, Violation,
-    changes::{Applied, Changes, Content},
+    changes::{Applied, Change, Changes, Content},
 };
 use crate::{history::Outcome, show};
 
@@ -30,8 +30,8 @@ pub struct Read {
     pub range: KeyRange,
     /// Whether all these keys are read at the same moment. They are in one shard then.
     pub is_one_moment: bool,
-    /// The hashes of the values that it has found.
-    rows: BTreeMap<Bytes, u64>,
+    /// The hashes of the values that it has found, and whether each has a TTL, if the answer shows that.
+    rows: BTreeMap<Bytes, (u64, Option<bool>)>,
 }
 
 impl Read {
@@ -49,7 +49,12 @@ impl Read {
 
     /// It has found this row.
     pub fn found(&mut self, key: &[u8], value: &[u8]) {
-        self.rows.insert(Bytes::copy_from_slice(key), xxh3_64(value));
+        self.found_with_ttl(key, value, None);
+    }
+
+    /// The same, where the answer may show whether the row has a TTL.
+    pub fn found_with_ttl(&mut self, key: &[u8], value: &[u8], has_ttl: Option<bool>) {
+        self.rows.insert(Bytes::copy_from_slice(key), (xxh3_64(value), has_ttl));
     }
 }
 
@@ -74,6 +79,10 @@ impl Write {
 pub(super) struct Requests {
     pub reads: Vec<Read>,
     pub writes: Vec<Write>,
+    /// For each key of such a request, the times in which a deletion of a range may take effect. A refusal has `None`.
+    pub deletions: BTreeMap<Bytes, Vec<Option<RangeInclusive<Duration>>>>,
+    /// The time at which the last of these ended.
+    pub deleted_until: Duration,
 }
 
 type Spans = Vec<RangeInclusive<Duration>>;
@@ -98,6 +107,9 @@ impl Requests {
             }
         }
         wrong.extend(self.writes.iter().filter_map(|write| model.judge_write(write)));
+        for (key, asked) in &self.deletions {
+            wrong.extend(model.judge_deletions(key, asked.iter().flatten().collect(), self.deleted_until));
+        }
         wrong.sort_by_key(|violation| violation.at);
         wrong
     }
@@ -116,9 +128,11 @@ impl Model<'_> {
         let missing = self.changes.keys(&read.range).filter(|key| !read.rows.contains_key(*key));
         for key in read.rows.keys().chain(missing) {
             let (found, Some(changes)) = (read.rows.get(key).copied(), self.of_key(key)) else { continue };
-            let spans = spans(changes, found);
+            let (found, has_ttl) = (found.map(|(hash, _)| hash), found.and_then(|(_, has_ttl)| has_ttl));
+            let spans = spans(changes, found, has_ttl);
             if overlap(&spans, std::slice::from_ref(&read.during)).is_empty() {
-                return Err(explain(key, changes, found, *read.during.start()));
+                let ttl = has_ttl.map_or("", |has_ttl| if has_ttl { "; it shows a TTL" } else { "; it shows no TTL" });
+                return Err(explain(key, changes, found, *read.during.start()) + ttl);
             }
             if read.is_one_moment {
                 moments = overlap(&spans, &moments);
@@ -128,6 +142,21 @@ impl Model<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Each deletion of a range with `key` up to `until` needs one of the `open` requests for itself.
+    fn judge_deletions(
+        &mut self,
+        key: &Bytes,
+        mut open: Vec<&RangeInclusive<Duration>>,
+        until: Duration,
+    ) -> Option<Violation> {
+        open.sort_by_key(|during| *during.end());
+        let mut deletions = self.of_key(key)?.iter().filter(|one| one.change == Change::DeleteRange && one.at <= until);
+        let mut take = |at| open.iter().position(|during| during.contains(&at)).map(|place| open.remove(place));
+        let at = deletions.find(|one| take(one.at).is_none())?.at;
+        let why = format!("a deletion of a range with key {} is applied twice, or after its refusal", show::bytes(key));
+        Some(Violation::new(Invariant::Linearizable, at, why))
     }
 
     fn judge_write(&mut self, Write { key, hash, outcome, ended }: &Write) -> Option<Violation> {
@@ -147,12 +176,13 @@ impl Model<'_> {
 }
 
 /// The times at which a read may find the value with this hash, or none.
-fn spans(changes: &[Applied], found: Option<u64>) -> Spans {
+fn spans(changes: &[Applied], found: Option<u64>, has_ttl: Option<bool>) -> Spans {
     let states = [(Duration::ZERO, Content::default())].into_iter();
     let states = states.chain(changes.iter().map(|applied| (applied.at, applied.content)));
     let ends = changes.iter().map(|next| next.at).chain([Duration::MAX]);
     // A read hides a value whose TTL is over before a change removes it. The history shows whether that is too early.
-    let fits = |content: &Content| content.hash == found || found.is_none() && content.has_ttl;
+    let is_hidden = |content: &Content| found.is_none() && content.has_ttl;
+    let fits = |content: &Content| content.hash == found && has_ttl != Some(!content.has_ttl) || is_hidden(content);
     let span = |((at, content), end): ((Duration, Content), Duration)| {
         if content.is_of_transaction { Duration::ZERO..=end } else { at..=end }
     };
@@ -213,7 +243,7 @@ mod tests {
     fn read(from: u64, until: u64, is_one_moment: bool, rows: &[(&str, &str)]) -> Option<String> {
         let mut read = Read { is_one_moment, ..Read::new("a scan".into(), secs(from)..=secs(until), KeyRange::all()) };
         rows.iter().for_each(|(key, value)| read.found(key.as_bytes(), value.as_bytes()));
-        judge(Requests { reads: vec![read], writes: Vec::new() })
+        judge(Requests { reads: vec![read], ..Requests::default() })
     }
 
     #[test]
@@ -227,6 +257,17 @@ mod tests {
     }
 
     #[test]
+    fn a_read_shows_no_ttl_that_was_not_written() {
+        let read = |has_ttl| {
+            let mut read = Read::new("an event".into(), secs(11)..=secs(12), KeyRange::of_key(b"a"));
+            read.found_with_ttl(b"a", b"1", Some(has_ttl));
+            judge(Requests { reads: vec![read], ..Requests::default() })
+        };
+        assert_eq!(read(false), None);
+        assert!(read(true).unwrap().contains("it shows a TTL"));
+    }
+
+    #[test]
     fn the_keys_of_an_export_are_of_one_moment() {
         assert_eq!(read(11, 35, false, &[("a", "2")]), None);
         assert!(read(11, 35, true, &[("a", "2")]).unwrap().contains("of another moment"));
@@ -236,7 +277,7 @@ mod tests {
     fn a_write_is_applied_as_often_as_its_outcome_allows() {
         let write = |key: &str, value: &str, outcome| {
             let writes = vec![Write::new(key.as_bytes(), value.as_bytes(), outcome, secs(60))];
-            judge(Requests { reads: Vec::new(), writes }).unwrap_or_default()
+            judge(Requests { writes, ..Requests::default() }).unwrap_or_default()
         };
         assert_eq!([write("a", "2", Outcome::Done), write("a", "3", Outcome::Unknown)], ["", ""]);
         assert!(write("a", "3", Outcome::Done).contains("never applied"));

@@ -1,0 +1,126 @@
+//! Damage that leaves nothing to spare, or that no request and no verification meets.
+
+use std::path::Path;
+
+use madsim::time::sleep;
+use matrixkv::{
+    engine::{Batch, Engine, EngineError, Table},
+    types::ShardId,
+};
+use serde_json::json;
+
+use super::{
+    Broken,
+    damage::{COLD_VALUES, read_everywhere, spoil_page},
+    load::Load,
+    loss::{delete_lost, destroy},
+    recovery::{GRACE, write},
+};
+use crate::{
+    check::{
+        Invariant,
+        sums::{STORE, VALUES},
+    },
+    cluster::{Cluster, call::Call, probe, verification},
+    env::KillKind,
+    fault::store_of,
+    knobs::{Keeper, seeded_rng},
+    world::World,
+};
+
+/// A value is damaged on all nodes but the one after `first`, and that one is harmed. The value must come back.
+pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Broken> {
+    let (world, keeper) = (&load.world, (first + 1) % load.world.knobs().nodes);
+    write(load, 0..COLD_VALUES).await?;
+    let number = seeded_rng(world.knobs().seed, "last copy").below(COLD_VALUES / 4);
+    let store = store_of(world, keeper).await.ok_or((Invariant::Converged, format!("node{keeper} has no store")))?;
+    destroy(world, number, (0..world.knobs().nodes).filter(|node| *node != keeper))?;
+    match harm {
+        Keeper::Away => {
+            world.kill(keeper, KillKind::Process).await;
+            for _ in 0..8 {
+                load.get(number).to(world, first).await;
+                delete_lost().to(world, first).await;
+                sleep(GRACE / 4).await;
+            }
+            world.restart(keeper);
+        }
+        Keeper::Removed => {
+            let shard = shard_of(load, number);
+            world.record().observer.may_shrink(shard);
+            let order = json!({ "command": "remove-replica", "shard": shard.0, "store": store });
+            load.insist(Call::post("/operators", order)).await?;
+            sleep(GRACE).await;
+        }
+        Keeper::Refilled => {
+            spoil_page(load, keeper, number).await;
+            world.restart(keeper);
+        }
+    }
+    demand_whole(world).await?;
+    read_everywhere(load, [number].into_iter()).await
+}
+
+/// Values in each shard are damaged on `node`, twice, and then a row is missing. Only the slow scrub can notice.
+pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
+    let world = &load.world;
+    write(load, 0..COLD_VALUES).await?;
+    // The second round needs a later pass.
+    for _ in 0..2 {
+        let place = |number| world.disk(node).find(VALUES, Load::marker(number).as_bytes());
+        (0..world.knobs().keys as u64).filter_map(place).for_each(|place| world.rot(node, place));
+        let unrepaired = |(node, key)| Err(format!("no scrub repairs {key} on node{node}"));
+        if !probe::eventually(world, async || verification::damaged_value(world).map_or(Ok(()), unrepaired)).await {
+            return Ok(());
+        }
+    }
+    lose_row(load, node, None).await
+}
+
+/// A row of `node` vanishes without a wrong checksum. Its replica must be rebuilt, at the latest after `trigger`.
+pub(super) async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Broken> {
+    let world = &load.world;
+    let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
+    world.kill(node, KillKind::Process).await;
+    assert!(world.record().observer.damage(node, shard_of(load, number)), "no other replica is damaged");
+    delete_at_rest(world, node, load.key(number)).expect("the disk was sound");
+    world.restart(node);
+    let is_rebuilt = probe::eventually(world, async || {
+        if !world.record().observer.is_damaged() {
+            return probe::is_fully_replicated(world).await;
+        }
+        if let Some(trigger) = &trigger {
+            trigger.to(world, node).await;
+            sleep(GRACE / 2).await;
+        }
+        Err(format!("a replica on node{node} lacks a row, and is not rebuilt"))
+    });
+    if is_rebuilt.await { read_everywhere(load, [number].into_iter()).await } else { Ok(()) }
+}
+
+fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineError> {
+    let disk = world.disk(node);
+    disk.revive();
+    let engine = Engine::open(&disk.mount(), Path::new(STORE))?;
+    let mut batch = Batch::new(engine.view());
+    batch.delete(Table::Data, key.into_bytes());
+    engine.commit(batch)?;
+    drop(engine);
+    disk.fence();
+    Ok(())
+}
+
+fn shard_of(load: &Load, number: u64) -> ShardId {
+    let (key, observer) = (load.key(number), &load.world.record().observer);
+    let mut shards = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id));
+    shards
+        .find(|shard| shard.id != ShardId::METADATA && shard.range.contains(key.as_bytes()))
+        .expect("shards cover all keys")
+        .id
+}
+
+async fn demand_whole(world: &World) -> Result<(), Broken> {
+    let broken = |why| (Invariant::Recovery, why);
+    verification::wait_until_sound(world, World::SETTLES_WITHIN).await.map_err(broken)?;
+    probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop).map_err(broken)
+}

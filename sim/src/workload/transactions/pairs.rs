@@ -1,0 +1,81 @@
+//! Transactions that do not conflict: each client gives the same value to two keys of its own, in two shards. Several
+//! go through one node at once, so they share its commands. And that node stands still between the locks of one and
+//! its decision, until others have aborted it and its first key lies in another shard.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use madsim::time::timeout;
+use serde_json::{Value, json};
+
+use crate::{
+    check::{Invariant, reads::Write},
+    client::{Client, Observed, once},
+    cluster::Cluster,
+    fault::{merge, split},
+    knobs::{READERS, seeded_rng},
+    plan::Plan,
+    world::World,
+};
+
+/// The keys of a pair begin so. The first boundary of the transactions lies between them.
+const PREFIXES: [&str; 2] = ["txm/", "txo/"];
+
+const CLIENTS: usize = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// A lock whose coordinator is silent is aborted within this time.
+const ABORTED_WITHIN: Duration = Duration::from_millis(1800);
+
+/// Writes until the end of `plan`. To be run on the watcher's machine.
+pub async fn write_all(world: World, plan: Plan) {
+    let (knobs, client) = (world.knobs(), Client::new(world.clone(), world.knobs().clients + READERS));
+    let (mut clients, mut rng) =
+        (Vec::from_iter((0..CLIENTS).map(|nth| client.twin(nth))), seeded_rng(knobs.seed, "pairs"));
+    loop {
+        world.think(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+        if world.now() >= plan.end_at {
+            return;
+        }
+        let (node, number, reads) = (rng.below(knobs.nodes as u64) as usize, rng.below(64), rng.chance(0.5));
+        let delay = rng.duration(Duration::ZERO, knobs.latency_max() * 4 + knobs.sync_max() * 2);
+        let stalls =
+            plan.allows_more_faults(knobs) && world.now() + ABORTED_WITHIN * 2 < plan.heal_at && rng.chance(0.4);
+        let stall = async {
+            world.sleep(delay).await;
+            let Some(incarnation) = stalls.then(|| world.pause_under(node, "a transaction")).flatten() else { return };
+            world.sleep(ABORTED_WITHIN).await;
+            let change = async {
+                match number % 3 {
+                    0 => split(&world, number, PREFIXES[0]).await,
+                    1 => merge(&world, number, PREFIXES[0]).await,
+                    _ => false,
+                }
+            };
+            // The command may go through the node that stands still.
+            let _ = timeout(ABORTED_WITHIN / 2, change).await;
+            world.resume(node, incarnation);
+        };
+        let writes = clients.iter_mut().enumerate().map(|(pair, client)| write(client, node, pair, reads));
+        join(join_all(writes), stall).await;
+    }
+}
+
+/// Gives the model both writes. If the transaction `reads` its keys first, they must be equal.
+async fn write(client: &mut Client<World>, node: usize, pair: usize, reads: bool) {
+    let (keys, value) = (PREFIXES.map(|prefix| format!("{prefix}{pair}")), client.new_value(0));
+    let gets = keys.iter().filter(|_| reads).map(|key| json!({ "op": "get", "key": key }));
+    let steps: Vec<_> = gets.chain(keys.iter().map(|key| json!({ "op": "set", "key": key, "value": value }))).collect();
+    let id = once::session_number(client).map(|number| format!("pair{pair} {number}"));
+    let header = id.as_deref().map(|id| (once::header_of(id), id));
+    let answer = client.send(node, "POST", "/txn", header, json!({ "then": steps }).to_string().as_bytes()).await;
+    let (world, outcome) = (&client.cluster, Observed::of_http(answer.as_ref()).0.outcome());
+    for key in &keys {
+        world.record().observer.note_write(Write::new(key.as_bytes(), value.as_bytes(), outcome, world.now()));
+    }
+    let body = answer.and_then(Result::ok).and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
+    if let Some(body) = body.filter(|body| reads && body["results"][0]["value"] != body["results"][1]["value"]) {
+        let why = format!("{keys:?} are only written together, and a transaction reads {body}");
+        world.record().violation(Invariant::Transactions, world.now(), why);
+    }
+}
