@@ -19,6 +19,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 BUDGET_SECONDS = 7 * 60
 BLIND_BUGS = 12
+# A hunt begins here. The seeds that it runs must pass without a bug.
+FIRST_SEED = 33000
 REVERSALS = [
     "restore-without-session",
     "remove-needed-voter",
@@ -26,6 +28,7 @@ REVERSALS = [
     "refill-ends-drain",
     "witness-serves-reads",
     "talk-to-copies",
+    "remove-files-after-recovery",
     "read-error-is-damage",
     "keep-damage-mark",
     "verify-passes-damage",
@@ -50,9 +53,9 @@ def run_seed(command: list[str], variables: dict[str, str]) -> tuple[str | None,
 
 
 def hunt(name: str, simulator: str, flags: list[str], variables: dict[str, str]) -> tuple[bool, str]:
-    """Runs seeds from 0 on until one fails with the bug alone, or the budget is spent."""
+    """Runs seeds until one fails with the bug alone, or the budget is spent."""
     spent = 0.0
-    for seed in itertools.count():
+    for seed in itertools.count(FIRST_SEED):
         sound = [simulator, "run", "--seed", str(seed)]
         violation, seconds = run_seed(sound + flags, variables)
         spent += seconds
@@ -63,7 +66,7 @@ def hunt(name: str, simulator: str, flags: list[str], variables: dict[str, str])
             if run_seed(sound, {})[0] is not None:
                 sys.exit(f"seed {seed} fails without a bug")
             break
-    row = f"| {name} | {seed + 1} | {spent:.0f} | {violation or 'not found'} |"
+    row = f"| {name} | {seed - FIRST_SEED + 1} | {spent:.0f} | {violation or 'not found'} |"
     print(row, file=sys.stderr, flush=True)
     return violation is not None, row
 
