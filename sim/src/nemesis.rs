@@ -96,12 +96,32 @@ impl Nemesis for Tasks {
 
 async fn inject(site: Site<World>, timed: Timed) {
     site.cluster.sleep_until(timed.at).await;
+    let count = site.cluster.record().counters().faults(site.name);
+    let mut unfinished = Unfinished { site: &site, count_before: Some(count) };
     let is_skipped = match timed.aimed(&site.cluster).await {
         Some(fault) => fault.simulate(&site).await == Injected::Skipped,
         None => true,
     };
+    unfinished.count_before = None;
     if is_skipped {
         site.cluster.record().skip(site.name);
+    }
+}
+
+/// Counts a fault as skipped if the healing ends it while it waits for its moment. Otherwise a plan that has tested
+/// nothing would not say so.
+struct Unfinished<'a> {
+    site: &'a Site<World>,
+    /// The faults of its kind that had struck when it began; `None` when it has ended by itself.
+    count_before: Option<u64>,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        let (record, name) = (self.site.cluster.record(), self.site.name);
+        if self.count_before.is_some_and(|before| before == record.counters().faults(name)) {
+            record.skip(name);
+        }
     }
 }
 

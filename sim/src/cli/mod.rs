@@ -124,7 +124,7 @@ struct Run {
 
 #[derive(Args)]
 struct Compare {
-    /// One seed
+    /// One seed. The next one runs too, since two seeds must differ
     #[arg(long, conflicts_with = "seeds", required_unless_present = "seeds")]
     seed: Option<u64>,
     /// Several, as A..B

@@ -96,7 +96,11 @@ impl FaultType for AtProbe {
             return Err("hit: the first one is 1".into());
         }
         let is_declared = probe::declared().iter().any(|probe| probe.situation == self.probe);
-        if is_declared { Ok(()) } else { Err(format!("there is no probe {:?}", self.probe)) }
+        if is_declared {
+            Ok(())
+        } else {
+            Err(format!("there is no probe {:?}; `sweep --seeds 0..1` lists all", self.probe))
+        }
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {

@@ -87,14 +87,14 @@ pub enum LastingFault {
     },
     /// Bits flip in a value on all nodes but one.
     LastCopy {
-        /// What happens to that one.
+        /// The harm to that one.
         keeper: Keeper,
     },
     /// Values of a node are damaged, and a row is missing, and no client or administrator asks.
     ColdDamage {},
 }
 
-/// What happens to the node with the last sound copy of a value.
+/// The harm to the node with the last sound copy of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeper {
@@ -142,6 +142,12 @@ impl LastingFault {
             8 => LastingFault::ColdDamage {},
             _ => LastingFault::LastCopy { keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled]) },
         }
+    }
+
+    /// Whether bits flip, or rows vanish.
+    pub(crate) fn is_damage(self) -> bool {
+        use LastingFault::{ColdDamage, DamagedFiles, DamagedValues, LastCopy, LostValues};
+        matches!(self, DamagedValues { .. } | DamagedFiles { .. } | LostValues { .. } | LastCopy { .. } | ColdDamage {})
     }
 
     /// Whether it makes sense in a run with these knobs.

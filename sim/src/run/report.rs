@@ -197,6 +197,8 @@ impl Report {
         writeln!(f, "  faults   {}", counted(&|name| counters.faults(name)))?;
         if let Some(fault) = knobs.lasting_fault.filter(|_| counters.faults("lasting") > 0) {
             writeln!(f, "  lasting  {fault}")?;
+        } else if counters.skips("lasting") > 0 {
+            writeln!(f, "  lasting  skipped, since the faults before have taken a replica or a member away")?;
         }
         writeln!(f, "  skipped  {}", counted(&|name| counters.skips(name) + late(name) as u64))?;
         writeln!(f, "--verbose adds the knobs, the plan and all counters")?;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{
     Broken,
-    damage::{COLD_VALUES, read_everywhere, spoil_page},
+    damage::{COLD_VALUES, read_everywhere, refill, spoil_page},
     load::Load,
     loss::{delete_lost, destroy},
     recovery::{GRACE, write},
@@ -77,8 +77,14 @@ pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
     lose_row(load, node, None).await
 }
 
+/// Nodes are [refilled](refill). Then a replica must be rebuilt beside a store that is gone, and none to spare.
+pub(super) async fn refill_and_rebuild(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+    refill(load, first, count).await?;
+    lose_row(load, first, Some(Call::post("/verify", json!({})))).await
+}
+
 /// A row of `node` vanishes without a wrong checksum. Its replica must be rebuilt, at the latest after `trigger`.
-pub(super) async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Broken> {
+async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Broken> {
     let world = &load.world;
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
     world.kill(node, KillKind::Process).await;

@@ -17,7 +17,7 @@ use madsim::{task::spawn, time::sleep};
 use matrixkv::types::ShardId;
 
 use self::load::Load;
-use crate::{check::Invariant, knobs::LastingFault, world::World};
+use crate::{check::Invariant, cluster::Cluster, knobs::LastingFault, world::World};
 
 /// A starved node waits so many times as long as it runs.
 const WAITS_PER_RUN: u32 = 9;
@@ -30,6 +30,11 @@ type Broken = (Invariant, String);
 
 /// Injects `fault` into a calm cluster in which each node has every shard, and judges it.
 pub(crate) async fn endure(world: &World, fault: LastingFault) {
+    // The faults before may have taken a replica or a member away, and a node that the cluster needs keeps its damage.
+    let knobs = world.knobs();
+    if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
+        return world.record().skip("lasting");
+    }
     let leaders = world.record().observer.leaders();
     let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
         return world.record().violation(Invariant::Converged, world.now(), "no shard has a leader".into());
@@ -61,7 +66,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         }
         LastingFault::SmallDisk { holes, majority } => recovery::free_space(&load, node, holes, majority).await,
         LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
-        LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
+        LastingFault::DamagedFiles { nodes } => last_copy::refill_and_rebuild(&load, node, nodes).await,
         LastingFault::WrongBlock {} => damage::rewrite(&load, node).await,
         LastingFault::LostValues { stalls } => loss::give_up(&load, node, stalls).await,
         LastingFault::LastCopy { keeper } => last_copy::keep(&load, node, keeper).await,

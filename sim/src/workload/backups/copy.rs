@@ -1,7 +1,7 @@
 //! An administrator writes awkward keys, and backs the cluster up with the product's code while the faults go on. The
 //! backup is interrupted and continued, and must have what was acknowledged before it began. Where clients make
-//! transactions it is always of one moment, and counts as one read of all their keys. Increments follow in the same way, each
-//! after some of these keys were changed.
+//! transactions it is always of one moment, and counts as one read of all their keys. Increments follow in the same
+//! way, each after some of these keys were changed.
 
 use std::{collections::BTreeSet, path::Path, pin::pin, time::Duration};
 
@@ -207,8 +207,8 @@ impl OwnKeys {
         }
     }
 
-    /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a new
-    /// TTL.
+    /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a
+    /// new TTL.
     async fn change(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, number: usize) {
         let [timed, empty, zeros, long] =
             <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");

@@ -160,8 +160,8 @@ impl Http {
         self.judged(tenant, asking, &Call::post("/txn", body), &need).await;
     }
 
-    /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages. Some
-    /// scans are of one moment.
+    /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages.
+    /// Some scans are of one moment.
     async fn scan(&mut self, tenant: &mut Tenant, first: &Asking) {
         let mut start = if tenant.rng.chance(0.5) { "tenant" } else { tenant.draw_key() }.to_owned();
         let end = Some(tenant.draw_key()).filter(|end| **end > *start && tenant.rng.chance(0.5)).unwrap_or("tenant0");
