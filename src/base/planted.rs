@@ -502,6 +502,10 @@ bugs! {
     ScrubSkipsLastShard = "scrub-skips-last-shard",
     /// A damaged value counts as lost although a replica has not answered.
     LoseValueOnSilence = "lose-value-on-silence",
+    /// A node that stops closes its connections while writes of other nodes are on their way.
+    LeaveWithoutGoodbye = "leave-without-goodbye",
+    /// A node with an empty folder is strictly ready while shards still count on its old store.
+    ReadyBeforeRefill = "ready-before-refill",
 }
 
 /// Whether this build can plant bugs.

@@ -17,6 +17,7 @@ mod key_flags;
 pub mod log;
 mod memory;
 mod out;
+mod own_address;
 mod own_node;
 mod preflight;
 mod run_as;

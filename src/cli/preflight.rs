@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{run_as, serve, volatile};
+use super::{own_address, run_as, serve, volatile};
 use crate::{
     config::Config,
     env::{
@@ -40,6 +40,7 @@ pub async fn preflight(config: &Config) -> Findings {
     findings.errors.extend(run_as::wanted().err());
     findings.security(config);
     findings.addresses(config).await;
+    findings.warnings.extend(own_address::doubt(config).await);
     findings.folder(config);
     findings.warnings.extend(volatile::cause_for(&config.dir_data).map(|why| volatile::warning(&config.dir_data, why)));
     findings
@@ -87,9 +88,10 @@ impl Findings {
         let usable = try_writing(folder).and_then(|()| disk.lock(&folder.join("LOCK")));
         let why = |error: io::Error| format!("dir-data = {folder:?} cannot be used: {error}");
         match usable {
-            Ok(_lock) if folder.is_dir() => {
-                self.errors.extend(node::check_folder(&env, &disk, config).err().map(|error| error.to_string()));
-            }
+            Ok(_lock) if folder.is_dir() => match node::doubt_of_folder(&env, &disk, config) {
+                Ok(doubt) => self.warnings.extend(doubt),
+                Err(error) => self.errors.push(error.to_string()),
+            },
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.not_here(format!("dir-data = {folder:?} is in use by a node"));

@@ -17,7 +17,7 @@ use super::{
     claim::{self, Claim},
     hook,
     log::Log,
-    memory, run_as, volatile,
+    memory, own_address, run_as, volatile,
 };
 use crate::{
     config::{Config, Loaded, SecurityConfig},
@@ -25,12 +25,13 @@ use crate::{
         Raise,
         real::{RealEnv, Tls, TlsFiles, links::Links, os},
     },
+    front::SPARE_CONNECTIONS,
     node::{NodeError, NodeOptions},
     types::ClusterVersion,
 };
 
-/// File descriptors that connections may not use: for files and for the runtime.
-const DESCRIPTORS_KEPT: u64 = 64;
+/// File descriptors that clients may not use: for files, the runtime, other nodes and probes.
+const DESCRIPTORS_KEPT: u64 = 96 + SPARE_CONNECTIONS as u64;
 
 /// The time for the node's own tasks when it ends.
 const ENDING_MAX: Duration = Duration::from_millis(500);
@@ -94,8 +95,9 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     if let Some(bytes) = args.shard_capacity {
         config.set_shard_capacity(bytes);
     }
-    let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
     let runtime = super::runtime();
+    config.address_doubt = runtime.block_on(own_address::doubt(&config));
+    let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
     let outcome = runtime.block_on(run(options, args.fault_hook));
     end(runtime);
     match outcome {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Folder, Line, Plan, next_host, single, within};
+use crate::support::{Folder, Line, Node, Plan, done, next_host, single, within};
 
 #[test]
 fn headers_are_bounded_in_number_size_and_time() {
@@ -76,12 +76,12 @@ fn a_connection_is_kept_and_takes_requests_one_after_the_other() {
 }
 
 #[test]
-fn connections_over_the_limit_are_closed() {
+fn connections_over_the_limit_serve_only_probes() {
     four_fit("connections-max = 4");
 }
 
 #[test]
-fn connections_of_one_client_over_its_limit_are_closed() {
+fn connections_of_one_client_over_its_limit_serve_only_probes() {
     four_fit("connections-per-client-max = 4");
 }
 
@@ -93,16 +93,24 @@ fn four_fit(limit: &str) {
     // Connections that made the node ready may still be closing.
     within("four connections are held", || {
         let mut line = Line::open(&address);
-        if line.is_served() {
+        if line.has_place() {
             lines.push(line);
         }
         lines.len() == 4
     });
-    // An idle connection is closed in the end, so this one asks.
-    assert!(!Line::open(&address).is_served());
+    let refusal = node.set("k", "v");
+    assert!(refusal.status == 503 && refusal.body.contains("limits.connections-max"), "{refusal:?}");
+    demand_probes(&node);
     lines.pop();
-    within("a place is free again", || Line::open(&address).is_served());
+    within("a place is free again", || Line::open(&address).has_place());
     node.stop();
+}
+
+fn demand_probes(node: &Node) {
+    // A burst of connections may fill the spare places before the oldest have given way.
+    within("a probe is served", || Line::open(&node.plan.address()).is_served());
+    done(node, &["health", "--ready"]);
+    assert_eq!(node.request("GET", "/metrics", b"").status, 200);
 }
 
 /// A node that may open few files, and more idle clients than that. Another node joins it all the same, over new
@@ -115,13 +123,14 @@ fn clients_leave_file_descriptors_to_other_nodes() {
     node.wait_until_ready();
     let address = node.plan.address();
     let flood: Vec<Line> = (0..300).map(|_| Line::open(&address)).collect();
-    assert!(!Line::open(&address).is_served(), "{}", node.log());
+    demand_probes(&node);
+    assert!(!Line::open(&address).has_place(), "{}", node.log());
 
     let mut other = Plan::store(&folder.0, &next_host(), &[&node.plan.host]).start();
     other.wait_until_ready();
     within("a write through the other node", || other.writes("k", "v"));
     drop(flood);
-    within("clients are served again", || Line::open(&address).is_served());
+    within("clients are served again", || Line::open(&address).has_place());
     other.stop();
     node.stop();
 }

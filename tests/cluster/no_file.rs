@@ -5,7 +5,7 @@ use std::{fs, net::TcpStream, path::Path, process::Command};
 use crate::support::{Folder, Node, Plan, asked, ctl, done, next_host, single, within};
 
 /// A node without a file and without `--addr`.
-fn plan(folder: &Folder, host: &str, peers: &[String], more: &[&'static str]) -> Plan {
+pub fn plan(folder: &Folder, host: &str, peers: &[String], more: &[&'static str]) -> Plan {
     let plan = Plan::new(&folder.0, host, "", "");
     let variables = [
         format!("MATRIXKV_HOST={host}"),
@@ -20,10 +20,29 @@ fn plan(folder: &Folder, host: &str, peers: &[String], more: &[&'static str]) ->
     Plan { launcher: launcher.collect(), ..plan }
 }
 
-fn listening(plan: &Plan) -> Node {
+pub fn listening(plan: &Plan) -> Node {
     let node = plan.start();
     within("the node listens", || TcpStream::connect(plan.address()).is_ok());
     node
+}
+
+/// So many hosts, in the order of a list of peers.
+pub fn hosts<const N: usize>() -> [String; N] {
+    let mut hosts = [(); N].map(|()| next_host());
+    hosts.sort();
+    hosts
+}
+
+/// Starts a node on each host, and waits until all are ready.
+pub fn started<const N: usize>(
+    folder: &Folder,
+    hosts: &[String; N],
+    peers: &[String],
+    more: &[&'static str],
+) -> [Node; N] {
+    let mut nodes = hosts.each_ref().map(|host| plan(folder, host, peers, more).start());
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    nodes
 }
 
 fn count(node: &Node, path: &str, part: &str) -> usize {

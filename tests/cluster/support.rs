@@ -279,6 +279,11 @@ impl Line {
         self.0.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n").is_ok() && self.answer().status == 200
     }
 
+    /// Whether it is within the limits of connections, beyond which only probes are served.
+    pub fn has_place(&mut self) -> bool {
+        self.0.write_all(b"GET /stores HTTP/1.1\r\nhost: x\r\n\r\n").is_ok() && self.answer().status == 200
+    }
+
     /// One answer; the connection may go on after it.
     pub fn answer(&mut self) -> Answer {
         let Answer { status, head, .. } = self.head();

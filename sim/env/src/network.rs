@@ -33,6 +33,10 @@ impl Network for TappedNetwork {
         self.network.reply(via, body);
     }
 
+    async fn leave(&self) {
+        self.network.leave().await;
+    }
+
     fn failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
     }

@@ -81,6 +81,9 @@ impl RudeClients {
     }
 }
 
+/// The time for which a node waits for a probe on a connection over its limits.
+const SPARE_WAITS: Duration = Duration::from_secs(2);
+
 /// The requests of one client, and their due end.
 struct Manner {
     name: &'static str,
@@ -185,7 +188,8 @@ impl Visit {
         self.env.connect(&self.world.http_address(self.node)).await.ok()
     }
 
-    /// Exactly the connections over the limit of one address are closed, and their places are free again afterwards.
+    /// Exactly the connections over the limit of one address are closed, and their places are free again afterwards. A
+    /// probe is served meanwhile.
     async fn crowd(&self) {
         let most = self.limits.connections_per_client_max;
         if most > CROWD_MAX {
@@ -193,7 +197,17 @@ impl Visit {
         }
         for _ in 0..2 {
             let mut streams = join_all((0..most + TOO_MANY).map(|_| self.connect())).await;
-            let ends = streams.iter_mut().flatten().map(|stream| within(&self.env, MARGIN / 4, status(stream)));
+            let head = format!("GET /health HTTP/1.1\r\n{}\r\n", self.headers);
+            let probe = Manner {
+                name: "probes beside a crowd",
+                pieces: vec![head],
+                hangs_up: false,
+                status: Some(200),
+                waits: Duration::ZERO,
+            };
+            self.judge(&probe).await;
+            let ends =
+                streams.iter_mut().flatten().map(|stream| within(&self.env, SPARE_WAITS + MARGIN / 4, status(stream)));
             let closed = join_all(ends).await.into_iter().flatten().count();
             if closed != TOO_MANY {
                 return self.complain(format!(

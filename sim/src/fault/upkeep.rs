@@ -7,7 +7,9 @@ use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Breakable, Drawn, FaultType, Injected, Site, draw_node,
+    Breakable, Drawn, FaultType, Injected, Site,
+    admin::store_of,
+    draw_node,
     procedure::{LASTS, Procedure},
 };
 use crate::{
@@ -26,7 +28,7 @@ pub struct Upkeep {
     /// Whether each comes back with an empty folder.
     #[serde(default)]
     pub replaces_disks: bool,
-    /// Whether the administrator asks if the node can stop, and not if the cluster is healthy.
+    /// Whether the administrator asks if the node can stop, and not for the health of the cluster and the strict readiness of the node.
     #[serde(default)]
     pub asks_for_node: bool,
     /// How long each is away.
@@ -76,8 +78,12 @@ impl FaultType for Upkeep {
                     procedure.wait(format!("waits for the first start of node{node}")).await;
                 }
                 procedure.wait_for_leave(upkeep.asks_for_node.then_some(*node)).await;
+                let store = store_of(&procedure.world, *node).await;
                 upkeep.take_down(&procedure, *node).await;
-                procedure.wait_until_ready(*node).await;
+                procedure.wait_until_ready(*node, "/ready").await;
+                if !upkeep.asks_for_node {
+                    procedure.wait_until_rejoined(*node, store.filter(|_| upkeep.replaces_disks)).await;
+                }
             }
         });
         Injected::Yes
@@ -118,9 +124,19 @@ impl Procedure {
         }
     }
 
-    async fn wait_until_ready(&self, node: usize) {
+    /// An orchestrator would take the next node now, so no shard may count on the `lost` store any more.
+    async fn wait_until_rejoined(&self, node: usize, lost: Option<u64>) {
+        self.wait_until_ready(node, "/ready?strict=true").await;
+        let observer = &self.world.record().observer;
+        let mut shards = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id));
+        if let Some(shard) = shards.find(|shard| shard.voters().any(|peer| Some(peer.store.0) == lost)) {
+            self.world.misleads(format!("node{node} is strictly ready, and {} has a voter on its lost disk", shard.id));
+        }
+    }
+
+    async fn wait_until_ready(&self, node: usize, path: &str) {
         loop {
-            let called = Call::get("/ready").to(&self.world, node).await;
+            let called = Call::get(path).to(&self.world, node).await;
             if called.status() == Some(200) {
                 return;
             }

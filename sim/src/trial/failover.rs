@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
-use futures_util::future::{join, select};
+use futures_util::future::{join, join3, select};
 use madsim::time::sleep;
 use matrixkv::types::ShardId;
 
@@ -36,6 +36,9 @@ const OLD_SHARE: f64 = 0.8;
 
 /// The length of a fault that stays until it has been judged.
 const FOR_GOOD: Duration = Duration::from_secs(3600);
+
+/// The longest time for which clients write beside a node that stops.
+const WRITES_BESIDE_STOP: Duration = Duration::from_secs(10);
 
 /// One fault of one node.
 #[derive(Clone)]
@@ -151,7 +154,7 @@ impl Trial {
         Ok(())
     }
 
-    /// The node hands its leaderships over, and answers the requests in flight.
+    /// The node hands its leaderships over, and answers the requests in flight, also those that other nodes pass on.
     async fn stop(&self) -> Result<(), String> {
         let (asked, is_asked) = tokio::sync::oneshot::channel();
         let writes = self.prober.write_while(self.node, || {
@@ -160,8 +163,11 @@ impl Trial {
             self.world.ask_to_stop(self.node);
         });
         let failover = async { self.demand_failover(is_asked.await.map_err(|_| "it was not stopped")?).await };
-        let (written, failover) = join(writes, failover).await;
-        written.and(failover)
+        let others: Vec<_> = self.world.nodes_in(State::Up).into_iter().filter(|node| *node != self.node).collect();
+        let until = self.world.now() + WRITES_BESIDE_STOP;
+        let has_stopped = || self.world.state(self.node) == State::Down || self.world.now() > until;
+        let (written, beside, failover) = join3(writes, self.prober.write_beside(&others, has_stopped), failover).await;
+        written.and(beside).and(failover)
     }
 
     /// Reports the fault. Gives the groups that the node leads, with their terms.

@@ -88,6 +88,26 @@ impl<G: Cluster> Prober<G> {
         join(join_all(writes), stopping).await.0.into_iter().collect()
     }
 
+    /// Writes some keys through `nodes` again and again, until `is_over`. Fails with a write that has an unknown outcome
+    /// although it had time left.
+    pub async fn write_beside(&self, nodes: &[usize], is_over: impl Fn() -> bool) -> Result<(), String> {
+        let write = async |(key, node): (String, &usize)| {
+            let mut client = self.client();
+            while !is_over() {
+                let asked_at = self.cluster.now();
+                let answered = self.ask(&mut client, *node, Function::Set, &key).await?;
+                let took = self.cluster.now() - asked_at;
+                if answered == Observed::Unknown && took < self.cluster.knobs().request_deadline / 2 {
+                    return Err(format!("a write of {} through node{node} has an unknown outcome", self.words(&key)));
+                }
+                self.cluster.sleep(AGAIN).await;
+            }
+            Ok(())
+        };
+        let keys = self.keys(1).into_iter().rev().take(FEW_REQUESTS);
+        join_all(keys.zip(nodes.iter().cycle()).map(write)).await.into_iter().collect()
+    }
+
     async fn serve(&self, key: String, node: usize, deposed: Option<usize>, until: Duration) -> Result<Served, String> {
         let mut client = self.client();
         let words = format!("{} through node{node}", self.words(&key));

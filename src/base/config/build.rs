@@ -22,6 +22,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         hold_upgrade: settings.flag("hold-upgrade"),
         disown_incarnation: settings.number("disown-incarnation"),
         volatile_data: None,
+        address_doubt: None,
         addr_raft: settings.text("addr-raft"),
         addr_advertise_raft: settings.text("addr-advertise-raft"),
         addr_client: settings.text("addr-client"),

@@ -107,6 +107,11 @@ impl Config {
         self.security.ca_path.is_none() && !self.security.insecure && self.exposure(http_address).is_some()
     }
 
+    /// Whether the node has no peers, and a host at which no other machine can join it.
+    pub fn is_alone(&self) -> bool {
+        self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
+    }
+
     /// `host:port` of each port that the file has this node bind, with its key.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
         self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
@@ -245,7 +250,7 @@ fn check_prophet(config: &Config) -> Result<(), Fault> {
     let prophet = &config.prophet;
     if !prophet.prophet_node && prophet.external_etcd.is_empty() {
         let valid = "the client URLs of the Prophet members, because prophet.prophet-node is false; \
-                     or set that to true, which makes this node a member";
+                     or set that to true, which makes this node a member. The keys host and peers do both for you";
         return Err(("prophet.external-etcd", "[]".to_owned(), valid.to_owned()));
     }
     let own = bare_address(&prophet.embed_etcd.advertise_peer_urls);

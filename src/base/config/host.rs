@@ -29,6 +29,8 @@ const ALL_INTERFACES: &str = "0.0.0.0";
 #[derive(Clone, Copy, Default)]
 pub(super) struct Start {
     pub lacks_file: bool,
+    /// Whether its file has keys, and no warning. An empty file or a misspelled role must found no cluster.
+    pub has_sound_file: bool,
     pub is_in_image: bool,
 }
 
@@ -42,8 +44,16 @@ pub(super) fn has_role(settings: &Settings) -> bool {
     settings.is_given("prophet.prophet-node") || settings.is_given("prophet.external-etcd")
 }
 
-/// Completes `settings`. A file that has neither `host` nor `peers` stays as it is.
-pub(super) fn imply(settings: &mut Settings, start: Start) {
+/// Whether a source has a key that only a node among others needs. Without a role it must not found a cluster.
+fn expects_others(settings: &Settings) -> bool {
+    let mut keys = PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
+    has_role(settings) || settings.is_given("prophet.embed-etcd.join") || keys.any(|key| settings.is_given(key))
+}
+
+/// Completes `settings`. A file that has addresses or a role, and neither `host` nor `peers`, stays as it is.
+pub(super) fn imply(settings: &mut Settings, mut start: Start) {
+    let has_hosts = settings.is_given("host") || settings.is_given("peers");
+    start.lacks_file |= start.has_sound_file && !has_hosts && !expects_others(settings);
     if start.is_in_image && start.lacks_file {
         settings.imply("dir-data", Setting::Text(IMAGE_DATA.into()), Origin::Implied("the image"));
     }

@@ -30,6 +30,8 @@ pub struct Config {
     pub disown_incarnation: u64,
     /// The reason why `dir_data` will not last, if the start has found one. No key sets it.
     pub volatile_data: Option<&'static str>,
+    /// A likely mistake in the addresses, which only the machine's names show. No key sets this.
+    pub address_doubt: Option<String>,
     /// `[redis] addr`.
     pub redis_addr: Option<String>,
     pub security: SecurityConfig,

@@ -69,7 +69,8 @@ impl Sources {
         if file.is_none() && !is_in_image && !is_meant && !host::has_role(&settings) {
             return Err(ConfigError::Missing { file: USUAL_FILE.into() });
         }
-        let start = Start { lacks_file: file.is_none(), is_in_image };
+        let has_sound_file = warnings.is_empty() && KEYS.iter().any(|key| of_file.is_given(key.path));
+        let start = Start { lacks_file: file.is_none(), has_sound_file, is_in_image };
         host::imply(&mut settings, start);
         let (mut config, mut warnings) = Config::of(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));

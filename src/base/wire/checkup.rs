@@ -46,6 +46,14 @@ pub enum Note {
     NoWritesYet,
     /// It has got SIGTERM, and serves only for `shutdown-delay`.
     ShuttingDown,
+    /// It was asked for its strict readiness, and does not have it, with the reason.
+    NotRejoined,
+    /// Hosts among its `peers` belong to other clusters, with their names.
+    OtherClusters,
+    /// Its configuration is probably a mistake, with the remedy.
+    Doubt,
+    /// It has neither a host nor peers, so no other machine can join it.
+    Alone,
 }
 
 impl Note {
@@ -54,6 +62,10 @@ impl Note {
             Note::VolatileData => "a lasting folder",
             Note::NoWritesYet => "a replicated cluster",
             Note::ShuttingDown => "a shutdown",
+            Note::NotRejoined => "its place in the cluster",
+            Note::OtherClusters => "peers of its own cluster",
+            Note::Doubt => "a sound configuration",
+            Note::Alone => "other machines",
         }
     }
 

@@ -272,9 +272,19 @@ pub enum CtlCommand {
         change: Option<ProphetChange>,
     },
     /// Whether the node lives (or, with --ready, can serve)
-    Health {
+    #[command(name = "health")]
+    Probe {
         /// Ask whether it can serve
         #[arg(long)]
+        ready: bool,
+        /// After each start, it is not ready until its peers reach it and no shard lacks a replica because of it
+        #[arg(long, requires = "ready")]
+        strict: bool,
+    },
+    /// [`Self::Probe`] without `strict`, for programs that call [`super::ctl`].
+    #[command(skip)]
+    Health {
+        /// Whether it asks for readiness.
         ready: bool,
     },
     /// [`KeyCommand::Load`] without a format, for programs that call [`super::ctl`].

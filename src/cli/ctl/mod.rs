@@ -243,7 +243,10 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             wait.asker(env, nodes).remove_member(&member).await
         }
         CtlCommand::Prophet { change: None } => print_answer(get("/prophet").await, show::prophet),
-        CtlCommand::Health { ready } => {
+        CtlCommand::Probe { strict: true, .. } => {
+            print_done(get("/ready?strict=true").await, "the node is ready".to_owned())
+        }
+        CtlCommand::Probe { ready, .. } | CtlCommand::Health { ready } => {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
             print_done(get(path).await, format!("the node is {output}"))
         }

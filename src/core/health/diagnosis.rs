@@ -6,7 +6,8 @@ use std::{
 };
 
 use super::{
-    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, ProblemKind, RollCall, ShardCounts, list,
+    shards::Seen,
 };
 use crate::{
     config::ClusterSettings,
@@ -20,8 +21,8 @@ const KEY_BYTES_SHOWN: usize = 72;
 
 /// The result of a [`RollCall`].
 pub struct Diagnosis {
-    call: RollCall,
-    shards: BTreeMap<ShardId, Seen>,
+    pub(super) call: RollCall,
+    pub(super) shards: BTreeMap<ShardId, Seen>,
     /// The health by Prophet's heartbeats, where it knows more than the answers.
     by_heartbeats: Option<Health>,
     long_holds: Vec<LongHold>,
@@ -88,10 +89,26 @@ impl Diagnosis {
     pub fn health(&self) -> Health {
         let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
         let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
+        if self.is_alone_on_purpose() {
+            health
+                .problems
+                .retain(|problem| ProblemKind::parse(&problem.what, &problem.remedy) != ProblemKind::FewReplicas);
+            health.problems.push(Problem {
+                severity: Severity::Notice,
+                what: "this cluster is a single node, so its data have no second copy".into(),
+                since_ms: None,
+                under_way: String::new(),
+                remedy: "make backups, or start three nodes with --host and --peers, see docs/deployment.md".into(),
+            });
+        }
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
         health.problems.splice(last..last, self.problem_of_holds());
         health.problems.extend(self.hot_keys.iter().map(notice_of_hot_key));
         health
+    }
+
+    fn is_alone_on_purpose(&self) -> bool {
+        self.call.stores.len() == 1 && self.call.nodes().iter().any(|node| node.note(Note::Alone).is_some())
     }
 
     fn problem_of_holds(&self) -> Option<Problem> {

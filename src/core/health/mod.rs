@@ -8,6 +8,7 @@ mod diagnosis;
 mod disks;
 mod nodes;
 mod places;
+mod rejoin;
 mod roll_call;
 mod shards;
 mod upgrade;
@@ -34,6 +35,11 @@ pub const REDUNDANT: usize = 3;
 
 /// The words for a node that answers at the address of another one, and is no store yet.
 pub const NEW_FOLDER: &str = "one with a new data folder";
+
+/// The remedy for nodes that have each founded a cluster.
+pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
+    one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
+    restore` brings their keys over, see docs/running.md";
 
 /// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
 const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";

@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use super::{Answer, Findings, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen};
+use super::{
+    Answer, Findings, JOIN_CLUSTERS, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen,
+};
 use crate::{
     types::{ShardId, StoreId},
     wire::{Checkup, Note, Problem, Severity},
@@ -148,7 +150,7 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
 /// The remarks of nodes on themselves. Nodes with the same one share a problem.
 fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for note in [Note::NoWritesYet, Note::ShuttingDown, Note::VolatileData] {
+    for note in [Note::NoWritesYet, Note::ShuttingDown, Note::VolatileData, Note::OtherClusters, Note::Doubt] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
             if let Some(text) = node.note(note) {
@@ -169,6 +171,9 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
                     format!("the data folder of {names} {text}"),
                     "to keep the data, give dir-data a disk or a named volume, one node after the other",
                 ),
+                Note::OtherClusters => problem(Severity::Risk, format!("on {names}: {text}"), JOIN_CLUSTERS),
+                Note::Doubt => problem(Severity::Notice, format!("on {names}: {text}"), ""),
+                Note::NotRejoined | Note::Alone => continue,
             });
         }
     }

@@ -93,6 +93,10 @@ impl<N: Network> Network for Restricted<N> {
         self.network.reply(via, body);
     }
 
+    async fn leave(&self) {
+        self.network.leave().await;
+    }
+
     fn failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
     }

@@ -34,6 +34,11 @@ pub enum Channel {
 impl Channel {
     /// All channels.
     pub const ALL: &[Channel] = <Self as strum::VariantArray>::VARIANTS;
+
+    /// Whether it carries the writes of clients and the commands of administrators.
+    pub(crate) fn has_writes(self) -> bool {
+        matches!(self, Channel::Client | Channel::Prophet)
+    }
 }
 
 /// The identity of a node, as in the hello of each connection.
@@ -96,6 +101,12 @@ pub struct Listen {
     pub address: String,
     /// The channels that are accepted here.
     pub channels: Vec<Channel>,
+}
+
+impl Listen {
+    pub(crate) fn has_writes(&self) -> bool {
+        self.channels.iter().any(|channel| channel.has_writes())
+    }
 }
 
 /// Limits of a network, from the configuration.
@@ -174,6 +185,12 @@ pub trait Network: Clone + Send + Sync + 'static {
 
     /// Sends `body` back to the sender of an envelope. It is lost if that connection is gone.
     fn reply(&self, via: &Via, body: Body);
+
+    /// Takes no more requests, and resolves when their senders know which ones it has taken. Raft's messages still
+    /// pass, so that the last writes can commit.
+    fn leave(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 
     /// The addresses that this node wants to reach and cannot, ordered by channel and address.
     fn failures(&self) -> Vec<LinkFailure> {
@@ -255,6 +272,11 @@ pub enum NetworkEvent {
         address: String,
         /// The message.
         body: Body,
+    },
+    /// These requests were sent to a node that stops, and it has not taken them: they did not happen.
+    NotTaken {
+        /// Their calls.
+        calls: Vec<CallId>,
     },
     /// This node has no cluster yet, and a node of an existing cluster connected. So this node may have to join that
     /// one instead of founding another.

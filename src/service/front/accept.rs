@@ -1,7 +1,7 @@
 //! Accepts connections.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     pin::pin,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
@@ -11,7 +11,7 @@ use futures_util::future::{Either, select};
 
 use crate::{
     config::Limits,
-    env::{Env, Listener, Signal, within},
+    env::{Env, Listener, Raise, Signal, within},
     log,
 };
 
@@ -22,38 +22,64 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which a stopping server is checked.
 const POLL: Duration = Duration::from_millis(10);
 
+/// Connections beyond the limits that an HTTP port takes for probes and scrapes.
+pub const SPARE_CONNECTIONS: usize = 32;
+
 /// The open connections of a port.
 #[derive(Default)]
 struct Open {
+    /// Those within the limits.
     all: usize,
     /// By the address of the client.
     of_client: BTreeMap<String, usize>,
+    spare: usize,
+    /// Dropping one asks a spare connection to give way. Only the newest ones are here.
+    evictions: VecDeque<Raise>,
 }
 
-/// Counts a connection until it ends.
-struct Counted(Arc<Mutex<Open>>, String);
+/// Counts a connection until it ends. A spare one has no address here.
+struct Counted(Arc<Mutex<Open>>, Option<String>);
 
 impl Counted {
-    /// `None` if that would be one too many.
-    fn new(open: &Arc<Mutex<Open>>, from: String, limits: &Limits) -> Option<Counted> {
+    /// `None` if that would be one too many. A spare connection comes with the signal that asks it to give way.
+    fn new(
+        open: &Arc<Mutex<Open>>,
+        from: &str,
+        limits: &Limits,
+        spare_max: usize,
+    ) -> Option<(Counted, Option<Signal>)> {
         let mut counts = lock(open);
-        let is_full = counts.all >= limits.connections_max;
-        let of_client = counts.of_client.get(&from).copied().unwrap_or_default();
-        if is_full || of_client >= limits.connections_per_client_max {
-            log::warn!(from, of_client, all = counts.all, "too many connections; this one is closed");
+        let of_client = counts.of_client.get(from).copied().unwrap_or_default();
+        if counts.all < limits.connections_max && of_client < limits.connections_per_client_max {
+            counts.all += 1;
+            counts.of_client.insert(from.to_owned(), of_client + 1);
+            return Some((Counted(open.clone(), Some(from.to_owned())), None));
+        }
+        log::warn!(from, of_client, all = counts.all, "too many connections; this one gets no data");
+        // Otherwise pools that connect before they have a request would keep all spare places.
+        if counts.evictions.len() >= spare_max / 2 {
+            counts.evictions.pop_front();
+        }
+        if counts.spare >= spare_max {
             return None;
         }
-        counts.all += 1;
-        counts.of_client.insert(from.clone(), of_client + 1);
-        Some(Counted(open.clone(), from))
+        let eviction = Raise::new();
+        let evicted = eviction.signal();
+        counts.spare += 1;
+        counts.evictions.push_back(eviction);
+        Some((Counted(open.clone(), None), Some(evicted)))
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
         let mut open = lock(&self.0);
+        let Some(from) = self.1.take() else {
+            open.spare -= 1;
+            return;
+        };
         open.all -= 1;
-        if let Entry::Occupied(mut of_client) = open.of_client.entry(std::mem::take(&mut self.1)) {
+        if let Entry::Occupied(mut of_client) = open.of_client.entry(from) {
             *of_client.get_mut() -= 1;
             if *of_client.get() == 0 {
                 of_client.remove();
@@ -67,13 +93,15 @@ fn lock(open: &Mutex<Open>) -> MutexGuard<'_, Open> {
 }
 
 /// Runs `serve` for each connection, with its client's address, until `stop` is raised, then lets it answer the
-/// requests in flight, within [`GRACE`]. A connection over the limits is closed at once.
+/// requests in flight, within [`GRACE`]. Up to `spare_max` connections over the limits are served too, each with a
+/// signal that asks it to give way. Further ones are closed at once.
 pub async fn accept<E: Env, F: Future<Output = ()> + Send + 'static>(
     env: E,
     mut listener: E::Listener,
     limits: Limits,
     stop: Signal,
-    serve: impl Fn(E::Stream, &str) -> F,
+    spare_max: usize,
+    serve: impl Fn(E::Stream, &str, Option<Signal>) -> F,
 ) {
     let open = Arc::<Mutex<Open>>::default();
     loop {
@@ -85,8 +113,8 @@ pub async fn accept<E: Env, F: Future<Output = ()> + Send + 'static>(
             env.sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let Some(counted) = Counted::new(&open, from, &limits) else { continue };
-        let connection = serve(stream, &counted.1);
+        let Some((counted, evicted)) = Counted::new(&open, &from, &limits, spare_max) else { continue };
+        let connection = serve(stream, &from, evicted);
         env.spawn("connection", async move {
             connection.await;
             drop(counted);

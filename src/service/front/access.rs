@@ -30,6 +30,8 @@ pub struct Access {
     known: RwLock<Option<Arc<Users>>>,
     /// The reason why the users are not known yet.
     wait: RwLock<Arc<str>>,
+    /// The likely mistakes of its start, by topic.
+    doubts: RwLock<BTreeMap<&'static str, String>>,
     /// The list may have changed.
     pub stale: Notify,
 }
@@ -86,7 +88,14 @@ impl Access {
         let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure;
         let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
         let wait = RwLock::new("its folder is new, and it waits for a majority of Prophet".into());
-        Access { wants_tokens: config.token_auth, is_open, known, wait, stale: Notify::new() }
+        Access {
+            wants_tokens: config.token_auth,
+            is_open,
+            known,
+            wait,
+            doubts: RwLock::default(),
+            stale: Notify::new(),
+        }
     }
 
     /// Clients get this reason while the node has not joined its cluster.
@@ -96,7 +105,28 @@ impl Access {
 
     /// That reason, until the node has joined.
     pub fn reason_to_wait(&self) -> Option<Arc<str>> {
-        self.known().is_none().then(|| self.wait.read().expect("no holder panics").clone())
+        self.known().is_none().then(|| self.wait_with_doubts())
+    }
+
+    fn wait_with_doubts(&self) -> Arc<str> {
+        let wait = self.wait.read().expect("no holder panics").clone();
+        self.doubts().map_or(wait.clone(), |doubts| format!("{wait}; {doubts}").into())
+    }
+
+    /// Records or withdraws a likely mistake of the node's start. Whether that is news.
+    pub(crate) fn doubt(&self, topic: &'static str, doubt: Option<&str>) -> bool {
+        let mut doubts = self.doubts.write().expect("no holder panics");
+        let before = match doubt {
+            Some(doubt) => doubts.insert(topic, doubt.to_owned()),
+            None => doubts.remove(topic),
+        };
+        before.as_deref() != doubt
+    }
+
+    /// All such mistakes, each with its remedy.
+    pub(crate) fn doubts(&self) -> Option<String> {
+        let doubts: Vec<_> = self.doubts.read().expect("no holder panics").values().cloned().collect();
+        (!doubts.is_empty()).then(|| doubts.join("; "))
     }
 
     /// Takes over the users of the cluster.
@@ -129,7 +159,7 @@ impl Access {
             return Caller::Anonymous;
         }
         let known = self.known();
-        let Some(users) = &*known else { return Caller::TooEarly(self.wait.read().expect("no holder panics").clone()) };
+        let Some(users) = &*known else { return Caller::TooEarly(self.wait_with_doubts()) };
         let user = token.map(|token| users.0.get(&token.hash).filter(|user| token.is_of(user)));
         match user {
             _ if users.0.is_empty() && self.is_open => Caller::Anonymous,

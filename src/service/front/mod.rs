@@ -16,7 +16,7 @@ mod subject;
 mod txn;
 mod watch;
 
-pub use accept::accept;
+pub use accept::{SPARE_CONNECTIONS, accept};
 pub use access::{Access, Caller, Token, hash_digits};
 pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
 pub(crate) use memory::{Pool, Tally};

@@ -31,6 +31,7 @@ use crate::{
     env::Env,
     front::Front,
     probe::probe_each,
+    router::Check,
 };
 
 /// The API of a node. Cheap to clone.
@@ -39,17 +40,26 @@ pub struct Api<E: Env> {
     front: Front<E>,
     other_paths: App,
     places: Places,
+    /// Whether its connection is beyond the limits.
+    is_for_probes: bool,
 }
+
+/// The paths that are served beyond the limits of connections. Otherwise a supervisor would kill a node that serves.
+const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
 impl<E: Env> Api<E> {
     /// The API over `front`.
     pub fn new(front: Front<E>) -> Api<E> {
-        Api { other_paths: other_paths(front.clone()), places: Places::new(&front.limits), front }
+        Api { other_paths: other_paths(front.clone()), places: Places::new(&front.limits), is_for_probes: false, front }
     }
 
     /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
+        if self.is_for_probes && !PROBES.contains(&path) {
+            let why = "too many connections (limits.connections-max, limits.connections-per-client-max)";
+            return refused(&Failure::NotNow(why.into()));
+        }
         let route = ON_KEY.iter().find(|route| route.path == path);
         match route {
             Some(OnKey { method, .. }) if *method != as_get(request.method()) => {
@@ -83,7 +93,12 @@ impl<E: Env> Handler for Api<E> {
             front: self.front.for_client(address),
             other_paths: self.other_paths.clone(),
             places: self.places.clone(),
+            is_for_probes: false,
         }
+    }
+
+    fn for_probes(self) -> Self {
+        Api { is_for_probes: true, ..self }
     }
 
     async fn answer(&self, mut request: Request) -> Response {
@@ -99,6 +114,10 @@ impl<E: Env> Handler for Api<E> {
         }
         if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
             answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        // A pool would keep its connection until that breaks under a write.
+        if self.is_for_probes || self.front.router.gate().is_shutting_down() {
+            answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if has_token && answer.status() == StatusCode::UNAUTHORIZED {
             self.front.fail_login().await;
@@ -215,16 +234,28 @@ async fn health() -> Response {
 }
 
 async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
-    let is_verbose = match parse::is_verbose(&uri) {
-        Ok(is_verbose) => is_verbose,
+    let parse::Readiness { is_verbose, is_strict } = match parse::readiness(&uri) {
+        Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
+    let is_ready = |checks: &[Check]| checks.iter().all(|check| !check.is_needed || check.trouble.is_none());
     let mut checks = front.router.checks();
     if let Some((trouble, why)) = checks[0].trouble.as_mut().zip(front.access.reason_to_wait()) {
         *trouble += &format!(": {why}");
     }
-    if checks.iter().all(|check| !check.is_needed || check.trouble.is_none()) {
+    if is_ready(&checks) {
         checks.push(front.router.check_service().await);
+    }
+    checks.extend(front.router.gate().check_peers());
+    if is_strict && is_ready(&checks) {
+        checks.push(front.router.rejoin().check(&front.env).await);
+    }
+    // The reason to wait has the doubts already.
+    if let Some(doubts) = front.access.doubts().filter(|_| front.access.reason_to_wait().is_none())
+        && let Some(trouble) =
+            checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut())
+    {
+        *trouble += &format!("; {doubts}");
     }
     let (status, ready) = Ready::new(&checks, is_verbose);
     let mut answer = json(status, &ready);

@@ -166,13 +166,26 @@ pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
     Ok(local)
 }
 
-/// Whether `GET /ready` asks for every check: `?verbose`.
-pub(super) fn is_verbose(uri: &Uri) -> Result<bool, ApiError> {
-    let asked = query(uri)?;
-    match asked.iter().find(|(name, value)| name != "verbose" || !value.is_empty()) {
-        None => Ok(!asked.is_empty()),
-        Some((name, value)) => Err(ApiError::bad("", format!("{name}={value}: /ready takes verbose, without a value"))),
+/// The parameters of `GET /ready`.
+#[derive(Default)]
+pub(super) struct Readiness {
+    pub is_verbose: bool,
+    pub is_strict: bool,
+}
+
+pub(super) fn readiness(uri: &Uri) -> Result<Readiness, ApiError> {
+    let mut asked = Readiness::default();
+    for (name, value) in query(uri)? {
+        match (name.as_str(), value.as_str()) {
+            ("verbose", "") => asked.is_verbose = true,
+            ("strict", "true" | "false") => asked.is_strict = value == "true",
+            _ => {
+                let why = format!("{name}={value}: /ready takes verbose, without a value, and strict=true");
+                return Err(ApiError::bad("", why));
+            }
+        }
     }
+    Ok(asked)
 }
 
 /// `GET /status?can-stop=NODE`.

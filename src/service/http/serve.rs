@@ -43,18 +43,30 @@ use super::{request::head::is_read, timer::EnvTimer};
 use crate::{
     config::Limits,
     env::{Env, Signal, within},
-    front::{Full, accept},
+    front::{Full, SPARE_CONNECTIONS, accept},
     log,
 };
 
 /// The time for watchers to take their last events when the server stops.
 const LAST_EVENTS: Duration = Duration::from_millis(500);
 
+/// When the server stops, an idle connection stays for this time. A busy client sends a request meanwhile, and its
+/// answer announces the close. Otherwise that request would cross the close, with an unknown outcome.
+const LAST_REQUEST: Duration = Duration::from_millis(250);
+
+/// The time for the head of a request on a spare connection.
+const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Answers the requests of a port.
 pub trait Handler: Clone + Send + Sync + 'static {
     /// The handler for a connection from this address.
     fn for_client(&self, _address: &str) -> Self {
         self.clone()
+    }
+
+    /// The handler for a connection beyond the limits.
+    fn for_probes(self) -> Self {
+        self
     }
 
     /// The answer to `request`.
@@ -72,13 +84,30 @@ impl Handler for Router {
 pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
     let buffers = Buffers::new(&limits);
     let (streaming, mut streams) = mpsc::channel(1);
-    let connection = |stream, from: &str| {
-        let app = app.for_client(from);
-        connection(env.clone(), stream, app, buffers.clone(), limits.clone(), stop.clone(), streaming.clone())
+    let connection = |stream, from: &str, evicted: Option<Signal>| {
+        let app = if evicted.is_some() { app.for_client(from).for_probes() } else { app.for_client(from) };
+        let ends = Ends { stop: stop.clone(), evicted };
+        connection(env.clone(), stream, app, buffers.clone(), limits.clone(), ends, streaming.clone())
     };
-    accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
+    accept(env.clone(), listener, limits.clone(), stop.clone(), SPARE_CONNECTIONS, connection).await;
     drop(streaming);
     within(&env, LAST_EVENTS, streams.recv()).await;
+}
+
+/// The signals that end a connection.
+struct Ends {
+    stop: Signal,
+    /// On a spare connection: a newer one needs its place.
+    evicted: Option<Signal>,
+}
+
+impl Ends {
+    async fn evicted(&self) {
+        match &self.evicted {
+            Some(evicted) => evicted.raised().await,
+            None => pending().await,
+        }
+    }
 }
 
 /// Serves a connection. A watch goes on in a task of its own, which keeps `streaming` until it ends, and no longer
@@ -89,12 +118,14 @@ async fn connection<E: Env>(
     app: impl Handler,
     buffers: Buffers,
     limits: Limits,
-    stop: Signal,
+    ends: Ends,
     streaming: mpsc::Sender<Infallible>,
 ) {
     let progress = Progress::default();
     let streamed = OnceLock::new();
     let keep_alive = keep_alive(&limits);
+    let is_spare = ends.evicted.is_some();
+    let header_timeout = if is_spare { limits.header_timeout.min(SPARE_HEADER_TIMEOUT) } else { limits.header_timeout };
     let mut metered = Metered::new(&mut stream, buffers, &progress);
     let ended = {
         let service = service_fn(|request| {
@@ -102,7 +133,8 @@ async fn connection<E: Env>(
         });
         let connection = http1::Builder::new()
             .timer(EnvTimer(env.clone()))
-            .header_read_timeout(limits.header_timeout)
+            .header_read_timeout(header_timeout)
+            .keep_alive(!is_spare)
             .max_headers(limits.headers_max)
             .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
             // A client may close its side after its last request, and wait for the answer.
@@ -111,13 +143,21 @@ async fn connection<E: Env>(
             .auto_date_header(false)
             .serve_connection(TokioIo::new(&mut metered), service);
         let mut connection = pin!(connection);
+        let stopped = async {
+            ends.stop.raised().await;
+            env.sleep(LAST_REQUEST).await;
+        };
         tokio::select! {
             biased;
             ended = until_set(&streamed, connection.as_mut()) => ended,
-            () = stop.raised() => {
+            () = stopped => {
                 connection.as_mut().graceful_shutdown();
                 until_set(&streamed, connection).await
             }
+            () = ends.evicted() => match progress.is_in_request() {
+                true => until_set(&streamed, connection).await,
+                false => Ok(()),
+            },
         }
     };
     if let Err(error) = &ended {
@@ -131,7 +171,7 @@ async fn connection<E: Env>(
     }
     if is_full || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
         let lingering = within(&env, limits.request_deadline, linger(&mut stream, is_full));
-        select(Box::pin(lingering), pin!(stop.raised())).await;
+        select(Box::pin(lingering), select(pin!(ends.stop.raised()), pin!(ends.evicted()))).await;
     }
 }
 

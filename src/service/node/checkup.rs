@@ -34,6 +34,10 @@ impl<E: Env> Parts<E> {
             self.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
             self.router.gate().why_closed().map(|why| Note::NoWritesYet.entry(&why)),
             self.router.gate().is_shutting_down().then(|| Note::ShuttingDown.entry("")),
+            self.router.rejoin().lack().map(|lack| Note::NotRejoined.entry(&lack)),
+            self.router.gate().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
+            self.access.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
+            self.config.is_alone().then(|| Note::Alone.entry("")),
         ];
         let checkup = Checkup {
             name: self.config.prophet.name.clone(),

@@ -88,11 +88,14 @@ impl<E: Env> Dispatcher<E> {
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.parts.rpc.dropped(call),
             NetworkEvent::Dropped { .. } => {}
+            NetworkEvent::NotTaken { calls } => calls.into_iter().for_each(|call| self.parts.rpc.dropped(call)),
             NetworkEvent::Contact { peer } => drop(self.contact.send_replace(Some(peer))),
             NetworkEvent::Refused { peer, address, channels, why } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, why, "a connection was refused");
-                if let Some(peer) = peer.filter(|_| channels == [Channel::Member]) {
+                // A node with `peers` is not ready beside other clusters, and must go on for a backup of its keys.
+                let may_end = channels == [Channel::Member] && self.parts.config.peers.is_empty();
+                if let Some(peer) = peer.filter(|_| may_end) {
                     self.parts.inboxes.to_prophet(prophet::Input::CalledFrom(peer.cluster));
                 }
             }

@@ -4,7 +4,7 @@ use std::{path::Path, sync::atomic::Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeError, ballast, damaged_files::DamagedFiles, versions::VERSIONS_MAX};
+use super::{NodeError, ballast, damaged_files::DamagedFiles, mistakes, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
     engine::{
@@ -260,14 +260,20 @@ pub fn is_own_file(name: &str) -> bool {
 
 /// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.
 pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
+    doubt_of_folder(env, disk, config).map(drop)
+}
+
+/// As [`check_folder`], and gives the warning with which the node would start.
+pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<Option<String>, NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A start migrates such a file.
         Err(EngineError::Format { found: format6::FORMAT, .. }) => Ok(None),
         opened => opened.map(Some),
     };
-    let Some(engine) = open(STORE_FILE)? else { return Ok(()) };
+    let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
-    admit(env, config, ClusterVersion::BUILD, read(&engine)?.0).map(drop)
+    let record = admit(env, config, ClusterVersion::BUILD, read(&engine)?.0)?;
+    Ok(mistakes::unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }
 
 /// Creates the folder if it is missing, and keeps other processes out of it.
@@ -343,11 +349,13 @@ pub(super) fn admit<E: Env>(
     if let Membership::SecondCluster(first) = record.membership {
         return Err(second_cluster(config, first));
     }
-    if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node {
-        return Err(NodeError::Start(
-            "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently"
-                .into(),
-        ));
+    // With `peers` the node has the addresses of a member, and goes on as one.
+    if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
+        return Err(NodeError::Start(format!(
+            "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
+             Start the node as a member, and run `matrixkv ctl prophet remove {}` first, or again",
+            config.prophet.name
+        )));
     }
     record.name = record.name.or(name);
     record.incarnation = record.incarnation.next(random);
@@ -358,8 +366,8 @@ pub(super) fn admit<E: Env>(
 pub(super) fn second_cluster(config: &Config, first: ClusterId) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} holds a second cluster: this node founded it with an empty folder, although it is a member of the \
-         running {first}. The writes to this node since then are in no other place; move the folder away, and the \
-         node returns to its cluster",
+         running {first}. The writes to this node since then are in no other place, and `matrixkv inspect \
+         --rows` prints them; move the folder away, and the node returns to its cluster",
         config.dir_data.display().to_string()
     ))
 }

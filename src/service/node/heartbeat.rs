@@ -9,6 +9,7 @@ use super::{
     folder::{STORE_FILE, save_address_book},
     moves,
     parts::Parts,
+    peer_list,
     prophet::check_cluster,
     users,
 };
@@ -65,7 +66,8 @@ impl<E: Env> HeartbeatClient<E> {
             let has_other_reason =
                 self.parts.config.prophet.prophet_node && self.parts.identity.get().cluster.is_none();
             if let (Err(why), false) = (&answer, has_other_reason) {
-                self.parts.access.explain_wait(&format!("it cannot register with Prophet yet: {why}"));
+                let role = peer_list::why_no_member(&self.parts.config).unwrap_or_default();
+                self.parts.access.explain_wait(&format!("it cannot register with Prophet yet: {why}{role}"));
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
@@ -83,7 +85,8 @@ impl<E: Env> HeartbeatClient<E> {
                 Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
                 Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(why) if self.parts.env.now() >= warn_at => {
-                    log::warn!(why, "this node cannot register with Prophet yet, and keeps trying");
+                    let role = peer_list::why_no_member(&self.parts.config).unwrap_or_default();
+                    log::warn!(why, "this node cannot register with Prophet yet, and keeps trying{role}");
                     warn_at = self.parts.env.now() + WARNING_PAUSE;
                 }
                 Err(why) => log::debug!(why, "not registered yet"),

@@ -30,6 +30,7 @@ mod founding;
 mod heartbeat;
 mod inboxes;
 mod mark;
+mod mistakes;
 mod moves;
 mod opening;
 mod outbox;
@@ -42,6 +43,7 @@ mod prophet;
 mod ranges;
 mod recheck;
 mod refill;
+mod rejoin;
 mod repair;
 mod scans;
 mod scrub;
@@ -55,6 +57,8 @@ mod users;
 mod versions;
 mod watchdog;
 
+#[doc(hidden)]
+pub use folder::doubt_of_folder;
 pub use folder::{check_folder, is_own_file};
 pub use start::run;
 #[doc(hidden)]

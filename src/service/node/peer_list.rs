@@ -47,6 +47,15 @@ pub(super) fn standing<E: Env>(parts: &Parts<E>, had_cluster: bool) -> Standing 
     }
 }
 
+/// The end of a sentence about a node that finds no member, and is none by its list. Each node may think so.
+pub(super) fn why_no_member(config: &Config) -> Option<String> {
+    let host = config.host.as_ref().filter(|_| !config.peers.is_empty() && !config.prophet.prophet_node)?;
+    Some(format!(
+        "; it is a store only, since its host {host} is not among the peers {}. A member's host must be spelled as there",
+        config.peers.join(",")
+    ))
+}
+
 /// Rounds of questions to the peers. Their timeout grows, so that a slow peer does not count as silent for ever.
 pub(super) struct Rounds {
     timeout: Duration,

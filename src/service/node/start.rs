@@ -9,17 +9,36 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, damaged_files::DamagedFiles, dedup::Dedup,
-    disk_state::DiskState, dispatch::Dispatcher, folder::Folder, forming, forward::Forwarder, inboxes::Inboxes, moves,
-    opening, parts::Parts, peer_list, peers::Peers, prophet::ProphetTask, refill, store::run_store, tickets::Tickets,
+    NodeError, NodeOptions, Stop, checkup,
+    cold::Cold,
+    copies,
+    damaged_files::DamagedFiles,
+    dedup::Dedup,
+    disk_state::DiskState,
+    dispatch::Dispatcher,
+    folder::{Folder, Membership},
+    forming,
+    forward::Forwarder,
+    inboxes::Inboxes,
+    mistakes, moves, opening,
+    parts::Parts,
+    peer_list,
+    peers::Peers,
+    prophet::ProphetTask,
+    refill, rejoin,
+    store::run_store,
+    tickets::Tickets,
     versions::LastVersions,
 };
 use crate::{
     config::Config,
     coordinator::txn::TxnCoordinator,
-    env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within},
+    env::{
+        Channel, Env, Identity, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within,
+    },
     front::{Access, Front},
     http, log,
+    planted::{Bug, planted},
     probe::probe,
     prophet, redis,
     router::{Discovery, ProphetClient, Router, Rpc, watch::Issuer},
@@ -33,6 +52,8 @@ const LOCAL_CALLS: usize = 16_384;
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// The time for requests in flight when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);
+/// The time for the last answers to other nodes, and for those nodes to close their connections.
+const GOODBYE: Duration = Duration::from_secs(2);
 /// The interval at which a starting node is checked for readiness.
 const LOOK_WHETHER_READY: Duration = Duration::from_millis(100);
 /// The interval at which a stopping node is checked.
@@ -53,9 +74,9 @@ pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(),
             () = stop.raised() => Ok(()),
         },
         () = stop.raised() => {
+            node.parts.router.gate().begin_shutdown();
             if !delay.is_zero() {
                 log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
-                node.parts.router.gate().begin_shutdown();
                 // A node that has failed serves no client.
                 within(&node.parts.env, delay, failed.recv()).await;
                 delayed.raise();
@@ -82,7 +103,9 @@ impl<E: Env> Node<E> {
         stop: Stop,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
-        let NodeOptions { config, http_address, build } = options;
+        let NodeOptions { mut config, http_address, build } = options;
+        // A shortened list of peers must not take Prophet's majority away, so a member stays until it is removed.
+        config.prophet.prophet_node |= matches!(folder.record.membership, Membership::Member(_));
         copies::skip_disowned(&env, &config, &mut folder).await?;
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
@@ -167,6 +190,11 @@ impl<E: Env> Node<E> {
         if is_forming {
             parts.spawn("wait for replicas", forming::wait(parts.clone()));
         }
+        mistakes::doubt(&parts, "addresses", parts.config.address_doubt.as_deref());
+        if !parts.config.peers.is_empty() {
+            parts.env.spawn("watch the peers", mistakes::watch_peers(parts.clone()));
+        }
+        parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
         let (done, served) = mpsc::channel(1);
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
         let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
@@ -205,6 +233,11 @@ impl<E: Env> Node<E> {
         };
         within(&self.parts.env, HAND_OVER, handed_over).await;
         within(&self.parts.env, DRAIN, self.served.recv()).await;
+        if planted(Bug::LeaveWithoutGoodbye) {
+            return;
+        }
+        // Other nodes may not know yet that the leaderships have moved.
+        within(&self.parts.env, GOODBYE, self.parts.network.leave()).await;
     }
 
     /// Whether this node leads Prophet, and another member could.
@@ -264,7 +297,8 @@ async fn start_prophet<E: Env>(
 /// Logs that the node is ready.
 async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
     let began = env.now();
-    while router.ready().is_err() || router.gate().why_closed().is_some() {
+    let is_stray = || router.gate().check_peers().is_some_and(|check| check.is_needed);
+    while router.ready().is_err() || router.gate().why_closed().is_some() || is_stray() {
         env.sleep(LOOK_WHETHER_READY).await;
     }
     log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));

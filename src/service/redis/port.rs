@@ -23,8 +23,9 @@ pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &s
     loop {
         let closing = Raise::new();
         let run =
-            |stream, from: &str| connection::run(shared.clone(), front.for_client(from), stream, closing.signal());
-        let mut accepting = Box::pin(accept(front.env.clone(), listener, front.limits.clone(), closing.signal(), run));
+            |stream, from: &str, _| connection::run(shared.clone(), front.for_client(from), stream, closing.signal());
+        let mut accepting =
+            Box::pin(accept(front.env.clone(), listener, front.limits.clone(), closing.signal(), 0, run));
         tokio::select! {
             biased;
             () = front.stop.raised() => {

@@ -6,8 +6,17 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use super::lock;
-use crate::client::Failure;
+use super::{Check, lock};
+use crate::{client::Failure, health::JOIN_CLUSTERS};
+
+/// The hosts among `peers` that belong to other clusters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OtherClusters {
+    /// A sentence that names them.
+    pub what: String,
+    /// Whether they are most of the list. Then this node may be the stray one.
+    pub are_most: bool,
+}
 
 /// The phase of a node.
 #[derive(Default)]
@@ -16,6 +25,7 @@ pub(crate) struct Gate {
     is_closed: AtomicBool,
     why: Mutex<Option<String>>,
     is_shutting_down: AtomicBool,
+    other_clusters: Mutex<Option<OtherClusters>>,
 }
 
 impl Gate {
@@ -41,6 +51,20 @@ impl Gate {
     #[inline]
     pub fn pass_write(&self) -> Result<(), Failure> {
         self.why_closed().map_or(Ok(()), |why| Err(Failure::NotNow(why)))
+    }
+
+    pub fn set_other_clusters(&self, others: Option<OtherClusters>) {
+        *lock(&self.other_clusters) = others;
+    }
+
+    pub fn other_clusters(&self) -> Option<OtherClusters> {
+        lock(&self.other_clusters).clone()
+    }
+
+    /// The check of `/ready` that fails beside other clusters. Clients of one service would get different answers.
+    pub fn check_peers(&self) -> Option<Check> {
+        let OtherClusters { what, are_most } = self.other_clusters()?;
+        Some(Check { name: "peers", is_needed: are_most, trouble: Some(format!("{what}; {JOIN_CLUSTERS}")) })
     }
 
     pub fn begin_shutdown(&self) {

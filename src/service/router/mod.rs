@@ -20,6 +20,7 @@ mod pings;
 mod prophet;
 mod ranges;
 mod ready;
+mod rejoin;
 mod rotation;
 mod routes;
 mod rpc;
@@ -48,11 +49,13 @@ pub use discovery::{Discovery, Standing};
 pub(crate) use discovery::{fetch_members, fetch_standing};
 use futures_util::FutureExt;
 use gate::Gate;
+pub(crate) use gate::OtherClusters;
 use late::Try;
 use piggyback::Piggyback;
 use pings::Pings;
 pub use prophet::ProphetClient;
 pub use ready::Check;
+pub(crate) use rejoin::{Rejoin, Rejoined};
 use rotation::Rotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
@@ -145,6 +148,7 @@ pub struct Router<E: Env> {
     piggyback: Arc<Piggyback>,
     admission: Admission,
     gate: Arc<Gate>,
+    rejoin: Arc<Rejoin>,
     upgrade: Arc<Upgrade>,
     issuers: watch::Issuers,
     entry_bytes_max: u64,
@@ -202,6 +206,7 @@ impl<E: Env> Router<E> {
             piggyback: Arc::default(),
             admission: Admission::default(),
             gate: Arc::default(),
+            rejoin: Arc::default(),
             upgrade: Arc::default(),
             issuers: watch::Issuers::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
@@ -231,6 +236,10 @@ impl<E: Env> Router<E> {
 
     pub(crate) fn gate(&self) -> &Gate {
         &self.gate
+    }
+
+    pub(crate) fn rejoin(&self) -> &Rejoin {
+        &self.rejoin
     }
 
     pub(crate) fn upgrade(&self) -> &Upgrade {

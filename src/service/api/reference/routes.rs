@@ -387,6 +387,12 @@ fn node(api: &mut Description) {
     api.route("GET /health", "health", "Says that the process is alive.").answers::<Alive>(200, "It is alive.");
     api.route("GET /ready", "ready", "Says whether the node can serve requests.")
         .optional("query", "verbose", json!({ "type": "string", "maxLength": 0 }), "Lists the checks. It has no value.")
+        .optional(
+            "query",
+            "strict",
+            json!({ "type": "boolean" }),
+            "After each start the node is not ready until its peers reach it, and no shard lacks a replica because of it.",
+        )
         .answers::<Ready>(200, "The node is ready.")
         .answers::<Ready>(503, "The node is not ready.")
         .fails(&[400]);

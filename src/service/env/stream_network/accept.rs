@@ -20,12 +20,17 @@ use crate::{
 /// The pause after a failed accept, for instance without a free file descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections at one address.
+/// Accepts connections at one address. A port for writes closes when the node leaves.
 pub(super) async fn accept<E: Env>(shared: Arc<Shared<E>>, mut listener: E::Listener, listen: Arc<Listen>) {
+    let leaving = shared.leaving.signal();
     loop {
-        match listener.accept().await {
-            Ok((stream, from)) => start(&shared, &listen, stream, from),
-            Err(error) => pause(&shared, &listen, error).await,
+        tokio::select! {
+            biased;
+            () = leaving.raised(), if listen.has_writes() => return,
+            accepted = listener.accept() => match accepted {
+                Ok((stream, from)) => start(&shared, &listen, stream, from),
+                Err(error) => pause(&shared, &listen, error).await,
+            },
         }
     }
 }
@@ -36,7 +41,7 @@ async fn pause<E: Env>(shared: &Shared<E>, listen: &Listen, error: io::Error) {
 }
 
 fn start<E: Env>(shared: &Arc<Shared<E>>, listen: &Arc<Listen>, stream: E::Stream, from: String) {
-    let Some(slot) = Slot::take(shared) else {
+    let Some(slot) = Slot::take(shared, listen.has_writes()) else {
         log::warn!(address = listen.address, from, "too many connections: one more is closed");
         return;
     };
@@ -66,10 +71,11 @@ struct Slot<E: Env> {
     shared: Arc<Shared<E>>,
     number: u64,
     outbox: Arc<Outbox>,
+    has_writes: bool,
 }
 
 impl<E: Env> Slot<E> {
-    fn take(shared: &Arc<Shared<E>>) -> Option<Self> {
+    fn take(shared: &Arc<Shared<E>>, has_writes: bool) -> Option<Self> {
         let mut accepted = lock(&shared.accepted);
         if accepted.len() >= shared.limits.connections_max {
             return None;
@@ -77,12 +83,14 @@ impl<E: Env> Slot<E> {
         let number = shared.accepted_last.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Arc::new(Outbox::new(shared.limits));
         accepted.insert(number, outbox.clone());
-        Some(Self { shared: shared.clone(), number, outbox })
+        shared.writers.fetch_add(has_writes.into(), Ordering::Relaxed);
+        Some(Self { shared: shared.clone(), number, outbox, has_writes })
     }
 }
 
 impl<E: Env> Drop for Slot<E> {
     fn drop(&mut self) {
         lock(&self.shared.accepted).remove(&self.number);
+        self.shared.writers.fetch_sub(self.has_writes.into(), Ordering::Relaxed);
     }
 }

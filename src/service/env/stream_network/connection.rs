@@ -1,10 +1,10 @@
 //! An open connection between two nodes: hellos, then envelopes in both directions.
 
-use std::{io, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, io, pin::pin, sync::Arc, time::Duration};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
-use super::{HELLO_MAX, Shared, lock, outbox::Outbox};
+use super::{HELLO_MAX, Shared, goodbye::Writes, lock, outbox::Outbox};
 use crate::{
     env::{
         Channel, Env, Identity, NetworkEvent, Via,
@@ -13,6 +13,7 @@ use crate::{
         within,
     },
     log,
+    probe::probe,
     threshold::{Threshold, threshold},
     wire::Body,
 };
@@ -27,6 +28,11 @@ const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 /// with unread bytes would reset it, and the reset could overtake the reason.
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
 const FAREWELL_BYTES_MAX: u64 = 1 << 20;
+
+/// The time for the answers to the writes that a node has taken before it stops, and the interval at which they are
+/// looked for. The caller's later requests wait meanwhile.
+const ANSWERS_MAX: Duration = Duration::from_secs(1);
+const ANSWERS_POLL: Duration = Duration::from_millis(2);
 
 /// The end of a connection.
 pub(super) enum End {
@@ -119,21 +125,49 @@ impl<E: Env> Connection<E> {
     /// Moves envelopes in both directions until one side ends or refuses. Neither direction waits for the other.
     pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox) -> End {
         let Self { mut reader, mut writer, mut link, peer } = self;
+        let (writes, channel) = (Writes::default(), writer.hello.channel);
         let end = {
-            let mut reading = pin!(read(shared, &mut reader, &mut link, via, writer.hello.channel));
+            let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, &writes));
+            let leaving = async {
+                if matches!(via, Via::Accepted(_)) && channel.has_writes() {
+                    leave(shared, &writes, outbox).await;
+                }
+                pending().await
+            };
             tokio::select! {
                 biased;
-                // The writer comes first: it pauses when the socket is full, while a busy reader could use all of the
-                // task's time. If it fails, the other side may have sent the reason.
-                end = writer.run(shared, peer, outbox) => {
+                end = leaving => end,
+                // The writer comes before the reader: it pauses when the socket is full, while a busy reader could use
+                // all of the task's time. If it fails, the other side may have sent the reason.
+                end = writer.run(shared, peer, outbox, &writes) => {
                     within(&shared.env, FAREWELL_MAX, reading).await.unwrap_or(end)
                 }
                 end = &mut reading => end,
             }
         };
+        if let End::Verdict(_, Verdict::Refused(why)) = &end
+            && let Some(calls) = writes.not_taken(why)
+        {
+            probe!(!calls.is_empty(), "a node that stops has not taken a write that was sent to it");
+            shared.report(NetworkEvent::NotTaken { calls }).await;
+            return End::Broken("the other side stops".into());
+        }
         writer.send_refusal(shared, &mut reader, &end).await;
         end
     }
+}
+
+/// When the node stops: takes no further envelope, and lets the writer say goodbye after the last answer.
+async fn leave<E: Env>(shared: &Shared<E>, writes: &Writes, outbox: &Outbox) {
+    shared.leaving.signal().raised().await;
+    writes.close();
+    let answered = async {
+        while !writes.are_answered() {
+            shared.env.sleep(ANSWERS_POLL).await;
+        }
+    };
+    within(&shared.env, ANSWERS_MAX, answered).await;
+    outbox.hang_up();
 }
 
 /// Reads until the first hello.
@@ -158,11 +192,14 @@ async fn read<E: Env>(
     link: &mut Link,
     via: &Via,
     channel: Channel,
+    writes: &Writes,
 ) -> End {
     loop {
         let result = match shared.next(link) {
             Ok(Some(Event::Envelope(sender, body))) => {
-                shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                if writes.take(sender.seq, &body) {
+                    shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                }
                 Ok(())
             }
             Ok(Some(Event::Hello(peer, _))) => {
@@ -206,18 +243,22 @@ impl<E: Env> Writer<E> {
     }
 
     /// Writes queued envelopes until the connection ends.
-    async fn run(&mut self, shared: &Shared<E>, peer: Identity, outbox: &Outbox) -> End {
+    async fn run(&mut self, shared: &Shared<E>, peer: Identity, outbox: &Outbox, writes: &Writes) -> End {
         loop {
             outbox.filled().await;
             // Otherwise each request that a node passes on would have a system call of its own, on both nodes.
             shared.env.let_others_run().await;
             let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
+                if let Some(goodbye) = writes.goodbye() {
+                    link::put_refusal(&mut self.frames, &goodbye);
+                    let _ = self.write().await;
+                }
                 // The other side closes too when it reads the end, and so the reader ends.
                 let _ = self.stream.shutdown().await;
                 return End::Broken("this side closed".into());
             }
-            self.put(shared, peer, bodies);
+            self.put(shared, peer, bodies, writes);
             if let Err(error) = self.write().await {
                 return error.into();
             }
@@ -225,14 +266,16 @@ impl<E: Env> Writer<E> {
     }
 
     /// Encodes `bodies`, after another hello if this node has learnt its cluster or store.
-    fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>) {
+    fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>, writes: &Writes) {
         let (ours, durable) = (shared.identity.get(), shared.identity.durable());
         if ours != self.hello.identity {
             self.hello.identity = ours;
             link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {
-            link::put_envelope(&mut self.frames, &shared.stamp.envelope(&ours, durable, peer.incarnation, body));
+            let envelope = shared.stamp.envelope(&ours, durable, peer.incarnation, body);
+            writes.send(envelope.seq, &envelope.body);
+            link::put_envelope(&mut self.frames, &envelope);
         }
     }
 

@@ -8,7 +8,7 @@
 //! An envelope is queued while its peer is being dialled. If that fails, or the connection breaks before the envelope
 //! was written, or the queue is full, a request is reported as [`NetworkEvent::Dropped`]. Raft messages and responses
 //! are lost without a report, since no caller waits for them. After a write its fate is unknown, and
-//! [`NetworkEvent::PeerLost`] says so when the connection breaks.
+//! [`NetworkEvent::PeerLost`] says so when the connection breaks, unless the other side says [`goodbye`].
 //!
 //! Invariants:
 //! - `send` and `reply` never wait, so no caller can be part of a deadlock;
@@ -27,13 +27,17 @@
 mod accept;
 mod connection;
 mod dial;
+mod goodbye;
 mod outbox;
 
 use std::{
     collections::BTreeMap,
     future::Future,
     io,
-    sync::{Arc, Mutex, MutexGuard, atomic::AtomicU64},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -56,6 +60,9 @@ use outbox::Outbox;
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 const HELLO_MAX: Duration = Duration::from_secs(2);
 
+/// The interval at which a node that leaves looks whether its connections have ended.
+const LEAVE_POLL: Duration = Duration::from_millis(5);
+
 /// A network over the byte streams of an [`Env`].
 #[derive(Clone)]
 pub struct StreamNetwork<E: Env> {
@@ -74,6 +81,10 @@ struct Shared<E: Env> {
     dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     accepted_last: AtomicU64,
+    /// The accepted connections on which writes may come.
+    writers: AtomicU64,
+    /// See [`Network::leave`].
+    leaving: Raise,
     failures: Mutex<Failures>,
     events: mpsc::Sender<NetworkEvent>,
     /// Envelopes that `send` could not queue, on their way to `events`: `send` cannot wait for space there.
@@ -102,6 +113,8 @@ impl<E: Env> StreamNetwork<E> {
             dialled: Mutex::default(),
             accepted: Mutex::default(),
             accepted_last: AtomicU64::new(0),
+            writers: AtomicU64::new(0),
+            leaving: Raise::new(),
             failures: Mutex::default(),
             events,
             dropped,
@@ -135,6 +148,13 @@ impl<E: Env> Network for StreamNetwork<E> {
                     log::debug!(number, "an answer is dropped: the connection is gone or full");
                 }
             }
+        }
+    }
+
+    async fn leave(&self) {
+        self.shared.leaving.raise();
+        while self.shared.writers.load(Ordering::Relaxed) > 0 {
+            self.shared.env.sleep(LEAVE_POLL).await;
         }
     }
 

@@ -1,0 +1,102 @@
+//! Whether a node that has just started is a full part of its cluster again. Only its own part counts: the trouble of
+//! a dead peer is no reason to keep it out of service.
+
+use super::{Diagnosis, Leader, MemberAnswer, shards::Seen};
+use crate::{
+    planted::{Bug, planted},
+    types::{KeyRange, StoreId},
+    wire::{Checkup, Note, StoreInfo, StoreState},
+};
+
+impl Diagnosis {
+    /// The first thing that the cluster lacks because of the node of `store`, which has made this diagnosis.
+    pub fn lack_because_of(&self, store: StoreId) -> Option<String> {
+        let Some((own, _)) = self.call.stores.get(&store).filter(|_| self.call.answers(store)) else {
+            return Some("the store of this node does not answer yet".into());
+        };
+        let ranges = self.shards.values().map(|seen| seen.shard.range.clone()).collect();
+        if !KeyRange::all().without(ranges).is_empty() {
+            return Some("this node does not know all shards yet".into());
+        }
+        let lacks: Vec<_> = self.shards.values().filter_map(|seen| Some((seen, self.lack_of(seen, own)?))).collect();
+        if let Some((first, why)) = lacks.first() {
+            let (count, all, id) = (lacks.len(), self.shards.len(), first.shard.id);
+            return Some(format!("{count} of {all} shards lack a replica because of this node; {id} {why}"));
+        }
+        self.lack_of_prophet(own).or_else(|| self.lack_of_links(own))
+    }
+
+    /// The other stores that have answered.
+    pub fn peers_of(&self, store: StoreId) -> Vec<&StoreInfo> {
+        self.stores().filter(|info| info.id != store && self.call.answers(info.id)).collect()
+    }
+
+    /// Whether the node of `store` is to serve although it has not rejoined, since no node has. Only one does so, and
+    /// only beside a node that is known to be out of service, so a disruption budget lets none go.
+    pub fn must_stand_in(&self, store: StoreId) -> bool {
+        let Some((own, _)) = self.call.stores.get(&store) else { return false };
+        let nodes = self.call.nodes();
+        let others: Vec<_> = nodes.iter().filter(|node| node.node != own.node).collect();
+        if others.is_empty() {
+            let mut others = self.stores().filter(|info| info.seat() != own.seat());
+            return others.all(|info| info.state == StoreState::Down);
+        }
+        // A node without a store is not ready either.
+        let waits = |node: &Checkup| node.note(Note::NotRejoined).is_some() && own.node < node.node;
+        others.into_iter().all(|node| node.store.is_none() || waits(node))
+    }
+
+    fn stores(&self) -> impl Iterator<Item = &StoreInfo> {
+        self.call.stores.values().map(|(info, _)| info)
+    }
+
+    fn lack_of(&self, seen: &Seen, own: &StoreInfo) -> Option<&'static str> {
+        let is_earlier = |store| self.call.stores.get(&store).is_some_and(|(info, _)| info.seat() == own.seat());
+        let has_earlier = seen.shard.voters().any(|peer| peer.store != own.id && is_earlier(peer.store));
+        let has_earlier = if planted(Bug::ReadyBeforeRefill) { false } else { has_earlier };
+        let voters = seen.shard.voters().count();
+        if has_earlier {
+            return Some("still counts on its earlier data folder");
+        }
+        if !seen.shard.voters().any(|peer| peer.store == own.id) {
+            // The replica of the earlier folder may have gone before its successor votes.
+            let wanted = self.call.settings.as_ref().map_or(0, |settings| settings.max_replicas);
+            return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
+        }
+        if seen.has_leader {
+            return seen.missing.contains(&own.id).then_some("has a replica here that has not caught up");
+        }
+        (2 * (voters - seen.lost.len()) > voters).then_some("has not elected a leader yet")
+    }
+
+    fn own_checkup(&self, own: &StoreInfo) -> Option<&Checkup> {
+        self.call.nodes().into_iter().find(|node| node.node == own.node)
+    }
+
+    fn lack_of_prophet(&self, own: &StoreInfo) -> Option<String> {
+        let is_wanted = self.own_checkup(own)?.runs_prophet && !matches!(self.call.leader, Leader::Silent(_));
+        let mut members = self.call.members.iter();
+        let takes_part =
+            members.any(|(member, answer, _)| member.node == own.node && *answer == MemberAnswer::TakesPart);
+        (is_wanted && !takes_part).then(|| "this node does not vote in Prophet yet".into())
+    }
+
+    fn lack_of_links(&self, own: &StoreInfo) -> Option<String> {
+        let member = self.call.members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
+        let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
+        let addresses: Vec<_> = [&own.raft_address, &own.client_address].into_iter().chain(of_member).collect();
+        for node in self.call.nodes() {
+            if let Some((address, why)) = node.unreachable.iter().find(|(address, _)| addresses.contains(&address)) {
+                return Some(format!("{} cannot reach this node at {address}: {why}", node.name));
+            }
+        }
+        // A peer that is only slow to answer may not reach this node.
+        let is_dead = |info: &StoreInfo| {
+            let is_unreachable = self.call.unreachable.iter().any(|(address, _)| *address == info.client_address);
+            let has_successor = self.stores().any(|new| new.seat() == info.seat() && new.id > info.id);
+            is_unreachable || has_successor || info.is_silent() || matches!(self.call.leader, Leader::Silent(_))
+        };
+        let slow = self.stores().find(|info| !self.call.answers(info.id) && !is_dead(info))?;
+        Some(format!("{} runs, and has not answered this node", slow.name))
+    }
+}

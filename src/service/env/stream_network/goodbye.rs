@@ -1,0 +1,101 @@
+//! The graceful end of a connection for requests. A write that is on its way when a connection closes has an unknown
+//! outcome. So a node that stops takes no further envelope, answers the writes that it has taken, and names the last
+//! envelope that it took. The caller then knows that its later requests did not happen, and sends them elsewhere.
+//!
+//! The goodbye is the text of a refusal, so an older build takes it for any other end of the connection.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Mutex,
+};
+
+use super::lock;
+use crate::{
+    types::CallId,
+    wire::{Body, Forwarded, Request},
+};
+
+/// Writes that each end remembers. An earlier one keeps its unknown outcome.
+const WRITES_MAX: usize = 4096;
+
+const WORDS: &str = "it stops, and the last envelope that it took is ";
+
+/// The writes on one connection.
+#[derive(Default)]
+pub(super) struct Writes(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The last ones that this side has sent, each with the number of its envelope.
+    sent: VecDeque<(u64, CallId)>,
+    /// Those that this side has taken, and not answered.
+    unanswered: BTreeSet<CallId>,
+    last_taken: u64,
+    is_closed: bool,
+}
+
+/// The call of a request that a caller cannot simply repeat.
+fn write_in(body: &Body) -> Option<CallId> {
+    let Body::Request { call, request } = body else { return None };
+    let is_write = match request {
+        Request::Data(data) => !data.op.is_read(),
+        Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
+        Request::Forward(forward) => match &forward.request {
+            Forwarded::Data(data) => !data.op.is_read(),
+            Forwarded::Prophet(request) => request.changes_cluster(),
+            _ => false,
+        },
+        _ => false,
+    };
+    is_write.then_some(*call)
+}
+
+impl Writes {
+    /// This side sends `body` in the envelope `seq`.
+    pub fn send(&self, seq: u64, body: &Body) {
+        if let Body::Response { call, .. } = body {
+            lock(&self.0).unanswered.remove(call);
+        } else if let Some(call) = write_in(body) {
+            let sent = &mut lock(&self.0).sent;
+            if sent.len() == WRITES_MAX {
+                sent.pop_front();
+            }
+            sent.push_back((seq, call));
+        }
+    }
+
+    /// Whether this side takes the envelope `seq`, which has arrived with `body`.
+    pub fn take(&self, seq: u64, body: &Body) -> bool {
+        let mut state = lock(&self.0);
+        if state.is_closed {
+            return false;
+        }
+        state.last_taken = seq;
+        state.unanswered.extend(write_in(body));
+        if state.unanswered.len() > WRITES_MAX {
+            state.unanswered.pop_first();
+        }
+        true
+    }
+
+    /// This side takes no further envelope.
+    pub fn close(&self) {
+        lock(&self.0).is_closed = true;
+    }
+
+    pub fn are_answered(&self) -> bool {
+        lock(&self.0).unanswered.is_empty()
+    }
+
+    /// The text of the goodbye, after [`Self::close`].
+    pub fn goodbye(&self) -> Option<String> {
+        let state = lock(&self.0);
+        state.is_closed.then(|| format!("{WORDS}{}", state.last_taken))
+    }
+
+    /// The calls that the other side has not taken, if its `refusal` is a goodbye.
+    pub fn not_taken(&self, refusal: &str) -> Option<Vec<CallId>> {
+        let last: u64 = refusal.strip_prefix(WORDS)?.parse().ok()?;
+        Some(lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last).map(|(_, call)| *call).collect())
+    }
+}
