@@ -1,23 +1,6 @@
-# Two ways to one image. The classic builder runs every stage up to the target in file order, so the stage that needs no
-# base image comes first: where no registry can be reached, docker/build.sh puts a static binary into docker/prebuilt/
-# and asks for the target `prebuilt`. Elsewhere the last stage, built from source, is the image.
+# The image from source. docker/Dockerfile.prebuilt makes it where no registry can be reached.
 ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
-
-FROM scratch AS prebuilt
-COPY docker/prebuilt/bin/ /usr/local/bin/
-# From an archive, since COPY --chown clears the set-user-ID bit.
-ADD docker/prebuilt/libexec.tar /usr/local/libexec/
-# /tmp, and the data folder. A named volume takes over owner and mode of the folder that it hides: this is why the user
-# can write there, and so can root without capabilities.
-COPY --chown=10001:0 docker/prebuilt/folders/ /
-# Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.
-ENV MATRIXKV_RUN_AS=10001:10001 MATRIXKV_IN_IMAGE=true
-VOLUME /data/matrixkv
-EXPOSE 6379 8080 8081 8082 8083 8084 8085
-STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=5s --start-period=5m CMD ["/usr/local/bin/matrixkv", "ctl", "health"]
-ENTRYPOINT ["/usr/local/bin/matrixkv"]
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source
@@ -36,6 +19,7 @@ COPY --from=build /source/target/release/matrixkv /usr/local/bin/matrixkv
 COPY --from=build /source/matrixkv-as-user /usr/local/libexec/matrixkv-as-user
 RUN chown 10001:10001 /usr/local/libexec/matrixkv-as-user && chmod 6755 /usr/local/libexec/matrixkv-as-user \
     && install -d -o 10001 -g 0 -m 0775 /data/matrixkv
+# Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.
 ENV MATRIXKV_RUN_AS=10001:10001 MATRIXKV_IN_IMAGE=true
 VOLUME /data/matrixkv
 EXPOSE 6379 8080 8081 8082 8083 8084 8085

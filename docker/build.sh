@@ -50,5 +50,5 @@ cc -O2 -static -s -o $root/libexec/matrixkv-as-user docker/as-user.c
 tar -cf $root/libexec.tar --owner=10001 --group=10001 --numeric-owner --mode=6755 -C $root/libexec matrixkv-as-user
 chmod 0775 $root/folders/data $root/folders/data/matrixkv
 chmod 1777 $root/folders/tmp
-# Without BuildKit, which would want to look base images up that this stage does not use.
-DOCKER_BUILDKIT=0 docker build --target prebuilt -t "$image" -f "$file" .
+# The classic builder is in every engine, and asks no registry.
+DOCKER_BUILDKIT=0 docker build -t "$image" -f "$file.prebuilt" .
