@@ -26,8 +26,10 @@ fires() { curl -sf "http://$at/api/v1/alerts" | jq -e --arg name "$1" 'any(.data
 within 30 "Prometheus reads all nodes" are_all_up
 jq -r '.panels[].targets[].expr' $folder/dashboard.json >"$work/queries"
 [ "$(wc -l <"$work/queries")" -gt 10 ] || fail "the dashboard has no queries"
+! grep '\[[0-9]' "$work/queries" || fail "a fixed window is empty with rare scrapes, and skips samples in a long range"
 while read -r expression; do
-    within 30 "$expression" has_result "$expression"
+    # Grafana fills the variable in.
+    within 30 "$expression" has_result "${expression//\$__rate_interval/1m}"
 done <"$work/queries"
 ! fires MatrixKVNodeDown >/dev/null || fail "an alert without a cause"
 
