@@ -14,6 +14,7 @@ use matrixkv::cli::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    matrixkv::env::real::exit_on_signal_as_init();
     let cli = Cli::parse();
     if matches!(cli.command, Some(Command::Inspect(_) | Command::Config { .. } | Command::Completions { .. })) {
         // `matrixkv inspect ... | head` ends quietly, as other tools do. Sockets report their errors as before.

@@ -8,5 +8,6 @@ mod twice;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    matrixkv::env::real::exit_on_signal_as_init();
     cli::main()
 }

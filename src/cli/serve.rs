@@ -283,13 +283,7 @@ pub(super) fn tls(config: &Config) -> Result<Option<Tls>, String> {
 
 /// Resolves at the next SIGTERM or SIGINT.
 pub(super) async fn next_signal() {
-    let mut terminate = signal(SignalKind::terminate()).expect("signals can be listened to");
-    let mut interrupt = signal(SignalKind::interrupt()).expect("signals can be listened to");
-    tokio::select! {
-        biased;
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
+    crate::env::real::stop_signal().await;
 }
 
 #[cfg(test)]

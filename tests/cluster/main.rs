@@ -23,6 +23,8 @@ mod full_disk;
 mod headers;
 mod hints;
 mod increments;
+#[path = "../support/init.rs"]
+mod init;
 mod late_writes;
 mod limits;
 mod logs;
@@ -52,6 +54,7 @@ mod releases;
 mod security;
 mod sessions;
 mod settings;
+mod signals;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod slow;

@@ -4,12 +4,12 @@
 
 use std::{ffi::OsString, pin::pin, process::ExitStatus, time::Duration};
 
+use matrixkv::env::real::stop_signal;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    INTERRUPTED, Options, cluster::ProcessCluster, control, front, interruption, keeper::Keeper, nemesis::Tasks,
-    report, with_cluster,
+    INTERRUPTED, Options, cluster::ProcessCluster, control, front, keeper::Keeper, nemesis::Tasks, report, with_cluster,
 };
 use crate::{
     check::Invariant,
@@ -71,7 +71,7 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
 async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
     cluster.begin_plan();
     cluster.begin();
-    let mut interruption = pin!(interruption());
+    let mut interruption = pin!(stop_signal());
     tokio::select! {
         biased;
         _ = &mut interruption => return Err(INTERRUPTED.into()),

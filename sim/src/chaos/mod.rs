@@ -28,8 +28,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use rustix::process::Signal;
-use tokio::signal::unix::{SignalKind, signal};
+use matrixkv::env::real::stop_signal;
 
 use self::{cluster::ProcessCluster, mirror::Mirror};
 use crate::{
@@ -72,7 +71,7 @@ pub fn run(options: &Options) -> Result<Report, String> {
         async |cluster| {
             tokio::select! {
                 biased;
-                _ = interruption() => Err(INTERRUPTED.to_owned()),
+                _ = stop_signal() => Err(INTERRUPTED.to_owned()),
                 report = course(cluster, options) => report,
             }
         },
@@ -96,16 +95,6 @@ fn with_cluster(
 }
 
 const INTERRUPTED: &str = "interrupted";
-
-/// Waits for Ctrl-C or SIGTERM, and gives that signal. The first poll takes both over.
-async fn interruption() -> Signal {
-    let [mut interrupt, mut terminate] =
-        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("both can be caught"));
-    tokio::select! {
-        _ = interrupt.recv() => Signal::INT,
-        _ = terminate.recv() => Signal::TERM,
-    }
-}
 
 async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, String> {
     let Options { knobs, plan, .. } = options;

@@ -3,6 +3,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test runs on the real world")]
 
+#[path = "../../../tests/support/init.rs"]
+mod init;
+mod signals;
 #[path = "../../../tests/support/skipped.rs"]
 mod skipped;
 

@@ -6,18 +6,13 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::Args;
 use futures_util::future::{Either, FutureExt, select};
 use serde_json::{Map, Value, json};
-use tokio::{
-    io::Interest,
-    net::unix::pipe,
-    signal::unix::{SignalKind, signal},
-    sync::oneshot,
-};
+use tokio::{io::Interest, net::unix::pipe, sync::oneshot};
 
 use super::{End, failed, usage};
 use crate::{
     cli::{out, values},
     client::{Client, Event, Keys, Start, Watch},
-    env::Env,
+    env::{Env, real::stop_signal},
     text::printable,
 };
 
@@ -111,12 +106,11 @@ async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>
 
 /// Resolves at SIGINT or SIGTERM, which are caught from this call on.
 fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
-    let [mut interrupt, mut terminate] =
-        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("these can be caught"));
+    let signal = stop_signal();
     let (caught, heard) = oneshot::channel();
     let sleeper = env.clone();
     env.spawn("signals", async move {
-        select(pin!(interrupt.recv()), pin!(terminate.recv())).await;
+        signal.await;
         let _ = caught.send(());
         // The command may hang in a write to a pipe that is full.
         sleeper.sleep(LAST_WORDS_WITHIN).await;

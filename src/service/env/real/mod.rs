@@ -11,6 +11,8 @@ pub mod os;
 mod protected;
 mod read_only;
 mod resolve;
+#[cfg(feature = "server")]
+mod signals;
 mod stream;
 mod tcp;
 mod tls;
@@ -34,6 +36,9 @@ use tokio::{
 pub use disk::{RealDisk, RealFile};
 use links::Links;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use signals::{exit_on_signal_as_init, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;
 pub use tls::{Authorities, Tls, TlsFiles, names_host};
