@@ -13,6 +13,19 @@ use matrixkv::cli::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// With huge pages a node took a quarter more memory, and was no faster. In `main` it would be too late to refuse them:
+/// the allocator touches its first pages in a constructor, whose priority is 101 at the earliest.
+#[used]
+#[allow(unsafe_code, reason = "only the loader can call a function before the allocator starts")]
+// SAFETY: the section of ELF holds such pointers. The function makes one system call, and needs nothing of the runtime.
+#[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array.00100"))]
+static BEFORE_ALLOCATOR: extern "C" fn() = refuse_huge_pages;
+
+extern "C" fn refuse_huge_pages() {
+    // If a sandbox forbids the call, the process only takes more memory.
+    let _ = matrixkv::env::real::os::refuse_huge_pages();
+}
+
 fn main() -> ExitCode {
     matrixkv::env::real::exit_on_signal_as_init();
     let cli = Cli::parse();

@@ -16,6 +16,18 @@ pub fn peak(node: &Node) -> usize {
     line.trim().strip_suffix(" kB").unwrap().parse::<usize>().unwrap() << 10
 }
 
+/// The second check can fail only where the system's setting is `always`.
+#[test]
+fn a_node_has_no_huge_pages() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    for (file, field) in [("status", "THP_enabled:"), ("smaps_rollup", "AnonHugePages:")] {
+        let text = fs::read_to_string(format!("/proc/{}/{file}", node.pid())).unwrap();
+        let value = text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+        assert_eq!(value, Some("0"), "{field}");
+    }
+}
+
 /// Clients that send all of a long body but its last byte. With `memory-max = "4GB"` they took 202 MB.
 #[test]
 fn bodies_that_never_end_take_bounded_memory() {

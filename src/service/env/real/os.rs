@@ -40,6 +40,11 @@ mod linux {
     pub fn terminate_with_parent() -> Result<()> {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     }
+
+    /// This process gets no transparent huge pages from now on, even if the system's setting is `always`.
+    pub fn refuse_huge_pages() -> Result<()> {
+        rustix::thread::disable_transparent_huge_pages(true)
+    }
 }
 
 /// Tests compile it on Linux too.
@@ -73,6 +78,11 @@ mod portable {
     pub fn terminate_with_parent() -> Result<()> {
         Err(Errno::NOSYS)
     }
+
+    /// The system chooses the size of pages.
+    pub fn refuse_huge_pages() -> Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -83,7 +93,14 @@ mod tests {
             ($($call:ident),+) => { [$([super::$call, super::portable::$call].len()),+] };
         }
         // An array compiles only if both functions have one signature.
-        let pairs = same!(read_cached, advise_random_reads, punch_hole, limit_unacknowledged, terminate_with_parent);
+        let pairs = same!(
+            read_cached,
+            advise_random_reads,
+            punch_hole,
+            limit_unacknowledged,
+            terminate_with_parent,
+            refuse_huge_pages
+        );
         let calls = include_str!("os.rs").lines().filter(|line| line.starts_with("    pub fn ")).count();
         assert_eq!(pairs.iter().sum::<usize>(), calls);
     }
