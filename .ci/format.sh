@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Formats all Rust. `cargo fmt` does not follow the modules that the macro of sim/src/workload/mod.rs declares.
+# Formats all Rust. `cargo fmt` does not follow the modules that the macro of sim/src/workload/mod.rs declares, nor [patch].
 #   .ci/format.sh [--check]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cargo fmt --all -- "$@"
-rustfmt --edition 2024 "$@" sim/src/workload/*/mod.rs
+rustfmt --edition 2024 "$@" sim/src/workload/*/mod.rs .cargo/protobuf-build/lib.rs

@@ -9,6 +9,7 @@ mod health;
 mod instructions;
 mod planted;
 mod prophet;
+mod raft_messages;
 mod schedule;
 #[path = "../support/skipped.rs"]
 mod skipped;

@@ -40,6 +40,12 @@ fn the_server_depends_on_no_simulator() {
     assert!(!dependencies("matrixkv").contains("madsim"));
 }
 
+/// The `protobuf-build` of the registry runs `protoc`.
+#[test]
+fn the_messages_of_raft_are_generated_without_protoc() {
+    assert!(dependencies("protobuf-build").contains("protobuf-codegen-pure"));
+}
+
 /// The macros of `tracing` would name the inner crate, which no filter in `MATRIXKV_LOG` does.
 #[test]
 fn inner_crates_log_under_their_public_paths() {
