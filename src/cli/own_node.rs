@@ -30,8 +30,8 @@ impl OwnNode {
         let host = match host {
             // The certificate has the name by which others reach the node.
             "0.0.0.0" | "[::]" if tls.is_some() => config.addr_advertise_client.rsplit_once(':')?.0,
-            "0.0.0.0" => "127.0.0.1",
-            "[::]" => "[::1]",
+            // `[::]` takes IPv4 too, and a container may have no `[::1]`.
+            "0.0.0.0" | "[::]" => "127.0.0.1",
             host => host,
         };
         Some(OwnNode { address: format!("{host}:{port}"), tls })

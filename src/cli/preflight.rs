@@ -7,17 +7,14 @@
 use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::{
-    net::{TcpSocket, lookup_host},
-    time::timeout,
-};
+use tokio::time::timeout;
 
 use super::{own_address, run_as, serve, volatile};
 use crate::{
     config::Config,
     env::{
         Disk, Env,
-        real::{ReadOnlyDisk, RealEnv},
+        real::{ReadOnlyDisk, RealEnv, bind_socket},
     },
     node,
 };
@@ -104,16 +101,7 @@ impl Findings {
 
 /// The first socket address of `address` that can be bound. The socket never listens, so a node can start meanwhile.
 async fn bind(address: &str) -> io::Result<SocketAddr> {
-    let mut outcome = Err(io::Error::other("the name has no address"));
-    for candidate in timeout(LOOKUP_MAX, lookup_host(address)).await?? {
-        let socket = if candidate.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-        let bound = socket.and_then(|socket| socket.set_reuseaddr(true).and_then(|()| socket.bind(candidate)));
-        outcome = bound.map(|()| candidate);
-        if outcome.is_ok() {
-            break;
-        }
-    }
-    outcome
+    timeout(LOOKUP_MAX, bind_socket(address)).await??.local_addr()
 }
 
 /// Two spellings of one address pass the check of the file, as `localhost` and `127.0.0.1` do.

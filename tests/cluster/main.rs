@@ -22,6 +22,7 @@ mod format6;
 mod full_disk;
 mod headers;
 mod hints;
+mod image;
 mod increments;
 #[path = "../support/init.rs"]
 mod init;
@@ -34,6 +35,7 @@ mod memory;
 mod memory_cap;
 mod merges;
 mod metrics;
+mod namespace;
 mod no_file;
 mod openapi;
 mod operators;

@@ -1,24 +1,20 @@
 //! Protected mode, in a network namespace whose loopback device has public and private addresses. A connection to one
 //! of them comes from that address.
 
-use std::{
-    env,
-    io::{BufRead, BufReader, Read},
-    process::Command,
-};
+use std::io::{BufRead, BufReader, Read};
 
 use bytes::BytesMut;
 use matrixkv::env::link::frame::{Frame, take_first};
 
 use crate::{
+    namespace::is_in_namespace,
     security::matrixkv,
-    skipped::skipped,
     support::{Folder, Line, Plan, ctl, within},
 };
 
 const PUBLIC: [&str; 2] = ["203.0.113.7", "[2001:db8::7]"];
 const PRIVATE: [&str; 7] = ["127.0.0.1", "10.1.2.3", "169.254.1.1", "[::1]", "[fd00::7]", "[fe80::7%1]", "172.31.0.1"];
-const NETWORK: &str = "ip link set lo up && for address in 203.0.113.7 10.1.2.3 169.254.1.1 172.31.0.1; \
+const NETWORK: &str = "for address in 203.0.113.7 10.1.2.3 169.254.1.1 172.31.0.1; \
                        do ip address add $address dev lo || exit; done && for address in 2001:db8::7 fd00::7 fe80::7; \
                        do ip address add $address/128 dev lo nodad || exit; done";
 
@@ -47,8 +43,8 @@ const REASON: &str = "protected mode: it takes connections from loopback and pri
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn every_port_refuses_public_addresses_with_the_reason() {
-    if env::var_os("IN_NAMESPACE").is_none() {
-        return run_in_namespace();
+    if !is_in_namespace(NETWORK) {
+        return;
     }
     let folder = Folder::new();
     let mut plan = Plan::member(&folder.0, "[::]", "", "");
@@ -79,22 +75,6 @@ fn every_port_refuses_public_addresses_with_the_reason() {
     node.wait_until_ready();
     PUBLIC.into_iter().for_each(assert_served);
     assert!(!node.log().contains("protected mode"), "{}", node.log());
-}
-
-/// Runs the present test again, in a network of its own.
-fn run_in_namespace() {
-    let unshare = |script: &str| {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--net", "sh", "-c", script]).env("IN_NAMESPACE", "1");
-        command
-    };
-    if !unshare(NETWORK).output().is_ok_and(|output| output.status.success()) {
-        return skipped("this user cannot make a network namespace with addresses of IPv4 and IPv6");
-    }
-    let mut test = unshare(&format!("{NETWORK} && exec \"$0\" --include-ignored --exact \"$1\""));
-    let output = test.arg(env::current_exe().unwrap()).arg(std::thread::current().name().unwrap()).output().unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() && printed.contains(" 1 passed"), "{printed}");
 }
 
 fn assert_refused(host: &str) {

@@ -42,10 +42,10 @@ fn a_listed_host_is_a_member_and_any_other_a_store() {
 #[test]
 fn the_image_serves_on_all_interfaces_and_uses_its_volume() {
     let alone = loaded(&["IN_IMAGE=true"]).config;
-    assert_eq!((alone.http_address.as_deref(), &*alone.addr_raft), (Some("0.0.0.0:8080"), "127.0.0.1:8081"));
+    assert_eq!((alone.http_address.as_deref(), &*alone.addr_raft), (Some("[::]:8080"), "127.0.0.1:8081"));
     assert!(alone.prophet.prophet_node && alone.dir_data.ends_with("/data/matrixkv"));
     let member = loaded(&["IN_IMAGE=true", "HOST=a", "PEERS=a,b", "ADDR_CLIENT=0.0.0.0:9"]).config;
-    assert_eq!([&member.addr_raft, &member.addr_advertise_raft], ["0.0.0.0:8081", "a:8081"]);
+    assert_eq!([&member.addr_raft, &member.addr_advertise_raft], ["[::]:8081", "a:8081"]);
     assert_eq!(member.addr_advertise_client, "a:9");
     assert!(!loaded(&["IN_IMAGE=true", "PEERS=a,b"]).config.prophet.is_name_chosen);
 }

@@ -23,7 +23,8 @@ const PORTS: [(&str, &str, u16, &str); 5] = [
 
 /// The volume of the image.
 pub(super) const IMAGE_DATA: &str = "/data/matrixkv";
-const ALL_INTERFACES: &str = "0.0.0.0";
+/// For IPv6 and IPv4.
+pub(super) const ALL_INTERFACES: &str = "[::]";
 
 /// The circumstances of a start.
 #[derive(Clone, Copy, Default)]

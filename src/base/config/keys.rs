@@ -92,7 +92,7 @@ pub const KEYS: &[KeyInfo] = &[
         "the name or IP address at which others reach this node; it gives the defaults of all addresses and of prophet.name"),
     key("peers", "[]", Names,
         "the hosts of Prophet's members, the same list on every node; any other host is a store only"),
-    found("bind", "host, or 0.0.0.0 in the image", Name,
+    found("bind", "host, or [::] in the image", Name,
         "the interface on which a node with host listens"),
     key("addr-raft", r#""127.0.0.1:20001""#, Address,
         "bound for raft messages and snapshots between stores"),

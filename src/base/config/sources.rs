@@ -78,7 +78,7 @@ impl Sources {
         warnings.extend(overrides::changed_identity(&name, of_file, &settings));
         if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
             // A port that is published leads to the container's address, and a file cannot say `--addr`.
-            config.http_address.get_or_insert_with(|| "0.0.0.0:8080".into());
+            config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));
         }
         let values = KEYS.iter().map(|key| sourced(key, &settings)).collect();
         Ok(Loaded { config, warnings, file, values })

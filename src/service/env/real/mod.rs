@@ -41,6 +41,8 @@ pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 pub use signals::{exit_on_signal_as_init, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;
+#[doc(hidden)]
+pub use tcp::bind_socket;
 pub use tls::{Authorities, Tls, TlsFiles, names_host};
 
 use protected::Protocol;

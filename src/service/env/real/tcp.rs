@@ -2,10 +2,15 @@
 //! machine, a dropped container). Otherwise a connection could outlive a long partition, and carry its next heartbeat
 //! minutes after the network healed.
 
-use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::fd::AsFd,
+    time::Duration,
+};
 
-use rustix::net::sockopt;
-use tokio::net::{TcpListener, TcpStream};
+use rustix::{io::Errno, net::sockopt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::{
     links::{Links, UNACKNOWLEDGED_MAX},
@@ -22,6 +27,9 @@ const PROBES: u32 = 3;
 
 /// The kernel counts a full window as silence too, and a client may pause while it reads a long answer.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Connections that wait to be accepted.
+const BACKLOG: u32 = 128;
 
 /// A bound TCP socket.
 #[derive(Debug)]
@@ -42,7 +50,7 @@ impl RealListener {
         if tls.as_ref().is_some_and(|tls| !tls.can_serve()) {
             return Err(io::Error::other(format!("cannot listen on {address}: this process has no certificate")));
         }
-        let bound = TcpListener::bind(address).await;
+        let bound = bind_socket(address).await.and_then(|socket| socket.listen(BACKLOG));
         let socket = bound.map_err(|error| named(&format!("cannot listen on {address}"), error))?;
         Ok(Self { socket, protocol, tls, is_protected })
     }
@@ -79,6 +87,43 @@ impl Listener for RealListener {
             None => (RealStream::plain(tcp), from),
         })
     }
+}
+
+/// A socket at the first address of `address` that can be bound. It does not listen yet.
+pub async fn bind_socket(address: &str) -> io::Result<TcpSocket> {
+    let mut outcome = Err(io::Error::other("the name has no address"));
+    for candidate in lookup_host(address).await? {
+        outcome = bind_one(candidate);
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    outcome
+}
+
+/// `[::]` stands for all interfaces, with each version of IP that the system has.
+fn bind_one(address: SocketAddr) -> io::Result<TcpSocket> {
+    let is_any = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let created = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let socket = match created {
+        Err(error) if is_any && lacks_ipv6(&error) => return bind_one((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        created => created?,
+    };
+    if is_any {
+        // The default is the system's `bindv6only`.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+/// Whether the kernel has no IPv6, or a sandbox forbids it.
+fn lacks_ipv6(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ACCESS | Errno::PERM)
+    )
 }
 
 /// Connects to `address`, which resolves to `sockets`, over `links` and with `tls` if there are any.
