@@ -23,20 +23,21 @@ x-cluster: &cluster
   # Without a limit each node takes up to half of the machine's memory.
   MATRIXKV_LIMITS_MEMORY_MAX: 1GB
 
+# A client of Sentinel on this machine gets the published Redis port of a node, and one in a container gets its name.
 services:
   node0:
     <<: *node
-    environment: { <<: *cluster, MATRIXKV_HOST: node0 }
+    environment: { <<: *cluster, MATRIXKV_HOST: node0, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6379" }
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:6379:6379"]
     volumes: ["node0:/data/matrixkv"]
   node1:
     <<: *node
-    environment: { <<: *cluster, MATRIXKV_HOST: node1 }
+    environment: { <<: *cluster, MATRIXKV_HOST: node1, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6380" }
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:6380:6379"]
     volumes: ["node1:/data/matrixkv"]
   node2:
     <<: *node
-    environment: { <<: *cluster, MATRIXKV_HOST: node2 }
+    environment: { <<: *cluster, MATRIXKV_HOST: node2, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6381" }
     ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379"]
     volumes: ["node2:/data/matrixkv"]
   # Each container is known by its id, and takes a numbered folder of the volume that all of them share.

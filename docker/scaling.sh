@@ -22,6 +22,12 @@ ctl() { docker exec "$(container "${asked:-node0}")" matrixkv ctl "$@"; }
 settle() { ctl settled --calm 2 --wait 180; }
 address_of() { inspect "$1" '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}'; }
 has_stores() { [ "$(ctl stores | grep -cw up)" -eq "$1" ]; }
+# names_master HOST PORT: the Redis port at this address names itself to clients of Sentinel.
+names_master() (
+    exec 3<>"/dev/tcp/$1/$2"
+    printf 'SENTINEL get-master-addr-by-name matrixkv\r\nQUIT\r\n' >&3
+    [ "$(timeout 8 tr -d '\r' <&3 | sed -n '3p; 5p' | paste -s -d :)" = "$1:$2" ]
+)
 
 [ -n "${SKIP_BUILD:-}" ] || bash docker/build.sh
 # The founder is the last to start, and the client begins before there is a cluster.
@@ -30,6 +36,9 @@ begin_writer 127.0.0.1:8080 127.0.0.1:8081 127.0.0.1:8082
 "${compose[@]}" up -d
 within 60 "three stores are up" has_stores 3
 within 60 "the cluster is replicated" is_ready 8080
+for node in 0 1 2; do
+    within 60 "Sentinel on node$node names its published port" names_master 127.0.0.1 $((6379 + node))
+done
 for key in k1 k3 k5 k7; do ctl split $key; done
 settle
 

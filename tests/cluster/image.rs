@@ -91,3 +91,24 @@ fn it_listens_for_ipv4_on_a_kernel_without_ipv6() {
     let _node = ready(&plan);
     assert_eq!(["10.1.2.3", "[fd00::7]"].map(open_ports), [7, 0]);
 }
+
+/// A connection to an address of this namespace comes from that address. So one address stands for the gateway, and
+/// one for another container.
+#[test]
+fn sentinel_names_a_published_port_except_to_other_containers() {
+    let network = "ip link add eth0 type veth peer name eth1 && ip link set eth0 up && ip link set eth1 up && \
+                   ip address add 10.1.2.3/24 dev eth0 && ip route add default via 10.1.2.1 && \
+                   ip address add 10.1.2.1 dev lo && ip address add 10.1.2.4 dev lo";
+    if !is_in_namespace(network) {
+        return;
+    }
+    let folder = Folder::new();
+    let node = ready(&plan(&folder, "10.1.2.3", &["MATRIXKV_REDIS_ADVERTISE_ADDR=127.0.0.1:7000"]));
+    assert_eq!(master("10.1.2.1"), encoded(&["127.0.0.1", "7000"]));
+    assert_eq!(master("10.1.2.4"), encoded(&["10.1.2.3", "6379"]));
+    assert!(Line::open("10.1.2.1:6379").ask("SENTINEL masters").contains("port\r\n$4\r\n7000\r\n"));
+    node.kill();
+
+    let _node = ready(&plan(&folder, "10.1.2.3", &["MATRIXKV_REDIS_ADVERTISE_ADDR=proxy:7000"]));
+    assert_eq!(master("10.1.2.4"), encoded(&["proxy", "7000"]));
+}

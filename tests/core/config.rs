@@ -27,6 +27,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("hold-upgrade", "true"),
     ("disown-incarnation", "3"),
     ("redis.addr", r#""127.0.0.1:6379""#),
+    ("redis.advertise-addr", "\"node0:7000\"\nredis.addr = \"127.0.0.1:6379\""),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),
     ("security.key-path", r#""b.pem""#),

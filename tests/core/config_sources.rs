@@ -87,6 +87,7 @@ fn a_mistake_is_named_with_its_variable() {
         (&["PEERS=a b"], "with commas"),
         (&["PEERS=a,A"], "each host once"),
         (&["HOST=0.0.0.0"], "MATRIXKV_HOST: host = \"0.0.0.0\": expected a host that others can dial"),
+        (&["HOST=a", "REDIS_ADVERTISE_ADDR=[::]:1"], "an address that others can dial"),
         (&["HOST=c", "PEERS=a,b", "PROPHET_PROPHET_NODE=true"], "peers does not name this host"),
         (&["DATA=a", "DIR_DATA=b"], "set only one"),
         (&["LIMITS_MEMORY_MAX=1GB"], "there is no such file"),

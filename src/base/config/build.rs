@@ -31,6 +31,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         labels: settings.pairs("labels"),
         capacity: settings.is_given("capacity").then(|| settings.number("capacity")),
         redis_addr: text_if_given("redis.addr"),
+        redis_advertise_addr: text_if_given("redis.advertise-addr"),
         security: security(settings),
         raft: raft(settings),
         snapshot: snapshot(settings),

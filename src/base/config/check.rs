@@ -53,6 +53,9 @@ impl Config {
         if self.bind.is_some() && self.host.is_none() {
             warnings.push(ignored("bind", "host is not set"));
         }
+        if self.redis_advertise_addr.is_some() && self.redis_addr.is_none() {
+            warnings.push(ignored("redis.advertise-addr", "redis.addr is not set"));
+        }
         let host = self.host.as_deref().unwrap_or_default();
         let is_alike = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
         if let Some(peer) = self.peers.iter().find(is_alike).filter(|_| !self.prophet.prophet_node) {
@@ -78,8 +81,10 @@ impl Config {
         if self.prophet.prophet_node {
             services.extend(self.prophet_services());
         }
-        // No other node dials it.
-        services.extend(self.redis_addr.iter().map(|address| service("redis.addr", address, "redis.addr", "")));
+        if let Some(bound) = &self.redis_addr {
+            let advertised = self.redis_advertise_addr.as_deref().unwrap_or_default();
+            services.push(service("redis.addr", bound, "redis.advertise-addr", advertised));
+        }
         services
     }
 

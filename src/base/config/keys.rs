@@ -117,6 +117,8 @@ pub const KEYS: &[KeyInfo] = &[
 
     found("redis.addr", "none, and the Redis protocol is off", Address,
         "bound for clients of Redis"),
+    found("redis.advertise-addr", "redis.addr, with the advertised host for all interfaces", Address,
+        "what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback address"),
 
     found("security.ca-path", "none, and connections are not encrypted", File,
         "certificate of the authority that has signed those of all nodes and clients, in PEM; with the next two keys every port speaks TLS. `matrixkv cert` makes the files, and new ones are taken into use without a restart"),

@@ -34,6 +34,8 @@ pub struct Config {
     pub address_doubt: Option<String>,
     /// `[redis] addr`.
     pub redis_addr: Option<String>,
+    /// `[redis] advertise-addr`.
+    pub redis_advertise_addr: Option<String>,
     pub security: SecurityConfig,
     pub raft: RaftConfig,
     pub snapshot: SnapshotConfig,

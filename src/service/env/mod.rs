@@ -106,6 +106,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether the IP address of this caller is in a subnet of this machine, and is not that of a gateway.
+    fn is_neighbour(&self, _caller: &str) -> bool {
+        false
+    }
+
     /// Opens a byte stream to `address` (`host:port`). The name is resolved each time, since containers move.
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 

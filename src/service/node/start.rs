@@ -200,11 +200,11 @@ impl<E: Env> Node<E> {
         let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
         let (router, transactions) = (parts.router.clone(), parts.transactions.clone());
         let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
-        let (redis_addr, for_nodes) = (parts.config.redis_addr.clone(), parts.config.addr_advertise_client.clone());
+        let config = parts.config.clone();
         parts.env.spawn("clients", async move {
             let redis = async {
-                if let Some((listener, bound)) = redis_listener.zip(redis_addr) {
-                    redis::serve(front.clone(), listener, &bound, &for_nodes).await;
+                if let Some((listener, bound)) = redis_listener.zip(config.redis_addr.as_deref()) {
+                    redis::serve(front.clone(), listener, bound, &config).await;
                 }
             };
             join(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis).await;

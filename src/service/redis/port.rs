@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{connection, info::Stats, outage::OutageDetector, script::Scripts, sentinel::Address, session::Shared};
+use super::{connection, info::Stats, outage::OutageDetector, script::Scripts, sentinel::Addresses, session::Shared};
 use crate::{
+    config::Config,
     env::{Env, Raise},
     front::{Front, accept},
     log,
@@ -13,13 +14,12 @@ use crate::{
 /// The pause before another attempt to bind the port.
 const BIND_PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`, and `for_nodes` one at which
-/// other nodes reach this one.
-pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &str, for_nodes: &str) {
-    let address = Address::new(bound, for_nodes);
-    let stats = Stats { began: front.env.now(), port: address.port, ..Stats::default() };
+/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`.
+pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &str, config: &Config) {
+    let addresses = Addresses::new(bound, &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
+    let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
     let (outages, scripts, connections) = (OutageDetector::default(), Scripts::default(), Default::default());
-    let shared = Arc::new(Shared { outages, scripts, address, stats, connections });
+    let shared = Arc::new(Shared { outages, scripts, addresses, stats, connections });
     loop {
         let closing = Raise::new();
         let run =

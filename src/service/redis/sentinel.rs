@@ -1,6 +1,8 @@
 //! The commands by which clients of Redis Sentinel find their server. Any node takes any command, so each one names
 //! itself while it can serve. A client that gets no answer, or no address, asks the next node of its list.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 
 use super::{parse::word_of, resp::Reply};
@@ -9,22 +11,50 @@ use crate::{env::Env, front::Front};
 /// The name under which clients ask for the cluster.
 const SERVICE: &str = "matrixkv";
 
-/// The host and the port at which clients reach the Redis port of this node.
+/// A host and a port at which clients reach the Redis port of this node.
 pub(super) struct Address {
     pub host: String,
     pub port: u16,
 }
 
 impl Address {
-    /// Where the port is `bound` to all interfaces, the host is that of the address which other nodes use.
-    pub fn new(bound: &str, for_nodes: &str) -> Address {
-        let split = |address: &str| {
-            let (host, port) = address.rsplit_once(':').unwrap_or_default();
-            (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or_default())
-        };
-        let (host, port) = split(bound);
-        let is_any = host.is_empty() || host.parse::<std::net::IpAddr>().is_ok_and(|host| host.is_unspecified());
-        Address { host: if is_any { split(for_nodes).0 } else { host }, port }
+    fn parse(address: &str) -> Address {
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        Address { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().unwrap_or_default() }
+    }
+
+    fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|host| host.is_loopback())
+    }
+}
+
+/// The addresses that this node names.
+pub(super) struct Addresses {
+    /// The port that is bound.
+    pub direct: Address,
+    /// `redis.advertise-addr`.
+    advertised: Option<Address>,
+}
+
+impl Addresses {
+    /// Where the port is `bound` to all interfaces, its host is that of the address which other nodes use.
+    pub fn new(bound: &str, for_nodes: &str, advertised: Option<&str>) -> Addresses {
+        let mut direct = Address::parse(bound);
+        if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
+            direct.host = Address::parse(for_nodes).host;
+        }
+        Addresses { direct, advertised: advertised.map(Address::parse) }
+    }
+
+    /// A port that Docker publishes on the loopback of its machine is of no use to other containers.
+    fn for_client<E: Env>(&self, front: &Front<E>) -> &Address {
+        match &self.advertised {
+            Some(advertised) if advertised.is_loopback() && front.env.is_neighbour(front.client_address()) => {
+                &self.direct
+            }
+            Some(advertised) => advertised,
+            None => &self.direct,
+        }
     }
 }
 
@@ -34,7 +64,8 @@ pub(super) fn role() -> Reply {
 }
 
 /// `SENTINEL` with a subcommand.
-pub(super) async fn sentinel<E: Env>(args: &[Bytes], address: &Address, front: &Front<E>) -> Reply {
+pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &Addresses, front: &Front<E>) -> Reply {
+    let address = addresses.for_client(front);
     let is_known = args.get(1).is_none_or(|name| name == SERVICE);
     match &word_of(&args[0])[..] {
         "GET-MASTER-ADDR-BY-NAME" if is_known && serves(front).await => {
@@ -74,7 +105,7 @@ mod tests {
     #[test]
     fn a_port_on_all_interfaces_has_the_host_that_other_nodes_use() {
         for (bound, host) in [("0.0.0.0:7", "node1"), ("[::]:7", "node1"), ("[::1]:7", "::1"), ("web:7", "web")] {
-            let address = Address::new(bound, "node1:20002");
+            let address = Addresses::new(bound, "node1:20002", None).direct;
             assert_eq!((&address.host[..], address.port), (host, 7));
         }
     }

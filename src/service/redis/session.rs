@@ -18,7 +18,7 @@ use super::{
     parse::{Command, SYNTAX, shown, unknown, word_of},
     resp::Reply,
     script::Scripts,
-    sentinel::{self, Address},
+    sentinel::{self, Addresses},
     server,
     transaction::{Job, Transaction, replies_too_long},
 };
@@ -41,7 +41,7 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
 pub(super) struct Shared {
     pub outages: OutageDetector,
     pub scripts: Scripts,
-    pub address: Address,
+    pub addresses: Addresses,
     pub stats: Stats,
     pub connections: Connections,
 }
@@ -253,7 +253,7 @@ impl<E: Env> Session<E> {
         if name == Name::Select {
             self.database.select(&args[0], &batch.front);
         }
-        let Shared { scripts, address, stats, connections, .. } = &*self.shared;
+        let Shared { scripts, addresses, stats, connections, .. } = &*self.shared;
         Ok(Job::Answered(match name {
             _ if name.runs_script() => match scripts.call(name, args, batch).await.map_err(Halt::into_failure)? {
                 Ok(call) => return Ok(Job::Script(call)),
@@ -261,7 +261,7 @@ impl<E: Env> Session<E> {
             },
             Name::Script => scripts.command(args, batch).await.map_err(Halt::into_failure)?,
             Name::Info => info::info(args, &batch.front, stats, scripts).await,
-            Name::Sentinel => sentinel::sentinel(args, address, &batch.front).await,
+            Name::Sentinel => sentinel::sentinel(args, addresses, &batch.front).await,
             Name::Client if word_of(&args[0]) == "LIST" => {
                 batch.front.caller.demand(Role::Admin)?;
                 self.publish(&batch.front, 0);

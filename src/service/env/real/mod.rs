@@ -6,6 +6,7 @@
 mod cache_guess;
 mod disk;
 pub mod links;
+mod neighbours;
 #[doc(hidden)]
 pub mod os;
 mod protected;
@@ -224,6 +225,10 @@ impl Env for RealEnv {
 
     fn is_protected(&self) -> bool {
         self.inner.is_protected
+    }
+
+    fn is_neighbour(&self, caller: &str) -> bool {
+        caller.parse().is_ok_and(neighbours::is_neighbour)
     }
 
     async fn connect(&self, address: &str) -> io::Result<Self::Stream> {

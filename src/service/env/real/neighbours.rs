@@ -1,0 +1,90 @@
+//! The other hosts of this machine's subnets, by the kernel's routing tables. In a container these are the other
+//! containers of its networks. A caller of a published port has the address of the gateway, or of another subnet.
+
+use std::{
+    fs::read_to_string,
+    net::{IpAddr, Ipv4Addr},
+};
+
+/// A line of a routing table. An address of IPv4 is mapped into IPv6.
+struct Route {
+    subnet: u128,
+    prefix_bits: u32,
+    gateway: Option<u128>,
+}
+
+/// Whether `address` is in a subnet of this machine, and is not a gateway. False where the system has no such tables.
+pub(super) fn is_neighbour(address: IpAddr) -> bool {
+    let table = if address.is_ipv4() { "/proc/net/route" } else { "/proc/net/ipv6_route" };
+    is_neighbour_in(&read_to_string(table).unwrap_or_default(), address)
+}
+
+fn is_neighbour_in(table: &str, address: IpAddr) -> bool {
+    let (routes, bits): (Vec<Route>, u128) = match address {
+        IpAddr::V4(address) => (table.lines().filter_map(ipv4_route).collect(), address.to_ipv6_mapped().into()),
+        IpAddr::V6(address) => (table.lines().filter_map(ipv6_route).collect(), address.into()),
+    };
+    let is_direct =
+        |route: &Route| route.gateway.is_none() && (route.subnet ^ bits).leading_zeros() >= route.prefix_bits;
+    routes.iter().any(is_direct) && !routes.iter().any(|route| route.gateway == Some(bits))
+}
+
+/// The addresses are hexadecimal numbers in the byte order of the processor.
+fn ipv4_route(line: &str) -> Option<Route> {
+    let [_, subnet, gateway, _, _, _, _, mask, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let [subnet, gateway, mask] = [subnet, gateway, mask].map(|number| u32::from_str_radix(number, 16).ok());
+    let mapped = |number: u32| u128::from(Ipv4Addr::from(number.to_ne_bytes()).to_ipv6_mapped());
+    let gateway = gateway.filter(|gateway| *gateway != 0).map(mapped);
+    Some(Route { subnet: mapped(subnet?), prefix_bits: 96 + mask?.count_ones(), gateway })
+}
+
+/// `None` for the routes of the loopback device, one of which covers all addresses.
+fn ipv6_route(line: &str) -> Option<Route> {
+    let [subnet, prefix, _, _, gateway, .., device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    if device == "lo" {
+        return None;
+    }
+    let [subnet, gateway] = [subnet, gateway].map(|number| u128::from_str_radix(number, 16).ok());
+    let gateway = gateway.filter(|gateway| *gateway != 0);
+    Some(Route { subnet: subnet?, prefix_bits: u32::from_str_radix(prefix, 16).ok()?, gateway })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_neighbours(table: &str, neighbours: &[&str], others: &[&str]) {
+        let all = neighbours.iter().chain(others).copied();
+        let found: Vec<_> = all.filter(|address| is_neighbour_in(table, address.parse().unwrap())).collect();
+        assert_eq!(found, neighbours);
+    }
+
+    #[test]
+    fn a_neighbour_of_ipv4_is_in_the_subnet_and_no_gateway() {
+        let [gateway, subnet, mask] = [[172, 18, 0, 1], [172, 18, 0, 0], [255, 255, 0, 0]].map(u32::from_ne_bytes);
+        let table = format!(
+            "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
+             eth0\t00000000\t{gateway:08X}\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
+             eth0\t{subnet:08X}\t00000000\t0001\t0\t0\t0\t{mask:08X}\t0\t0\t0\n"
+        );
+        let others = ["172.18.0.1", "172.19.0.2", "192.168.65.1", "127.0.0.1"];
+        assert_neighbours(&table, &["172.18.0.2", "172.18.255.9"], &others);
+        assert_neighbours("", &[], &["172.18.0.2"]);
+    }
+
+    #[test]
+    fn a_neighbour_of_ipv6_is_in_the_subnet_and_no_gateway() {
+        let line = |subnet: u128, prefix: u8, gateway: u128, device: &str| {
+            let source = 0;
+            format!("{subnet:032x} {prefix:02x} {source:032x} 00 {gateway:032x} 00000100 0 0 00000001 {device}\n")
+        };
+        let subnet = 0xfd07 << 112;
+        let table =
+            [line(subnet, 64, 0, "eth0"), line(0, 0, subnet + 1, "eth0"), line(1, 128, 0, "lo"), line(0, 0, 0, "lo")];
+        assert_neighbours(&table.concat(), &["fd07::2"], &["fd07::1", "fd07:0:0:1::2", "::1"]);
+    }
+}
