@@ -11,11 +11,12 @@ x-node: &node
   stop_grace_period: 15s
   # A node that cannot go on ends with a status other than 0, and says why in its log.
   restart: on-failure
-
-x-health: &health
-  interval: 5s
-  timeout: 5s
-  retries: 3
+  healthcheck:
+    test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
+    interval: 5s
+    timeout: 5s
+    retries: 3
+    start_period: 5m
 
 services:
   node0:
@@ -24,36 +25,24 @@ services:
     command: ["--addr=node0:8080", "--cfg=/etc/cube.toml", "--shard-capacity=1024"]
     ports: ["8080:8080"]
     volumes: ["./cfg/node0.toml:/etc/cube.toml:ro", "node0:/data/matrixkv"]
-    healthcheck:
-      <<: *health
-      test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health"]
   node1:
     <<: *node
     hostname: node1
     command: ["--addr=node1:8080", "--cfg=/etc/cube.toml", "--shard-capacity=1024"]
     ports: ["8081:8080"]
     volumes: ["./cfg/node1.toml:/etc/cube.toml:ro", "node1:/data/matrixkv"]
-    healthcheck:
-      <<: *health
-      test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health"]
   node2:
     <<: *node
     hostname: node2
     command: ["--addr=node2:8080", "--cfg=/etc/cube.toml", "--shard-capacity=1024"]
     ports: ["8082:8080"]
     volumes: ["./cfg/node2.toml:/etc/cube.toml:ro", "node2:/data/matrixkv"]
-    healthcheck:
-      <<: *health
-      test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health"]
   node3:
     <<: *node
     hostname: node3
     command: ["--addr=node3:8080", "--cfg=/etc/cube.toml", "--shard-capacity=1024"]
     ports: ["8083:8080"]
     volumes: ["./cfg/node3.toml:/etc/cube.toml:ro", "node3:/data/matrixkv"]
-    healthcheck:
-      <<: *health
-      test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health"]
 
 volumes:
   node0:

@@ -12,7 +12,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   read_only: true
   healthcheck:
-    test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready"]
+    test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
     interval: 5s
     timeout: 5s
     start_period: 5m
