@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Prophet, cluster::Handicap};
+use super::{Prophet, cluster::Handicap, conditions::Placement};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -27,17 +27,29 @@ impl Prophet {
     /// Follows the reports with verdicts, and leaves a node that should not lead.
     pub(super) fn judge_conditions(&mut self) {
         let Some(cluster) = self.look() else { return };
-        let has_preference = !cluster.settings.prefer_leaders.is_empty();
-        let is_preferred = |store| has_preference && cluster.settings.prefers(&cluster.stores[&store].labels);
+        let settings = &cluster.settings;
+        let has_preference = !settings.prefer_leaders.is_empty();
+        // Without a fit preferred store the others lead, and then the near ones should.
+        let is_preference_met =
+            has_preference && cluster.usable().any(|store| cluster.handicap(store) == Handicap::None);
+        let mut stores = Vec::new();
         // A new leader knows the conditions long before the heartbeats.
-        let in_use = cluster.stores.values().filter(|info| info.state == StoreState::Up);
-        let stores: Vec<_> = in_use.map(|info| (info.id, is_preferred(info.id))).collect();
+        for info in cluster.stores.values().filter(|info| info.state == StoreState::Up) {
+            let placement = if settings.avoid_leaders.contains(&info.name) {
+                Placement::Avoided
+            } else if is_preference_met || has_preference && settings.prefers(&info.labels) {
+                Placement::ByPreference
+            } else {
+                Placement::Free
+            };
+            stores.push((info.id, placement));
+        }
         for (store, verdict) in self.view.conditions.judge(&stores, self.now) {
             probe!(verdict.is_some(), "Prophet finds a slow store");
             let name = self.name_of(store);
             self.decide(match verdict {
                 Some(slow) => format!("leaders leave {name}, which has a {slow}"),
-                None => format!("{name} is quick again, and may lead"),
+                None => format!("{name} no longer counts as slow"),
             });
         }
         self.leave_unfit_node();
