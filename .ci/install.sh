@@ -32,6 +32,8 @@ if [ "${1:-}" = soak ]; then
     command -v node >/dev/null || missing+=(nodejs)
     command -v java >/dev/null || missing+=(default-jdk-headless)
     command -v go >/dev/null || missing+=(golang-go)
+    # A file system that copies on write.
+    PATH=$PATH:/usr/sbin command -v mkfs.btrfs >/dev/null || missing+=(btrfs-progs)
     # Make the machines of a deployment.
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)

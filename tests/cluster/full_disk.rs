@@ -1,4 +1,4 @@
-//! A real disk that is full: one in memory, which root may mount.
+//! A real disk that is full: one in memory or in an image, which root may mount.
 
 use std::{
     fs,
@@ -28,11 +28,24 @@ impl Mounted {
         status.is_ok_and(|status| status.success()).then_some(Mounted(place))
     }
 
+    /// As [`Self::new`], with a btrfs. `None` also where the kernel or the machine lacks that.
+    fn btrfs(place: PathBuf, bytes: usize) -> Option<Mounted> {
+        fs::create_dir_all(&place).unwrap();
+        let image = place.with_extension("img");
+        fs::File::create(&image).unwrap().set_len(bytes as u64).unwrap();
+        let succeeds = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
+        let is_mounted = succeeds(Command::new("mkfs.btrfs").arg(&image))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&place));
+        is_mounted.then(|| Mounted(place))
+    }
+
     /// Another program takes every byte that is left.
     fn fill(&self) {
-        let mut file = fs::File::create(self.0.join("filler")).unwrap();
+        let mut file = fs::File::options().create(true).append(true).open(self.0.join("filler")).unwrap();
         for piece in [MB, 4096] {
             while file.write_all(&vec![1; piece]).is_ok() {}
+            // btrfs has reserved more than the writes need.
+            let _ = file.sync_all();
         }
     }
 }
@@ -79,6 +92,42 @@ fn a_full_disk_takes_writes_after_deletes_and_a_start() {
     node.wait_until_ready();
     assert!(node.reads("small", "2") && node.reads(&key(written - 1), &value));
     assert_eq!(node.set("small", "3").status, 503);
+    node.stop();
+}
+
+/// Without a reserve the node refuses no write, so each one reaches the journal on the full disk.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn the_journal_needs_no_space_on_btrfs_also_in_a_copied_folder() {
+    let folder = Folder::new();
+    let limits = "[limits]\ndisk-reserve = \"0B\"\njournal-bytes-max = \"2MB\"\n";
+    let plan = Plan::member(&folder.0, &next_host(), "", limits);
+    let Some(disk) = Mounted::btrfs(plan.data(), 256 * MB) else {
+        return skipped("this user cannot mount a btrfs");
+    };
+    let write_on_full_disk = |value: &str| {
+        let mut node = plan.start();
+        node.wait_until_ready();
+        within("the data have their last format", || plan.data().join("store.values").exists());
+        within("a key is written", || node.writes("before", value));
+        for number in 0..20 {
+            disk.fill();
+            assert!(node.writes(&key(number), value), "{}", node.log());
+        }
+        node.kill();
+        fs::remove_file(disk.0.join("filler")).unwrap();
+    };
+    write_on_full_disk("first");
+    // A copy has no attributes.
+    for name in ["store.journal", "prophet.journal"] {
+        let bytes = fs::read(disk.0.join(name)).unwrap();
+        fs::remove_file(disk.0.join(name)).unwrap();
+        fs::write(disk.0.join(name), bytes).unwrap();
+    }
+    write_on_full_disk("second");
+    let mut node = plan.start();
+    node.wait_until_ready();
+    assert!((0..20).all(|number| node.reads(&key(number), "second")));
     node.stop();
 }
 

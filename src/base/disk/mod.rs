@@ -103,6 +103,12 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Creates an empty file, in place of an older one with that name.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 
+    /// Lets overwrites of this file take no new space, where a copy-on-write file system offers that. The file must not
+    /// be open, since it may be replaced with a durable copy.
+    fn disable_copy_on_write(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Renames a file, in place of an older one with the new name. Durable after [`Self::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 

@@ -3,7 +3,7 @@
 //! the other to redb. After a crash the batches that redb lacks are read from here.
 //!
 //! The file has a fixed length and is written once when it is created. So a sync writes no metadata, and an append
-//! needs no free space.
+//! needs no free space, unless the file system [copies on write](Disk::disable_copy_on_write).
 //!
 //! ```text
 //! head      number of the last batch that is known to be durable, checksum
@@ -146,6 +146,7 @@ impl Journal {
     /// Opens the journal at `path` of a redb file with the batches up to `held`. Gives the later ones. A checkpoint
     /// with them, or [`Self::resume`], must come before anything is appended.
     pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>), EngineError> {
+        disk.disable_copy_on_write(path).map_err(EngineError::disk)?;
         match Self::read(disk, path, held)? {
             (journal, found, true) => Ok((journal, found)),
             (.., false) => Err(lacks_batches(path)),

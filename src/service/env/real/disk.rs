@@ -52,6 +52,15 @@ impl RealDisk {
         self.make_private(path);
         Ok(file)
     }
+
+    /// Makes a durable `copy` of the file at `path`, which btrfs will overwrite in place.
+    fn copy_without_copy_on_write(&self, path: &Path, copy: &Path) -> io::Result<()> {
+        let file = self.create(copy)?;
+        os::set_no_copy_on_write(&file.file)?;
+        // `fs::copy` would share the blocks of both files.
+        file.write_at(0, &self.read(path)?)?;
+        file.sync()
+    }
 }
 
 /// An open file.
@@ -108,6 +117,30 @@ impl Disk for RealDisk {
 
     fn create(&self, path: &Path) -> io::Result<RealFile> {
         self.open_private(OpenOptions::new().create(true).truncate(true), path)
+    }
+
+    /// btrfs takes the attribute only for an empty file, and neither a file of an older build nor one of a copied
+    /// folder has it. So the file is replaced.
+    fn disable_copy_on_write(&self, path: &Path) -> io::Result<()> {
+        // The caller meets any error again when it opens the file.
+        if !fs::File::open(path).is_ok_and(|file| os::lacks_no_copy_on_write(&file) == Ok(true)) {
+            return Ok(());
+        }
+        let path = fs::canonicalize(path).map_err(|error| named("find", path, error))?;
+        let copy = path.with_added_extension("new");
+        if let Err(error) = self.copy_without_copy_on_write(&path, &copy) {
+            log::warn!(
+                "cannot turn copy-on-write off for {}, so the node may exit when the disk is full; the next start \
+                 tries again: {error}",
+                path.display()
+            );
+            // The next try would replace it.
+            let _ = self.remove(&copy);
+            return Ok(());
+        }
+        self.rename(&copy, &path)?;
+        // Otherwise a power cut could bring the old file back, without the later writes.
+        self.sync_dir(path.parent().expect("a file is in a folder"))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

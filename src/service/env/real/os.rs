@@ -11,10 +11,12 @@ mod linux {
     use std::{fs::File, io::IoSliceMut, os::fd::BorrowedFd, time::Duration};
 
     use rustix::{
-        fs::{Advice, FallocateFlags, fadvise, fallocate},
+        fs::{Advice, FallocateFlags, IFlags, fadvise, fallocate, fstatfs, ioctl_getflags, ioctl_setflags},
         io::{ReadWriteFlags, Result, preadv2},
         net::sockopt::set_tcp_user_timeout,
     };
+
+    const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
 
     /// Reads the bytes that are in the system's cache, and never waits for the disk.
     pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> Result<usize> {
@@ -29,6 +31,18 @@ mod linux {
     /// Gives the space of these bytes back to the file system.
     pub fn punch_hole(file: &File, offset: u64, bytes: u64) -> Result<()> {
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)
+    }
+
+    /// Whether the file is on btrfs, and lacks the attribute of [`set_no_copy_on_write`].
+    pub fn lacks_no_copy_on_write(file: &File) -> Result<bool> {
+        Ok(fstatfs(file)?.f_type as u32 == BTRFS_SUPER_MAGIC && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
+    }
+
+    /// As `chattr +C`. It has an effect only on an empty file.
+    pub fn set_no_copy_on_write(file: &File) -> Result<()> {
+        // btrfs refuses the attribute while the file has one for compression, which it may have inherited.
+        ioctl_setflags(file, IFlags::empty())?;
+        ioctl_setflags(file, IFlags::NOCOW)
     }
 
     /// Breaks a connection whose sent bytes stay unacknowledged for this time.
@@ -69,6 +83,16 @@ mod portable {
         Err(Errno::NOSYS)
     }
 
+    /// Only btrfs has the attribute.
+    pub fn lacks_no_copy_on_write(_: &File) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// No file lacks it.
+    pub fn set_no_copy_on_write(_: &File) -> Result<()> {
+        Err(Errno::NOSYS)
+    }
+
     /// Keep-alive probes and the deadlines of requests remain.
     pub fn limit_unacknowledged(_: BorrowedFd<'_>, _: Duration) -> Result<()> {
         Ok(())
@@ -97,6 +121,8 @@ mod tests {
             read_cached,
             advise_random_reads,
             punch_hole,
+            lacks_no_copy_on_write,
+            set_no_copy_on_write,
             limit_unacknowledged,
             terminate_with_parent,
             refuse_huge_pages
