@@ -1,8 +1,11 @@
 //! Incremental backups, their chains, and restores of some keys.
 
-use std::fs;
+use std::{fs, process::Command};
 
-use crate::support::{Folder, Node, ctl, done, single, within};
+use crate::{
+    memory::MB,
+    support::{Folder, Node, ctl, done, single, within},
+};
 
 fn put(node: &Node, path: &str, value: &str) {
     within("it is written", || node.request("PUT", &format!("/kv/{path}"), value.as_bytes()).status == 200);
@@ -60,6 +63,46 @@ fn a_chain_restores_exactly_and_a_broken_one_not_at_all() {
     fs::remove_file(format!("{first}/000002.changes")).unwrap();
     let error = String::from_utf8(verify().stderr).unwrap();
     assert!(error.contains("000002.changes is missing; put it back") && !error.contains("completes"), "{error}");
+}
+
+/// Runs `ctl`, which must succeed. Gives the most memory that it was seen to have, in bytes.
+fn peak_of_ctl(node: &Node, arguments: &[&str]) -> usize {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+    let mut child = command.args(["ctl", "--node", &node.plan.address()]).args(arguments).spawn().unwrap();
+    let mut peak = 0;
+    within("ctl ends", || {
+        // A process that has ended has no such line.
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+        peak = line.map_or(peak, |kilobytes| kilobytes.parse::<usize>().unwrap() << 10);
+        line.is_none()
+    });
+    assert!(child.wait().unwrap().success(), "{arguments:?}");
+    peak
+}
+
+/// Each increment has one long value, so not even one row of each backup may stay in memory.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_long_chain_does_not_fill_the_memory_of_ctl() {
+    const BACKUPS: usize = 50;
+    let folder = Folder::new();
+    let (old, new) = (single(&folder, ""), single(&folder, ""));
+    let name = |number: usize| folder.0.join(format!("backup-{number}")).display().to_string();
+    let value = |number: usize| format!("{number:08}").repeat(2 * MB / 8);
+    done(&old, &["backup", &name(0)]);
+    for number in 1..=BACKUPS {
+        put(&old, "long", &value(number));
+        done(&old, &["backup", &name(number), "--since", &name(number - 1)]);
+    }
+    let last = name(BACKUPS);
+    let peaks = [
+        peak_of_ctl(&old, &["backup", &name(BACKUPS + 1), "--since", &last]),
+        peak_of_ctl(&old, &["backup", "--verify", &last]),
+        peak_of_ctl(&new, &["restore", &last]),
+    ];
+    assert!(peaks.iter().all(|peak| *peak < 80 * MB), "{peaks:?} bytes for a chain of 100 MB");
+    assert!(new.reads("long", &value(BACKUPS)));
 }
 
 #[test]

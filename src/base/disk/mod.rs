@@ -100,6 +100,13 @@ pub trait Disk: Clone + Send + Sync + 'static {
         file.read_at(0, &mut bytes).map(|()| bytes)
     }
 
+    /// As [`Self::read`], for so many `bytes` from `offset` on; fewer if the file ends before.
+    fn read_part(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        let file = self.open(path)?;
+        let mut part = vec![0; file.len()?.saturating_sub(offset).min(bytes as u64) as usize];
+        file.read_at(offset, &mut part).map(|()| part)
+    }
+
     /// Creates an empty file, in place of an older one with that name.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 

@@ -15,7 +15,8 @@ use std::fmt::Write as _;
 use super::{
     pairs::TTL,
     parts::Backup,
-    rows::{AGED, DELETED, Rows},
+    records::{AGED, DELETED},
+    rows::Rows,
 };
 use crate::{
     api::export::Page,

@@ -17,6 +17,7 @@ mod load;
 mod metadata;
 mod pairs;
 mod parts;
+mod records;
 mod restore;
 mod rows;
 mod undo;

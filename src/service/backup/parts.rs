@@ -100,11 +100,6 @@ fn extension_of(name: &str) -> Option<&'static str> {
     [EXTENSION, EXTENSION_OF_INCREMENT].into_iter().find(fits)
 }
 
-/// The text of a file.
-pub(super) fn read(disk: &impl Disk, path: &Path) -> Result<String, String> {
-    String::from_utf8(disk.read(path).map_err(|error| error.to_string())?).map_err(|_| damaged(path))
-}
-
 pub(super) fn damaged(path: &Path) -> String {
     format!("{} is damaged, or does not follow the file before it", path.display())
 }

@@ -1,39 +1,31 @@
 //! The keys of a backup in ascending order. Those of an increment are merged from all backups of its chain, with one
-//! file of each in memory.
-
-use std::{iter::Peekable, vec};
+//! record of each in memory.
 
 use super::{
-    pairs::{Entry, PairReader, Pairs},
+    pairs::{Entry, Pairs},
     parts::{self, Backup},
+    records::{Put, Record, Records},
 };
 use crate::{env::Disk, http::rows::unescape};
 
-/// A comment of an increment that begins with this has a key that is gone.
-pub(super) const DELETED: &str = "# deleted ";
-
-/// A comment of an increment that begins with this has a number of milliseconds and a key. From that key on, up to the
-/// next such comment or the end of the file, the TTLs of unchanged keys are shorter by that time.
-pub(super) const AGED: &str = "# aged ";
-
+/// Bytes of files that are read ahead. The backups of a chain share them, so a longer chain takes no more memory.
+const READ_AHEAD_BYTES: usize = 2 << 20;
 /// Bytes of a batch, about.
 const BATCH_BYTES: usize = 32 << 20;
 /// Bytes that count for a row of a batch, beside its key and its value.
 const ROW_BYTES: usize = 100;
 
-/// A line of a file.
-enum Record {
-    Aged(i64),
-    Put(Entry),
-    Deleted,
-}
-
 /// A position in one backup of a chain.
 struct Level<'a> {
     backup: &'a Backup,
     next_file: usize,
-    records: Peekable<vec::IntoIter<(Vec<u8>, Record)>>,
-    /// See [`AGED`].
+    /// Its share of [`READ_AHEAD_BYTES`].
+    piece_bytes: usize,
+    /// The file that is being read.
+    records: Option<Records<'a>>,
+    /// The next record with its key, if it has been read.
+    head: Option<(Vec<u8>, Record<'a>)>,
+    /// See [`AGED`](super::records::AGED).
     aged: i64,
 }
 
@@ -51,9 +43,10 @@ pub(super) struct Rows<'a, D> {
 impl<'a, D: Disk> Rows<'a, D> {
     /// The keys of `backup` from `from` on.
     pub fn new(disk: &'a D, backup: &'a Backup, from: &[u8]) -> Self {
+        let piece_bytes = READ_AHEAD_BYTES.div_ceil(backup.earlier.len() + 1);
         let level = |backup: &'a Backup| {
             let begun = backup.starts.partition_point(|start| unescape(start).is_some_and(|start| *start <= *from));
-            Level { backup, next_file: begun.saturating_sub(1), records: Vec::new().into_iter().peekable(), aged: 0 }
+            Level { backup, next_file: begun.saturating_sub(1), piece_bytes, records: None, head: None, aged: 0 }
         };
         Rows {
             disk,
@@ -86,59 +79,53 @@ impl<'a, D: Disk> Rows<'a, D> {
     fn merge(&mut self) -> Result<Option<(Vec<u8>, Entry)>, String> {
         loop {
             self.levels.iter_mut().try_for_each(|level| level.fill(self.disk))?;
-            let heads = self.levels.iter_mut().filter_map(|level| level.records.peek().map(|(key, _)| key));
+            let heads = self.levels.iter().filter_map(|level| level.head.as_ref().map(|(key, _)| key));
             let Some(key) = heads.min().cloned() else { return Ok(None) };
-            let entry = self.levels.iter_mut().fold(None, |earlier, level| level.apply(&key, earlier));
-            if let Some(entry) = entry.filter(|_| key >= self.from) {
-                return Ok(Some((key, entry)));
+            let mut put = None;
+            for level in &mut self.levels {
+                put = level.apply(self.disk, &key, put)?;
+            }
+            if let Some(put) = put.filter(|_| key >= self.from) {
+                return Ok(Some((key, put.into_entry(self.disk)?)));
             }
         }
     }
 }
 
-impl Level<'_> {
-    /// Reads the next file if all records were taken.
+impl<'a> Level<'a> {
+    /// Reads the next record if the last one was taken.
     fn fill(&mut self, disk: &impl Disk) -> Result<(), String> {
-        let Some(path) = self.backup.files.get(self.next_file).filter(|_| self.records.peek().is_none()) else {
+        if self.head.is_some() {
             return Ok(());
-        };
+        }
+        if let Some(records) = &mut self.records {
+            self.head = records.next(disk)?;
+        }
+        if self.head.is_some() {
+            return Ok(());
+        }
+        self.records = None;
+        let Some(path) = self.backup.files.get(self.next_file) else { return Ok(()) };
+        // The ageing of the file before ends where this file begins.
         let start = unescape(&self.backup.starts[self.next_file]).ok_or_else(|| parts::damaged(path))?;
-        let records = parse(&parts::read(disk, path)?, start).ok_or_else(|| parts::damaged(path))?;
-        (self.records, self.next_file) = (records.into_iter().peekable(), self.next_file + 1);
+        self.head = Some((start, Record::Aged(0)));
+        self.records = Some(Records::new(path, self.piece_bytes));
+        self.next_file += 1;
         Ok(())
     }
 
     /// The content of `key` in this backup, where the one before it had `earlier`.
-    fn apply(&mut self, key: &[u8], earlier: Option<Entry>) -> Option<Entry> {
-        while let Some((_, record)) = self.records.next_if(|(next, _)| next == key) {
+    fn apply(&mut self, disk: &impl Disk, key: &[u8], earlier: Option<Put<'a>>) -> Result<Option<Put<'a>>, String> {
+        while let Some((_, record)) = self.head.take_if(|(next, _)| next == key) {
             match record {
                 Record::Aged(millis) => self.aged = millis,
-                Record::Put(entry) => return Some(entry),
-                Record::Deleted => return None,
+                Record::Put(put) => return Ok(Some(put)),
+                Record::Deleted => return Ok(None),
             }
+            self.fill(disk)?;
         }
-        let Entry { value, millis } = earlier?;
-        Some(Entry { value, millis: millis.map(|millis| millis.saturating_sub_signed(self.aged)) })
+        Ok(earlier.map(|put| Put { millis: put.millis.map(|millis| millis.saturating_sub_signed(self.aged)), ..put }))
     }
-}
-
-/// The records of a file whose keys begin at `start`, ascending. There is always one, so each file is reached in turn.
-fn parse(text: &str, start: Vec<u8>) -> Option<Vec<(Vec<u8>, Record)>> {
-    let (mut reader, mut records) = (PairReader::escaped(), vec![(start, Record::Aged(0))]);
-    for line in text.lines() {
-        if let Some(key) = line.strip_prefix(DELETED) {
-            records.push((unescape(key)?, Record::Deleted));
-        } else if let Some(rest) = line.strip_prefix(AGED) {
-            let (millis, key) = rest.split_once("ms ")?;
-            records.push((unescape(key)?, Record::Aged(millis.parse().ok()?)));
-        } else if let Some((key, value)) = reader.row(line).ok()? {
-            let (key, entry) = reader.entry(key, value).ok()?;
-            records.push((key, Record::Put(entry)));
-        }
-    }
-    // They are in order already, unless a build that is not ours has written them.
-    records[1..].sort_by(|(one, _), (other, _)| one.cmp(other));
-    Some(records)
 }
 
 impl Backup {

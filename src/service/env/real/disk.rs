@@ -3,7 +3,7 @@
 use std::{
     fs::{self, OpenOptions, TryLockError},
     future::Future,
-    io,
+    io::{self, Read, Seek, SeekFrom},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::LazyLock,
@@ -113,6 +113,17 @@ impl Disk for RealDisk {
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         fs::read(path).map_err(|error| named("read", path, error))
+    }
+
+    fn read_part(&self, path: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        let read = || {
+            let mut file = fs::File::open(path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            let mut part = Vec::with_capacity(bytes);
+            file.take(bytes as u64).read_to_end(&mut part)?;
+            Ok(part)
+        };
+        read().map_err(|error| named("read", path, error))
     }
 
     fn create(&self, path: &Path) -> io::Result<RealFile> {
@@ -337,6 +348,8 @@ mod tests {
         let mut all = [9; 8];
         file.read_at(0, &mut all).unwrap();
         assert_eq!((&all, file.len().unwrap()), (b"\0\0\0abc\0\0", 8));
+        let part = |offset, bytes| disk.read_part(&deep.join("name"), offset, bytes).unwrap();
+        assert_eq!([part(3, 2), part(5, 9), part(9, 1)], [&b"ab"[..], b"c\0\0", b""]);
         assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::InvalidData);
         disk.remove(&deep.join("name")).unwrap();
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);

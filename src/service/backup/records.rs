@@ -1,0 +1,167 @@
+//! Reads a file of a backup record by record. A [merge](super::rows) reads hundreds of files side by side, so a reader
+//! keeps no descriptor, and only a piece of its file. A long value stays on the disk until the merge has chosen it.
+
+use std::{io::BufRead as _, path::Path};
+
+use super::{
+    pairs::{Entry, PairReader},
+    parts::damaged,
+};
+use crate::{env::Disk, http::rows::unescape};
+
+/// A comment of an increment that begins with this has a key that is gone.
+pub(super) const DELETED: &str = "# deleted ";
+
+/// A comment of an increment that begins with this has a number of milliseconds and a key. From that key on, up to the
+/// next such comment or the end of the file, the TTLs of unchanged keys are shorter by that time.
+pub(super) const AGED: &str = "# aged ";
+
+/// A line of a file.
+pub(super) enum Record<'a> {
+    Aged(i64),
+    Put(Put<'a>),
+    Deleted,
+}
+
+/// The content of a key.
+pub(super) struct Put<'a> {
+    pub value: Value<'a>,
+    /// See [`Entry::millis`].
+    pub millis: Option<u64>,
+}
+
+pub(super) enum Value<'a> {
+    Short(Vec<u8>),
+    /// The place of its escaped text.
+    Long {
+        path: &'a Path,
+        offset: u64,
+        bytes: usize,
+    },
+}
+
+impl Put<'_> {
+    pub fn into_entry(self, disk: &impl Disk) -> Result<Entry, String> {
+        let value = match self.value {
+            Value::Short(value) => value,
+            Value::Long { path, offset, bytes } => {
+                let text = disk.read_part(path, offset, bytes).map_err(|error| error.to_string())?;
+                let text = str::from_utf8(&text).ok().filter(|text| text.len() == bytes);
+                text.and_then(unescape).ok_or_else(|| damaged(path))?
+            }
+        };
+        Ok(Entry { value, millis: self.millis })
+    }
+}
+
+/// A position in a file.
+pub(super) struct Records<'a> {
+    path: &'a Path,
+    /// Bytes of the file that it keeps at most, and of a value that a record has.
+    piece_bytes: usize,
+    /// The offset of the next line.
+    offset: u64,
+    /// The bytes from `offset` on are `piece[taken..]`, as far as they were read.
+    piece: Vec<u8>,
+    taken: usize,
+    reader: PairReader,
+    /// The key of the last record.
+    last_key: Vec<u8>,
+}
+
+impl<'a> Records<'a> {
+    pub fn new(path: &'a Path, piece_bytes: usize) -> Self {
+        let reader = PairReader::escaped();
+        Records { path, piece_bytes, offset: 0, piece: Vec::new(), taken: 0, reader, last_key: Vec::new() }
+    }
+
+    /// The next record with its key; `None` at the end of the file. Keys that descend are an error.
+    pub fn next(&mut self, disk: &impl Disk) -> Result<Option<(Vec<u8>, Record<'a>)>, String> {
+        let path = self.path;
+        loop {
+            let offset = self.offset;
+            let line = String::from_utf8(self.next_line(disk)?).map_err(|_| damaged(path))?;
+            let Some(line) = line.lines().next() else { return Ok(None) };
+            let Some((key, record)) = self.parse(line, offset).ok_or_else(|| damaged(path))? else { continue };
+            if key < self.last_key {
+                return Err(damaged(path));
+            }
+            self.last_key.clone_from(&key);
+            return Ok(Some((key, record)));
+        }
+    }
+
+    /// The next line with its line end; empty at the end of the file.
+    fn next_line(&mut self, disk: &impl Disk) -> Result<Vec<u8>, String> {
+        let mut line = Vec::new();
+        loop {
+            let mut rest = &self.piece[self.taken..];
+            let bytes = rest.read_until(b'\n', &mut line).expect("memory is readable");
+            self.taken += bytes;
+            self.offset += bytes as u64;
+            if line.ends_with(b"\n") {
+                return Ok(line);
+            }
+            self.piece = disk.read_part(self.path, self.offset, self.piece_bytes).map_err(|error| error.to_string())?;
+            self.taken = 0;
+            if self.piece.is_empty() {
+                return Ok(line);
+            }
+        }
+    }
+
+    /// The record of the `line` at `offset`, if it has one. `None` if the line is not valid.
+    fn parse(&mut self, line: &str, offset: u64) -> Option<Option<(Vec<u8>, Record<'a>)>> {
+        if let Some(key) = line.strip_prefix(DELETED) {
+            return Some(Some((unescape(key)?, Record::Deleted)));
+        }
+        if let Some(rest) = line.strip_prefix(AGED) {
+            let (millis, key) = rest.split_once("ms ")?;
+            return Some(Some((unescape(key)?, Record::Aged(millis.parse().ok()?))));
+        }
+        let Some((key, text)) = self.reader.row(line).ok()? else { return Some(None) };
+        let is_long = text.len() > self.piece_bytes;
+        let (key, Entry { value, millis }) = self.reader.entry(key, if is_long { "" } else { text }).ok()?;
+        let value = if is_long {
+            Value::Long { path: self.path, offset: offset + (line.len() - text.len()) as u64, bytes: text.len() }
+        } else {
+            Value::Short(value)
+        };
+        Some(Some((key, Record::Put(Put { value, millis }))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv_base::disk::MemoryDisk;
+
+    use super::*;
+    use crate::{env::File, http::rows::escape};
+
+    const PIECE_BYTES: usize = 32;
+
+    fn entries(text: &str) -> Result<Vec<Entry>, String> {
+        let (disk, path) = (MemoryDisk::default(), Path::new("000001.rows"));
+        disk.create(path).unwrap().write_at(0, text.as_bytes()).unwrap();
+        let (mut records, mut entries) = (Records::new(path, PIECE_BYTES), Vec::new());
+        while let Some((_, Record::Put(put))) = records.next(&disk)? {
+            entries.push(put.into_entry(&disk)?);
+        }
+        Ok(entries)
+    }
+
+    #[test]
+    fn a_line_may_end_anywhere_in_a_piece() {
+        for bytes in 0..3 * PIECE_BYTES {
+            let value = [vec![b'v'; bytes], "é\n".into()].concat();
+            let text = format!("# ttl 5ms\na\t{0}\nb\t{0}\n# end", escape(&value));
+            let expected = [Some(5), None].map(|millis| Entry { value: value.clone(), millis });
+            assert_eq!(entries(&text).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn keys_out_of_order_are_damage() {
+        assert!(entries("b\t1\na\t2\n").unwrap_err().contains("000001.rows is damaged"));
+    }
+}
