@@ -42,7 +42,7 @@ impl Limits {
         usize::try_from(self.watch_history_bytes.min(self.memory() / 16)).unwrap_or(usize::MAX)
     }
 
-    /// Bytes of the page cache of `store.redb`.
+    /// Bytes of the page caches of `store.redb` and of the copy that a compaction writes.
     pub fn cache_bytes(&self) -> usize {
         usize::try_from((self.memory() / 4).max(CACHE_MIN)).unwrap_or(usize::MAX)
     }

@@ -63,9 +63,14 @@ pub(super) fn make_aside<D: Disk>(
     let failure = Failure::default();
     let database = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, failure.clone())?;
     fill(&database)?;
+    close(disk, &aside, database, &failure)
+}
+
+/// Closes `database`, whose file is at `path`, durably. redb writes when it is dropped, and swallows errors.
+pub(super) fn close<D: Disk>(disk: &D, path: &Path, database: Database, failure: &Failure) -> Result<(), EngineError> {
     drop(database);
     failure.get().cloned().map_or(Ok(()), Err)?;
-    disk.open(&aside).and_then(|file| file.sync()).map_err(EngineError::disk)
+    disk.open(path).and_then(|file| file.sync()).map_err(EngineError::disk)
 }
 
 /// Gives the file of [`make_aside`] the name `path`, durably.

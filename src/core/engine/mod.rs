@@ -111,7 +111,7 @@ const FORMAT_KEY: &[u8] = b"format";
 /// Sizes of an engine.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Bytes of redb's page cache.
+    /// Bytes of redb's page caches: that of the file, and that of its copy during a [`rewrite`].
     pub cache_bytes: usize,
     /// Bytes of a segment of the journal. The file of a journal keeps its length, so a later increase has no effect.
     pub segment_bytes: usize,
@@ -121,6 +121,17 @@ pub struct Sizes {
     /// Whether a start writes the journal's batches to redb at once, however long that takes. It then changes no more
     /// pages than two segments have rows.
     pub must_checkpoint: bool,
+}
+
+impl Sizes {
+    /// A rewrite writes rows in the order of their keys, and needs few pages again.
+    fn copy_cache_bytes(&self) -> usize {
+        self.cache_bytes / 16
+    }
+
+    fn file_cache_bytes(&self) -> usize {
+        self.cache_bytes - self.copy_cache_bytes()
+    }
 }
 
 impl Default for Sizes {
@@ -290,7 +301,7 @@ impl Engine {
             return Err(EngineError::Format { path: path.to_owned(), found: format6::format_of(file, path)? });
         }
         // The disk names the file in its errors; redb does not.
-        let database = reattach(file, sizes.cache_bytes, failure.clone())
+        let database = reattach(file, sizes.file_cache_bytes(), failure.clone())
             .map_err(|error| error.reworded(|why| format!("{} cannot be opened: {why}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::disk)?;
         let format = format_in(&read)?;

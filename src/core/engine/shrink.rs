@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::{
     Engine, EngineError,
-    files::{aside, folder_of, occupied, replace},
+    files::{aside, close, folder_of, occupied, reattach, replace},
     flushed::Tables,
     live::{Live, PAGES_PER_ROWS},
     renewal::Renewal,
@@ -175,7 +175,7 @@ impl Engine {
                 let removed = disk.open(&aside(path)).map_or(Ok(()), |_| disk.remove(&aside(path)));
                 return removed.map(|()| Step::Done).map_err(EngineError::disk);
             }
-            tree.rewrite = Some(Rewrite::begin(disk, path, self.0.sizes.cache_bytes, &self.0.failure)?);
+            tree.rewrite = Some(Rewrite::begin(disk, path, self.0.sizes.copy_cache_bytes(), &self.0.failure)?);
             return Ok(Step::Rewrite);
         };
         if available < self.flush_bytes(with.reserve) {
@@ -191,9 +191,11 @@ impl Engine {
             return Ok(Step::Rewrite);
         }
         probe!("a running node rewrites a file that is mostly free");
-        let database = rewrite.finish(&tree.database)?;
-        self.check()?;
+        close(disk, &aside(path), rewrite.finish(&tree.database)?, &self.0.failure)?;
         replace(disk, path)?;
+        // redb cannot enlarge the cache of an open file.
+        let file = disk.open(path).map_err(EngineError::disk)?;
+        let database = reattach(file, self.0.sizes.file_cache_bytes(), self.0.failure.clone())?;
         self.renewed(with.renewal);
         let after = occupied(disk, path)?;
         log::info!(path = %path.display(), before, after, "compacted a file that was mostly free");

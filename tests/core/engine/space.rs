@@ -83,6 +83,30 @@ fn the_space_of_a_log_returns_though_no_row_was_deleted() {
     assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 10);
 }
 
+/// Whether redb's cache has all rows of the log. Only then can they be read after the file has lost them.
+fn is_log_cached(engine: &Engine, disk: &MemoryDisk) -> bool {
+    disk.open(Path::new(FILE)).unwrap().set_len(0).unwrap();
+    engine.view().scan(Table::Log, &[], &[]).is_ok_and(|mut rows| rows.all(|row| row.is_ok()))
+}
+
+/// The rows take a quarter of the cache. A copy that kept them all would have a second cache beside that of the file.
+#[test]
+fn a_rewrite_fills_no_second_cache_and_its_file_gets_the_whole_one() {
+    for is_read in [false, true] {
+        let (disk, mut reclaimer) = (MemoryDisk::default(), Reclaimer::new(SLACK_MAX, 0));
+        let engine = raised(&disk);
+        change(&engine, Table::Log, 0..8000, Some(&[1; 3000]));
+        change(&engine, Table::Log, 1000..8000, None);
+        let before = length(&disk, FILE);
+        reclaim(&mut reclaimer, &engine, &disk, Live { rows: 0, logs: 1000 * 3000 }, 10);
+        assert!(length(&disk, FILE) < before / 2, "the file was not rewritten");
+        if is_read {
+            assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 1000);
+        }
+        assert_eq!(is_log_cached(&engine, &disk), is_read);
+    }
+}
+
 /// This disk has no holes.
 #[test]
 fn free_extents_count_as_slack() {
