@@ -10,8 +10,9 @@ spec:
   replicas: 3
   # No pod is ready until all three peers have started.
   podManagementPolicy: Parallel
-  # In a rolling update a pod is ready before its replicas have caught up.
-  minReadySeconds: 30
+  # A rolling update of parallel pods deletes a sound pod while another is down, so update.sh replaces the pods instead.
+  # The null lets `kubectl apply` change a StatefulSet that has the strategy RollingUpdate.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   selector:
     matchLabels: { app.kubernetes.io/name: matrixkv }
   template:
@@ -86,8 +87,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 9
             failureThreshold: 6
+          # The disruption budget counts ready pods, so a pod must not be ready while its shards still lack it.
           readinessProbe:
-            exec: { command: [/usr/local/bin/matrixkv, ctl, health, --ready] }
+            exec: { command: [/usr/local/bin/matrixkv, ctl, health, --ready, --strict] }
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
