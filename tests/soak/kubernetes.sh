@@ -1,0 +1,97 @@
+#!/usr/bin/env bash
+# A real API server and controller manager start, drain, update and scale the pods of docker/kubernetes/ under load. This script
+# starts them in namespaces without a route to any other network, and kubernetes/story.py has the steps and the checks.
+# Needs the release binary and root. Exit status 77: namespaces or a program cannot be had.
+#   KUBERNETES=FOLDER   has kube-apiserver, kube-controller-manager, kubectl and etcd; else micromamba gets them from conda-forge
+#   MATRIXKV=FILE       another binary
+#   MANIFESTS=FOLDER    other manifests, for example to see the test fail with a weaker readiness probe
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+if [ "${1:-}" != inside ]; then
+    skip() { echo "skipped: $*" && exit 77; }
+    for program in ip tc nsenter openssl python3; do command -v $program >/dev/null || skip "there is no $program"; done
+    # All processes of a pid namespace end with its first one.
+    isolated=(unshare --net --mount --pid --fork --kill-child --mount-proc)
+    "${isolated[@]}" true || skip "this user may make no namespaces"
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    if [ -z "${KUBERNETES:-}" ]; then
+        command -v micromamba >/dev/null || skip "neither KUBERNETES nor micromamba is there"
+        micromamba create -q -y -p "$work/tools" -c conda-forge kubernetes-server kubernetes-client etcd ||
+            skip "micromamba cannot get the programs of Kubernetes"
+        export KUBERNETES=$work/tools/bin
+    fi
+    "${isolated[@]}" bash tests/soak/kubernetes.sh inside "$work"
+    exit
+fi
+
+work=$2 checkout=$PWD binary=$(realpath "${MATRIXKV:-target/release/matrixkv}")
+manifests=$(realpath "${MANIFESTS:-docker/kubernetes}")
+KUBERNETES=$(realpath "$KUBERNETES")
+say() { echo "ok: $*"; }
+fail() {
+    echo "FAILED: $*"
+    tail -n 8 "$work"/*.log
+    exit 1
+}
+# shellcheck source=tests/support/within.sh
+. tests/support/within.sh
+cd "$work"
+unset "${!MATRIXKV_@}"
+export no_proxy='*' KUBERNETES KUBECONFIG=$work/kubeconfig KUBECACHEDIR=$work/cache PATH=$work/bin:$PATH
+ip link set lo up
+ip link add switch up type bridge
+ip address add 10.1.0.1/16 dev switch
+
+# The root folder of the pods stands in for the image.
+mkdir -p image/{data/matrixkv,dev,etc/matrixkv,pod,proc,usr/local/bin}
+install "$binary" image/usr/local/bin/matrixkv
+{ ldd "$binary" || true; } | awk '{ for (i = 1; i <= NF; i++) if ($i ~ /^\//) print $i }' | xargs -r cp --parents -L -t image
+echo 'hosts: files' >image/etc/nsswitch.conf
+ln -s /pod/hosts image/etc/hosts
+chmod -R a+rX image
+sed -n 's/^ENV //p' "$checkout/docker/Dockerfile" | tail -n 1 >image.env
+
+# The API server has no kubelet to pass `kubectl exec` to, so this kubectl runs the command through the pod's file `exec`.
+mkdir bin
+cat >bin/kubectl <<'END'
+#!/usr/bin/env bash
+if [[ " $* " =~ \ exec\ (-i\ )?([a-z0-9-]+)\ (-c\ matrixkv\ )?--\  ]]; then
+    [ -n "${BASH_REMATCH[1]}" ] || exec </dev/null
+    while [ "$1" != -- ]; do shift; done
+    exec bash "${0%/*}/../running/${BASH_REMATCH[2]}/exec" "${@:2}"
+fi
+exec "$KUBERNETES/kubectl" --warnings-as-errors "$@"
+END
+chmod +x bin/kubectl
+
+openssl rand -hex 16 >token
+openssl genrsa -out accounts.key 2048
+echo "$(cat token),admin,admin,system:masters" >tokens.csv
+cat >kubeconfig <<END
+clusters: [{ name: test, cluster: { server: "https://127.0.0.1:6443", certificate-authority: api/apiserver.crt } }]
+users: [{ name: admin, user: { token: "$(cat token)" } }]
+contexts: [{ name: test, context: { cluster: test, user: admin } }]
+current-context: test
+END
+"$KUBERNETES/etcd" --data-dir etcd --unsafe-no-fsync >etcd.log 2>&1 &
+"$KUBERNETES/kube-apiserver" --etcd-servers http://127.0.0.1:2379 --cert-dir api --bind-address 127.0.0.1 \
+    --advertise-address 127.0.0.1 --endpoint-reconciler-type none --token-auth-file tokens.csv \
+    --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer matrixkv-test \
+    --service-account-key-file accounts.key --service-account-signing-key-file accounts.key >api.log 2>&1 &
+within 120 "the API server is ready" kubectl get --raw /readyz
+"$KUBERNETES/kube-controller-manager" --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
+    --controllers statefulset,disruption,endpointslice,serviceaccount >controllers.log 2>&1 &
+
+# The commands of docs/containers.md, under the strictest pod security standard.
+"$binary" cert ca >/dev/null
+"$binary" cert node matrixkv matrixkv.shop.svc localhost '*.matrixkv-peers.shop.svc' >/dev/null
+kubectl create namespace shop
+kubectl label namespace shop pod-security.kubernetes.io/{warn,enforce}=restricted
+within 60 "the controllers run" kubectl -n shop get serviceaccount default
+kubectl -n shop create secret generic matrixkv-tls --from-file=certs/ca.crt \
+    --from-file=tls.crt=certs/matrixkv.crt --from-file=tls.key=certs/matrixkv.key
+kubectl -n shop apply --validate=strict -f "$manifests"
+
+python3 -B -u "$checkout/tests/soak/kubernetes/story.py" "$checkout/docker/kubernetes/update.sh" "$manifests"
