@@ -28,7 +28,7 @@ pub struct Upkeep {
     /// Whether each comes back with an empty folder.
     #[serde(default)]
     pub replaces_disks: bool,
-    /// Whether the administrator asks if the node can stop, and not for the health of the cluster and the strict readiness of the node.
+    /// Whether the administrator asks if the node can stop, and not if it is strictly ready and the cluster healthy.
     #[serde(default)]
     pub asks_for_node: bool,
     /// How long each is away.

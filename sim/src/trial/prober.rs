@@ -88,8 +88,8 @@ impl<G: Cluster> Prober<G> {
         join(join_all(writes), stopping).await.0.into_iter().collect()
     }
 
-    /// Writes some keys through `nodes` again and again, until `is_over`. Fails with a write that has an unknown outcome
-    /// although it had time left.
+    /// Writes some keys through `nodes` again and again, until `is_over`. Fails with a write that has an unknown
+    /// outcome although it had time left.
     pub async fn write_beside(&self, nodes: &[usize], is_over: impl Fn() -> bool) -> Result<(), String> {
         let write = async |(key, node): (String, &usize)| {
             let mut client = self.client();

@@ -39,7 +39,7 @@ pub const NEW_FOLDER: &str = "one with a new data folder";
 /// The remedy for nodes that have each founded a cluster.
 pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays, and `matrixkv ctl backup` each other \
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
-    restore` brings their keys over, see docs/running.md";
+    restore` brings their keys over, see docs/reference/configuration.md";
 
 /// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
 const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";

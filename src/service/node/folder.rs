@@ -4,7 +4,7 @@ use std::{path::Path, sync::atomic::Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeError, ballast, damaged_files::DamagedFiles, mistakes, versions::VERSIONS_MAX};
+use super::{NodeError, ballast, damaged_files::DamagedFiles, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
     engine::{
@@ -273,7 +273,16 @@ pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Re
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let record = admit(env, config, ClusterVersion::BUILD, read(&engine)?.0)?;
-    Ok(mistakes::unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
+    Ok(unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
+}
+
+/// The words for a member of Prophet, if `peers` lacks its host.
+pub(super) fn unlisted_member(config: &Config) -> Option<String> {
+    let host = config.host.as_ref().filter(|host| !config.peers.is_empty() && !config.peers.contains(host))?;
+    Some(format!(
+        "{host} is a member of Prophet, and is not among its peers. It stays one until `matrixkv ctl prophet remove {}`",
+        config.prophet.name
+    ))
 }
 
 /// Creates the folder if it is missing, and keeps other processes out of it.

@@ -4,9 +4,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{parts::Parts, peer_list};
+use super::{folder::unlisted_member, parts::Parts, peer_list};
 use crate::{
-    config::Config,
     env::Env,
     health::JOIN_CLUSTERS,
     log,
@@ -47,15 +46,6 @@ pub(super) fn doubt<E: Env>(parts: &Parts<E>, topic: &'static str, doubt: Option
     {
         log::warn!("{doubt}");
     }
-}
-
-/// The words for a member of Prophet, if `peers` lacks its host.
-pub(super) fn unlisted_member(config: &Config) -> Option<String> {
-    let host = config.host.as_ref().filter(|host| !config.peers.is_empty() && !config.peers.contains(host))?;
-    Some(format!(
-        "{host} is a member of Prophet, and is not among its peers. It stays one until `matrixkv ctl prophet remove {}`",
-        config.prophet.name
-    ))
 }
 
 /// The knowledge of the peers.
