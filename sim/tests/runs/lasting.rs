@@ -87,5 +87,5 @@ fn the_plan_of_each_kind_can_be_saved_and_read() {
         let file = PlanFile { about: None, breaks: None, bug: None, knobs, plan };
         assert_eq!(PlanFile::parse(&file.text().unwrap()), Ok(file));
     }
-    assert_eq!(kinds.len(), 13);
+    assert_eq!(kinds.len(), 15);
 }

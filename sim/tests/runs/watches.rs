@@ -78,7 +78,7 @@ pub fn a_watch_ends_with_the_rights_of_its_user() {
 pub fn slow_watchers_are_cut_off_and_miss_nothing() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(602) };
     let knobs =
-        Knobs { keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs }.with(Watches { watches: 6 });
+        Knobs { keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs }.with(Watches { watches: 16 });
     let report = must_hold(Knobs { history_bytes: Some(1 << 20), ..knobs }, Plan::empty(secs(32)));
     at_least(&report, "events of watches: slow", 1);
 }

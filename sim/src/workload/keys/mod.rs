@@ -69,7 +69,7 @@ impl Workload for Keys {
             weight: 2,
             knobs: sweep_slowly,
             faults: &["split-at", "merge-at", "add-replica", "kill-leader", "cut-leader", "slow-disk", "rush", "reset"],
-            sources: &["shard/deletion", "requests/ranges", "router/ranges"],
+            sources: &["shard/deletion", "requests/ranges"],
         },
         Family {
             name: "detours",
