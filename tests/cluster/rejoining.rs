@@ -46,6 +46,20 @@ fn an_empty_node_is_strictly_ready_only_with_its_replicas() {
 }
 
 #[test]
+fn an_empty_node_rejoins_a_cluster_with_fewer_nodes_than_replicas() {
+    let (folder, hosts) = (Folder::new(), hosts::<3>());
+    let [first, _second, third] = started(&folder, &hosts, &hosts, &["MATRIXKV_PROPHET_REPLICATION_MAX_REPLICAS=5"]);
+    assert!(first.writes("k", "v"));
+    let third = third.stop();
+    fs::remove_dir_all(third.data()).unwrap();
+    let mut third = third.start();
+    third.wait_until_ready();
+    within("the voter of its lost folder goes", || lack(&third).is_empty());
+    first.kill();
+    within("two of three are a majority again", || third.reads("k", "v"));
+}
+
+#[test]
 fn a_node_that_its_peers_cannot_reach_is_not_strictly_ready() {
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     let [_first, _second, third] = started(&folder, &hosts, &hosts, &[]);

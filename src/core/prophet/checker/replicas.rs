@@ -11,6 +11,8 @@
 //! 5. A quarantined voter on a working store is the exception: if every other store has a replica already, it goes
 //!    first, and the same store gets the new one. It votes no more, so nothing is lost if the others are healthy and a
 //!    majority.
+//! 6. So is the voter of a lost data folder, once its node votes with a new one. That leaves no surplus in a cluster
+//!    with fewer nodes than `max-replicas`, and the dead voter would count towards each majority for ever.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -20,7 +22,7 @@ use crate::{
     probe::probe,
     prophet::{cluster::Cluster, guard::Liveness, operator::Kind},
     types::{Peer, PeerRole},
-    wire::ShardHeartbeat,
+    wire::{ShardHeartbeat, StoreInfo},
 };
 
 /// The next operator for the shard of `heartbeat`.
@@ -109,8 +111,23 @@ fn add(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> V
     }
     match cluster.place(&heartbeat.route.shard, draft.remove) {
         Ok(store) => Verdict::Do(OperatorDraft { add: Some(store), ..draft }),
-        Err(why) => renew(cluster, heartbeat).unwrap_or(Verdict::Blocked(format!("{}; {why}", draft.reason))),
+        Err(why) => renew(cluster, heartbeat)
+            .or_else(|| remove_succeeded(cluster, heartbeat))
+            .unwrap_or(Verdict::Blocked(format!("{}; {why}", draft.reason))),
     }
+}
+
+/// Removes a lost voter whose node has a live one on a newer store.
+fn remove_succeeded(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<Verdict> {
+    let voters = || heartbeat.route.shard.voters();
+    let seat = |peer: &Peer| cluster.stores.get(&peer.store).map(StoreInfo::seat);
+    let succeeds = |new: &Peer, old: &Peer| {
+        new.store > old.store && seat(new) == seat(old) && cluster.liveness(heartbeat, new) == Liveness::Live
+    };
+    let mut lost = voters().filter(|peer| urgency(cluster, heartbeat, peer) == Urgency::Lost);
+    let old = lost.find(|old| voters().any(|new| succeeds(new, old)) && cluster.may_remove(heartbeat, old))?;
+    let reason = format!("the node of {} votes with a new data folder", old.store);
+    Some(Verdict::Do(OperatorDraft { remove: Some(old.replica), ..OperatorDraft::new(Kind::Repair, reason) }))
 }
 
 /// Removes a quarantined voter first, because the new one needs its store.
