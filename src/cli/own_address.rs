@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::{net::lookup_host, time::timeout};
 
 use crate::config::{Config, host_port};
@@ -13,19 +13,34 @@ const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The address that Debian and Ubuntu give the machine's own name in /etc/hosts.
 const DEBIAN: [u8; 4] = [127, 0, 1, 1];
 
+const REMEDY: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
+
 /// A sentence about the likely mistake, with its remedy.
 pub async fn doubt(config: &Config) -> Option<String> {
     let urls = config.prophet.external_etcd.iter().chain(&config.prophet.embed_etcd.join);
     let peers: Vec<_> = urls.filter_map(|url| host_port(url).ok()).collect();
     let is_store = !config.peers.is_empty() && !config.prophet.prophet_node;
-    let bound = if peers.is_empty() { Vec::new() } else { resolve(&config.addr_raft).await };
+    if peers.is_empty() {
+        return None;
+    }
+    let (bound, own) = join(resolve(&config.addr_raft), resolve(&config.addr_advertise_raft)).await;
+    let own_name = name(&config.addr_advertise_raft);
+    let is_elsewhere = bound.first().is_some_and(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    if is_elsewhere && is_loopback(&own) && own_name.parse::<IpAddr>().is_err() {
+        return Some(format!(
+            "{own_name} resolves to the loopback address {} here, where this node does not listen, so it cannot reach \
+             itself. {REMEDY}",
+            own[0]
+        ));
+    }
     if !is_store && !is_loopback(&bound) {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
     if is_store {
-        let own = resolve(&config.addr_advertise_raft).await;
-        let is_own = |ip: &IpAddr| own.contains(ip) || !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
+        // A host with an address of its own may be a further node on a member's machine.
+        let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
+        let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {
             let (peer, host) = (name(peer), config.host.as_deref().unwrap_or_default());
             return Some(format!(
@@ -39,8 +54,8 @@ pub async fn doubt(config: &Config) -> Option<String> {
         |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {
         format!(
-            "{} resolves to the loopback address {} here, so this node listens where its peers cannot reach it. Give \
-             that name the machine's own address in /etc/hosts, or set bind",
+            "{} resolves to the loopback address {} here, so this node listens where its peers cannot reach it. \
+             {REMEDY}",
             name(&config.addr_raft),
             bound[0]
         )

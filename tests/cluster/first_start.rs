@@ -65,6 +65,7 @@ fn a_member_that_the_list_has_lost_runs_until_it_is_removed() {
     );
     let [last] = started(&folder, hosts.last_chunk().unwrap(), &hosts[..3], &[]);
     within("it is named", || ctl(&first, &["status"]).1.contains(&remedy) && last.log().contains(&remedy));
+    assert!(last.request("GET", "/ready?verbose", b"").body.contains(&remedy));
     done(&first, &["prophet", "remove", &hosts[3]]);
     within("the notice goes", || !ctl(&first, &["status"]).1.contains(&remedy));
     last.stop().start().wait_until_ready();
@@ -105,6 +106,13 @@ fn the_check_names_a_host_that_only_this_machine_reaches() {
     let warning = check(&folder, &["--host", "localhost", "--peers", "localhost,192.0.2.1"]);
     assert!(warning.contains("localhost resolves to the loopback address"), "{warning}");
     assert!(!check(&folder, &["--host", "localhost", "--peers", "localhost,127.0.0.2"]).contains("loopback address"));
+    fs::write(
+        folder.0.join("bound.toml"),
+        "host = 'localhost'\npeers = ['localhost', '192.0.2.1']\nbind = '192.0.2.2'",
+    )
+    .unwrap();
+    let warning = check(&folder, &["bound.toml"]);
+    assert!(warning.contains("so it cannot reach itself"), "{warning}");
 }
 
 #[test]

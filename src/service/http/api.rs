@@ -251,11 +251,11 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: Head
         checks.push(front.router.rejoin().check(&front.env).await);
     }
     // The reason to wait has the doubts already.
-    if let Some(doubts) = front.access.doubts().filter(|_| front.access.reason_to_wait().is_none())
-        && let Some(trouble) =
-            checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut())
-    {
-        *trouble += &format!("; {doubts}");
+    if let Some(doubts) = front.access.doubts().filter(|_| front.access.reason_to_wait().is_none()) {
+        match checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut()) {
+            Some(trouble) => *trouble += &format!("; {doubts}"),
+            None => checks.push(Check { name: "configuration", is_needed: false, trouble: Some(doubts) }),
+        }
     }
     let (status, ready) = Ready::new(&checks, is_verbose);
     let mut answer = json(status, &ready);
