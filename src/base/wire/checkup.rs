@@ -48,6 +48,8 @@ pub enum Note {
     ShuttingDown,
     /// It was asked for its strict readiness, and does not have it, with the reason.
     NotRejoined,
+    /// It was not even plainly ready when it was last asked for its strict readiness.
+    NotReady,
     /// Hosts among its `peers` belong to other clusters, with their names.
     OtherClusters,
     /// Its configuration is probably a mistake, with the remedy.
@@ -63,6 +65,7 @@ impl Note {
             Note::NoWritesYet => "a replicated cluster",
             Note::ShuttingDown => "a shutdown",
             Note::NotRejoined => "its place in the cluster",
+            Note::NotReady => "its readiness",
             Note::OtherClusters => "peers of its own cluster",
             Note::Doubt => "a sound configuration",
             Note::Alone => "other machines",

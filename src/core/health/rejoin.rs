@@ -41,9 +41,9 @@ impl Diagnosis {
             let mut others = self.stores().filter(|info| info.seat() != own.seat());
             return others.all(|info| info.state == StoreState::Down);
         }
-        // A node without a store is not ready either.
+        let is_out = |node: &Checkup| node.store.is_none() || node.note(Note::NotReady).is_some();
         let waits = |node: &Checkup| node.note(Note::NotRejoined).is_some() && own.node < node.node;
-        others.into_iter().all(|node| node.store.is_none() || waits(node))
+        others.into_iter().all(|node| is_out(node) || waits(node))
     }
 
     fn stores(&self) -> impl Iterator<Item = &StoreInfo> {
@@ -51,8 +51,11 @@ impl Diagnosis {
     }
 
     fn lack_of(&self, seen: &Seen, own: &StoreInfo) -> Option<&'static str> {
-        let is_earlier = |store| self.call.stores.get(&store).is_some_and(|(info, _)| info.seat() == own.seat());
-        let has_earlier = seen.shard.voters().any(|peer| peer.store != own.id && is_earlier(peer.store));
+        // A container may come back with another address, or another name.
+        let was_here = |info: &StoreInfo| info.name == own.name || info.raft_address == own.raft_address;
+        let is_earlier =
+            |store| !self.call.answers(store) && self.call.stores.get(&store).is_some_and(|(info, _)| was_here(info));
+        let has_earlier = seen.shard.voters().any(|peer| is_earlier(peer.store));
         let has_earlier = if planted(Bug::ReadyBeforeRefill) { false } else { has_earlier };
         let voters = seen.shard.voters().count();
         if has_earlier {
@@ -90,13 +93,91 @@ impl Diagnosis {
                 return Some(format!("{} cannot reach this node at {address}: {why}", node.name));
             }
         }
-        // A peer that is only slow to answer may not reach this node.
+        // A peer whose heartbeats arrive runs, even if this node cannot reach it. A new leader of Prophet has none yet.
         let is_dead = |info: &StoreInfo| {
             let is_unreachable = self.call.unreachable.iter().any(|(address, _)| *address == info.client_address);
             let has_successor = self.stores().any(|new| new.seat() == info.seat() && new.id > info.id);
-            is_unreachable || has_successor || info.is_silent() || matches!(self.call.leader, Leader::Silent(_))
+            let is_unheard = info.is_silent() || info.heard_ms_ago.is_none() && is_unreachable;
+            is_unheard || has_successor || matches!(self.call.leader, Leader::Silent(_))
         };
         let slow = self.stores().find(|info| !self.call.answers(info.id) && !is_dead(info))?;
         Some(format!("{} runs, and has not answered this node", slow.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        health::{Answer, Contact, RollCall, tests::store},
+        types::{Epoch, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute},
+        wire::StoreCheckup,
+    };
+
+    const OWN: StoreId = StoreId(1);
+
+    /// Three stores that answer, of which the last two have the only shard.
+    fn call() -> RollCall {
+        let answer = |node| {
+            let (raft_address, client_address) = (format!("raft{node}"), format!("client{node}"));
+            let info =
+                StoreInfo { raft_address, client_address, heard_ms_ago: Some(0), ..store(node, Contact::Answers).info };
+            let (id, name, node) = (info.id, info.name.clone(), info.node);
+            let (led, leaderless, quarantined, neighbours) = Default::default();
+            let store = Some(StoreCheckup { id, led, leaderless, quarantined, neighbours, available: None });
+            let node = Checkup { name, node, runs_prophet: false, store, unreachable: vec![], certificate_left: None };
+            (id, (info, Answer::Checkup(Box::new(node))))
+        };
+        let peers = [2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter }).into();
+        let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
+        RollCall {
+            leader: Leader::Acts { repairs: 0, blocked: None },
+            prophet_cause: None,
+            settings: None,
+            stores: (0..3).map(answer).collect(),
+            members: Vec::new(),
+            routes: vec![ShardRoute { shard, leader: None, term: 1 }],
+            unreachable: Vec::new(),
+            disks: Default::default(),
+            slow: Vec::new(),
+        }
+    }
+
+    /// The lack if the last store is unreachable, and `change` describes it.
+    fn lack_beside(change: impl Fn(&mut StoreInfo)) -> String {
+        let mut call = call();
+        call.unreachable.push(("client2".into(), "refused".into()));
+        let (info, answer) = call.stores.get_mut(&StoreId(3)).unwrap();
+        *answer = Answer::Missing;
+        change(info);
+        call.diagnose().lack_because_of(OWN).unwrap_or_default()
+    }
+
+    #[test]
+    fn an_unreachable_peer_is_waited_for_while_prophet_hears_it() {
+        assert_eq!(lack_beside(|_| {}), "node2 runs, and has not answered this node");
+        assert_eq!(lack_beside(|info| info.heard_ms_ago = Some(60_000)), "");
+        assert_eq!(lack_beside(|info| info.heard_ms_ago = None), "");
+    }
+
+    #[test]
+    fn an_earlier_folder_is_known_by_its_name_or_its_address() {
+        assert!(lack_beside(|info| info.name = "node0".into()).ends_with("its earlier data folder"));
+        assert!(lack_beside(|info| info.raft_address = "raft0".into()).ends_with("its earlier data folder"));
+    }
+
+    #[test]
+    fn a_node_stands_in_only_if_no_other_is_in_service() {
+        let stands_in = |notes: &[Note]| {
+            let mut call = call();
+            for ((_, answer), note) in call.stores.values_mut().skip(1).zip(notes) {
+                let Answer::Checkup(node) = answer else { unreachable!() };
+                node.unreachable.push(note.entry(""));
+            }
+            call.diagnose().must_stand_in(OWN)
+        };
+        assert!(!stands_in(&[Note::NotRejoined]));
+        assert!(stands_in(&[Note::NotRejoined, Note::NotRejoined]));
+        assert!(stands_in(&[Note::NotRejoined, Note::NotReady]));
     }
 }

@@ -247,8 +247,8 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: Head
         checks.push(front.router.check_service().await);
     }
     checks.extend(front.router.gate().check_peers());
-    if is_strict && is_ready(&checks) {
-        checks.push(front.router.rejoin().check(&front.env).await);
+    if is_strict {
+        checks.extend(front.router.rejoin().check(&front.env, is_ready(&checks)).await);
     }
     // The reason to wait has the doubts already.
     if let Some(doubts) = front.access.doubts().filter(|_| front.access.reason_to_wait().is_none()) {

@@ -35,6 +35,7 @@ impl<E: Env> Parts<E> {
             self.router.gate().why_closed().map(|why| Note::NoWritesYet.entry(&why)),
             self.router.gate().is_shutting_down().then(|| Note::ShuttingDown.entry("")),
             self.router.rejoin().lack().map(|lack| Note::NotRejoined.entry(&lack)),
+            self.router.rejoin().is_out_of_service().then(|| Note::NotReady.entry("")),
             self.router.gate().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
             self.access.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.config.is_alone().then(|| Note::Alone.entry("")),

@@ -4,7 +4,13 @@
 //!
 //! `/ready` needs no token, and a look asks all nodes. So requests only wake one task, which looks at its own pace.
 
-use std::{sync::Mutex, time::Duration};
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use tokio::sync::Notify;
 
@@ -32,11 +38,16 @@ pub(crate) struct Rejoin {
     state: Mutex<Rejoined>,
     looked: Notify,
     wanted: Notify,
+    is_out_of_service: AtomicBool,
 }
 
 impl Rejoin {
-    /// The check of `/ready?strict=true`.
-    pub async fn check(&self, env: &impl Env) -> Check {
+    /// The check that `/ready?strict=true` adds on a node that `is_ready` by the others.
+    pub async fn check(&self, env: &impl Env, is_ready: bool) -> Option<Check> {
+        self.is_out_of_service.store(!is_ready, Relaxed);
+        if !is_ready {
+            return None;
+        }
         let looked = self.looked.notified();
         if *lock(&self.state) != Rejoined::Yes {
             self.wanted.notify_one();
@@ -48,7 +59,12 @@ impl Rejoin {
             Rejoined::StandsIn(why) => (false, Some(why)),
             Rejoined::Yes => (true, None),
         };
-        Check { name: "rejoined", is_needed, trouble }
+        Some(Check { name: "rejoined", is_needed, trouble })
+    }
+
+    /// Whether the last request found this node not ready at all. Then another may have to stand in.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service.load(Relaxed)
     }
 
     /// Resolves when a request wants another look.
