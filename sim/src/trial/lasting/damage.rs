@@ -104,6 +104,9 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
             disk.arm_crash(operation);
         });
         supervisors.push((node, arm, restart_after_power_cut(world, node)));
+        if node == first && all - count == all / 2 {
+            demand_stay(world, node).await?;
+        }
     }
     let limit = HEALS_WITHIN * 2 * count as u32;
     let is_sound = verification::wait_until_sound(world, limit).await;
@@ -124,6 +127,19 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
         sleep(GRACE / 10).await;
     }
     Ok(())
+}
+
+/// The majority needs the damaged `node`, since the other ones are still away. Once it has met its page, no request may
+/// lead it there again.
+async fn demand_stay(world: &World, node: usize) -> Result<(), Broken> {
+    sleep(GRACE).await;
+    let before = world.incarnation(node);
+    sleep(GRACE * 2).await;
+    match world.incarnation(node) - before {
+        // A witness that is elected has to try.
+        ..=2 => Ok(()),
+        exits => Err((Invariant::Recovery, format!("node{node} exits {exits} times more while the cluster needs it"))),
+    }
 }
 
 /// Kills `node`, and flips a bit in its page with the key of this number.
