@@ -2,11 +2,12 @@
 //! which restores use too, while the node that it asks stands still. That node gets the first tries long after the tool
 //! has ended, and after a client has deleted those keys.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
 use matrixkv::{
     backup::{Entry, Pairs, Sums, Tries, load},
+    env::Raise,
     types::Rng,
 };
 use serde::{Deserialize, Serialize};
@@ -76,13 +77,14 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
         }
         let mut nodes = Vec::from_iter(0..world.knobs().nodes);
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
-        // The tool asks for its sessions first, and passes over a node that is silent then.
-        let delay = rng.duration(Duration::ZERO, (world.knobs().latency_max() + world.knobs().sync_max()) * 12);
+        // The tool would pass over a node that is silent before its first key.
+        let progress = Raise::new();
+        let has_begun = progress.signal();
         let pausing = async {
-            world.sleep(delay).await;
+            has_begun.raised().await;
             if may_pause && world.now() < plan.heal_at { world.pause_under(nodes[0], "a load") } else { None }
         };
-        let (_, paused) = join(load_once(&mut client, &nodes, &mut rng), pausing).await;
+        let (_, paused) = join(load_once(&mut client, &nodes, &mut rng, Arc::new(progress)), pausing).await;
         let body = serde_json::json!({ "prefix": PREFIX });
         range::write_all(&mut client, pick(&mut rng, &nodes[1..]), "/delete-range", body, &[]).await;
         paused.into_iter().for_each(|incarnation| world.resume(nodes[0], incarnation));
@@ -90,12 +92,12 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
 }
 
 /// Loads new values through `nodes`, and gives the model each write.
-async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng) {
+async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<Raise>) {
     let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize).into_bytes());
     let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry { value: value.clone(), millis: None });
     let pairs: Pairs = (0..KEYS).map(entry).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
-    let sums = load(&client.env, &addresses, pairs.clone(), TRIES, Sums::default(), || {}).await;
+    let sums = load(&client.env, &addresses, pairs.clone(), TRIES, Sums::default(), move || progress.raise()).await;
     // The sums do not name the keys that are missing.
     let outcome = if sums.done == KEYS as u64 { Outcome::Done } else { Outcome::Unknown };
     for key in pairs.keys() {
