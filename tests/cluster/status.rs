@@ -116,7 +116,9 @@ fn disks_are_replaced_as_fast_as_the_status_allows() {
     for turn in [2, 1] {
         within("the node may go", || can_stop(&nodes[0], &nodes[turn].plan.host) == 0);
         let plan = nodes.remove(turn).kill();
-        assert_eq!((can_stop(&nodes[0], &nodes[1].plan.host), can_stop(&nodes[0], &plan.host)), (5, 0));
+        assert_eq!(can_stop(&nodes[0], &nodes[1].plan.host), 5);
+        // No node may stop during the election that follows the death of a leader.
+        within("the dead node is not needed", || can_stop(&nodes[0], &plan.host) == 0);
         assert!(reports(&nodes[0], 5, &[&plan.host]));
         fs::remove_dir_all(plan.data()).unwrap();
         nodes.insert(turn, plan.start());
