@@ -288,7 +288,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
 
         // Chosen without reading the code of the checks: whichever notices one of these counts.
         Bug::ForgetSnapshotTerm => (ANY, &[Story("a_new_replica_starts_from_a_snapshot")]),
-        Bug::AskTooSoon => (ANY, &[Scenario("links::reads_on_a_leader_that_has_committed_nothing")]),
+        Bug::AskTooSoon => (ANY, &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
         Bug::CountSplitKey => (ANY, &[Explorer]),
         Bug::EndAtEmptyPage => (ANY, &[Scenario("splits::stale_routes_everywhere")]),
         Bug::KeepReservation => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),

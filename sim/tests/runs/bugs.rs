@@ -35,7 +35,6 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     disasters::the_last_member_has_missed_a_store,
     disasters::the_last_member_has_missed_moves,
     flushes::shards_of_long_values_split,
-    links::reads_on_a_leader_that_has_committed_nothing,
     links::writes_that_time_out_commit_late,
     liveness::a_killed_leader_is_replaced_before_a_time_out,
     liveness::a_node_that_stops_hands_over,

@@ -105,7 +105,7 @@ pub fn writes_that_time_out_commit_late() {
 /// linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn reads_on_a_leader_that_has_committed_nothing() {
+fn reads_on_a_leader_that_has_committed_nothing() {
     let kill = |n: u32| match n % 2 {
         0 => Fault::from(Isolate { node: Target::Leader(n as u64), lasts: millis(1800) }),
         _ => Kill { node: Target::Leader(n as u64), down: millis(400) }.into(),
