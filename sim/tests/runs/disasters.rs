@@ -31,14 +31,13 @@ pub fn the_last_member_has_missed_moves() {
     let plan = Plan::empty(secs(40)).with(secs(8), disaster);
     let seed = busy(3).seed;
 
-    // The absent member is a voter of each new half, and has no replica of it. A drain moves some halves so that
-    // their descriptors show a majority on the nodes that are left, while the shard before them keeps none.
-    let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 4\nclients = 2\nkeys = 24\nthink-max = '400ms'";
+    // The absent member misses all splits, and a drain then moves some halves to nodes of which it knows nothing.
+    let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 5\nclients = 2\nkeys = 24\nthink-max = '400ms'";
     let knobs = patient(PlanFile::parse(usual).unwrap().knobs);
-    let drained = plan.with(millis(8300), Drain { node: 2, lasts: secs(6) });
-    let split = |plan: Plan, key: usize| plan.with(millis(8600 + 100 * key as u64), SplitAt { key });
+    let drained = plan.with(secs(9), Drain { node: 2, lasts: secs(6) });
+    let split = |plan: Plan, key: usize| plan.with(millis(8400 + 10 * key as u64), SplitAt { key });
     let drained = (1..24).step_by(2).fold(drained, split);
-    // Few seeds make such a half.
+    // About one seed in five loses a half that its routes lack.
     for seed in seed - 3..=seed {
         at_least(&must_hold(Knobs { seed, ..knobs.clone() }, drained.clone()), "majorities lost: forgotten", 1);
     }

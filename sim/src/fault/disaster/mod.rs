@@ -66,6 +66,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// The time for which a node that is left may be down while the others are given up.
 const SURVIVOR_AWAY: Duration = Duration::from_secs(20);
 
+/// A seed draws a pick below this, which each number of nodes divides.
+const PICKS: usize = 60;
+
 /// The replicas of the witness that are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -124,7 +127,7 @@ impl FaultType for LoseMajority {
         let loss = pick(rng, &[Majority, Wider, Behind, Behind, All, Forgotten, Forgotten, Forgotten]);
         // Only then two voters are left, whose logs differ.
         let loss = if knobs.replicas == 5 && rng.chance(0.7) { Behind } else { loss };
-        let pick = rng.below(60) as usize;
+        let pick = rng.below(PICKS as u64) as usize;
         LoseMajority { pick, loss: if knobs.merges() && rng.chance(0.5) { Loss::Merging } else { loss }, down }
     }
 
@@ -440,7 +443,8 @@ impl Disaster {
         if !may_start_at_once {
             administrator.start_lost(procedure);
         }
-        let late = pick.is_multiple_of(2).then(|| self.keep_survivor_away(lost, renewed)).flatten();
+        // The remainder of `pick` chooses the node that is asked, and each choice must get its preview judged.
+        let late = (pick >= PICKS / 2).then(|| self.keep_survivor_away(lost, renewed)).flatten();
         let returning = async {
             if let Some(node) = late {
                 world.sleep(SURVIVOR_AWAY).await;
