@@ -12,7 +12,7 @@ use futures_util::future::select_ok;
 use super::{Router, lock};
 use crate::{
     env::{Env, within},
-    types::ShardRoute,
+    types::{ShardRoute, StoreId},
     wire::{Op, StoreInfo},
 };
 
@@ -75,7 +75,7 @@ impl<E: Env> Router<E> {
         ]
     }
 
-    /// Whether this node can serve any shard. A replica of its own that knows a leader shows that; otherwise it reads.
+    /// Whether this node can serve any shard. A voter of its own that knows a leader shows that; otherwise it reads.
     pub async fn check_service(&self) -> Check {
         if self.gate.is_shutting_down() {
             return Check { name: "shutdown", is_needed: true, trouble: Some("this node is shutting down".into()) };
@@ -89,7 +89,7 @@ impl<E: Env> Router<E> {
             if state.is_redis_closed {
                 return Check { name: "shards", is_needed: true, trouble: Some(NO_SERVICE.into()) };
             }
-            if state.local.values().any(|route| route.leader.is_some()) {
+            if voting(state.local.values(), state.store).any(|route| route.leader.is_some()) {
                 return Check { name: "shards", is_needed: true, trouble: None };
             }
             // Shards on the same stores fail together.
@@ -125,11 +125,12 @@ impl<E: Env> Router<E> {
     pub(crate) fn seems_isolated(&self) -> bool {
         let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
         let state = lock(&self.state);
-        if state.local.is_empty() {
+        let mut voting = voting(state.local.values(), state.store).peekable();
+        if voting.peek().is_none() {
             // Prophet's only voter may be on this node, and answers it in any partition.
             is_prophet_silent || state.are_others_silent
         } else {
-            state.local.values().all(|route| route.leader.is_none())
+            voting.all(|route| route.leader.is_none())
         }
     }
 
@@ -155,6 +156,11 @@ impl<E: Env> Router<E> {
         let mut missing = self.checks().into_iter().filter(|check| check.is_needed);
         missing.find_map(|check| check.trouble).map_or(Ok(()), Err)
     }
+}
+
+/// The `local` shards in which `store` votes. A learner never campaigns, and so keeps the name of a silent leader.
+fn voting<'a>(local: impl Iterator<Item = &'a ShardRoute>, store: StoreId) -> impl Iterator<Item = &'a ShardRoute> {
+    local.filter(move |route| route.shard.voters().any(|peer| peer.store == store))
 }
 
 /// A read of the first possible key of the shard that begins at `start`.
