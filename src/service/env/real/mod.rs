@@ -14,6 +14,8 @@ mod read_only;
 mod resolve;
 #[cfg(feature = "server")]
 mod signals;
+#[doc(hidden)]
+pub mod simulated;
 mod stream;
 mod tcp;
 mod tls;
@@ -47,6 +49,7 @@ pub use tcp::bind_socket;
 pub use tls::{Authorities, Tls, TlsFiles, names_host};
 
 use protected::Protocol;
+use simulated::SimulatedNetwork;
 
 use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
 use crate::types::{Instant, Rng};
@@ -66,6 +69,8 @@ struct Inner {
     links: Option<Links>,
     tls: Option<Tls>,
     is_protected: bool,
+    /// In a test under a seed, what takes the place of TCP.
+    simulated: Option<Arc<dyn SimulatedNetwork>>,
     /// The name of the first task that panicked.
     panicked: OnceLock<&'static str>,
     has_panicked: Raise,
@@ -109,6 +114,7 @@ impl RealEnv {
                 links,
                 tls,
                 is_protected,
+                simulated: simulated::current(),
                 panicked,
                 has_panicked,
             }),
@@ -232,6 +238,9 @@ impl Env for RealEnv {
     }
 
     async fn connect(&self, address: &str) -> io::Result<Self::Stream> {
+        if let Some(network) = &self.inner.simulated {
+            return network.connect(address).await.map(RealStream::simulated);
+        }
         let sockets = resolve::resolve(self, &self.inner.names, address);
         tcp::connect(address, sockets, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
     }

@@ -20,6 +20,7 @@ use tokio_rustls::{Accept, TlsStream};
 
 use super::{
     links::{Attached, Way},
+    simulated::SimulatedStream,
     tls::cause,
 };
 use crate::log;
@@ -44,6 +45,7 @@ enum Transport {
     Plain(Tcp),
     Accepted(Handshake),
     Encrypted(Box<TlsStream<Tcp>>),
+    Simulated(Box<dyn SimulatedStream>),
     /// The handshake failed, and the error was returned.
     Failed,
 }
@@ -111,6 +113,10 @@ impl RealStream {
         Self::new(Transport::Plain(tcp))
     }
 
+    pub(super) fn simulated(stream: Box<dyn SimulatedStream>) -> Self {
+        Self::new(Transport::Simulated(stream))
+    }
+
     pub(super) fn accepted(accept: Accept<Tcp>) -> Self {
         let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
         Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
@@ -156,12 +162,13 @@ impl RealStream {
         Poll::Ready(match &mut self.transport {
             Transport::Plain(tcp) => Ok(Pin::new(tcp)),
             Transport::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            Transport::Simulated(stream) => Ok(Pin::new(stream)),
             Transport::Accepted(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
 
     fn is_open(&self) -> bool {
-        matches!(self.transport, Transport::Plain(_) | Transport::Encrypted(_))
+        matches!(self.transport, Transport::Plain(_) | Transport::Encrypted(_) | Transport::Simulated(_))
     }
 }
 
@@ -192,7 +199,10 @@ impl AsyncWrite for RealStream {
     }
 
     fn is_write_vectored(&self) -> bool {
-        true
+        match &self.transport {
+            Transport::Simulated(stream) => stream.is_write_vectored(),
+            _ => true,
+        }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,0 +1,48 @@
+//! The hook through which the simulator gives its network to a user's `Client::new`. Nothing else of a
+//! [`RealEnv`](super::RealEnv) needs one: the simulator drives the program's tokio runtime, and replaces the clock and
+//! the random numbers of the C library.
+
+use std::{cell::RefCell, fmt, io, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<dyn SimulatedNetwork>>> = const { RefCell::new(None) };
+}
+
+/// Opens connections in place of TCP and TLS.
+pub trait SimulatedNetwork: Send + Sync {
+    /// Opens a byte stream to `address` (`host:port`).
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>>;
+}
+
+/// A connection of a [`SimulatedNetwork`].
+pub trait SimulatedStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> SimulatedStream for T {}
+
+/// Runs `work`. Each `RealEnv` that `work` creates on this thread connects through `network` for as long as it lives.
+pub fn with_network<T>(network: Arc<dyn SimulatedNetwork>, work: impl FnOnce() -> T) -> T {
+    let outer = CURRENT.replace(Some(network));
+    let result = work();
+    CURRENT.set(outer);
+    result
+}
+
+/// The network of the enclosing [`with_network`].
+pub(super) fn current() -> Option<Arc<dyn SimulatedNetwork>> {
+    CURRENT.with_borrow(Clone::clone)
+}
+
+impl fmt::Debug for dyn SimulatedNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SimulatedNetwork")
+    }
+}
+
+impl fmt::Debug for dyn SimulatedStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SimulatedStream")
+    }
+}
