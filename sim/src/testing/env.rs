@@ -4,14 +4,17 @@ use std::{
     io,
     panic::AssertUnwindSafe,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use matrixkv::{
-    env::{Env, Listener, NetworkEvent, NetworkSetup},
+    env::{
+        Env, Listener, NetworkEvent, NetworkSetup,
+        real::simulated::{SimulatedNetwork, SimulatedStream},
+    },
     text::printable,
     types::{Instant, Rng},
 };
@@ -21,6 +24,7 @@ use tokio::{
     sync::{Notify, mpsc},
 };
 
+use super::runtime::MachineRuntime;
 use crate::{
     env::{SimDisk, SimEnv, SimListener, SimStream, TappedNetwork},
     record::Exchange,
@@ -68,11 +72,30 @@ pub struct TestEnv {
     inner: SimEnv,
     shared: Arc<Shared>,
     machine: usize,
+    /// Weak, since the runtime's tasks hold a `TestEnv`. It is gone after a crash.
+    runtime: Weak<MachineRuntime>,
 }
 
 impl TestEnv {
-    pub(super) fn new(inner: SimEnv, shared: Arc<Shared>, machine: usize) -> Self {
-        TestEnv { inner, shared, machine }
+    /// Starts the tokio runtime of a new incarnation of `machine`.
+    pub(super) fn start(inner: SimEnv, shared: Arc<Shared>, machine: usize) -> (Self, Arc<MachineRuntime>) {
+        let mut env = TestEnv { inner, shared, machine, runtime: Weak::new() };
+        let runtime = Arc::new_cyclic(|runtime| {
+            env.runtime = runtime.clone();
+            MachineRuntime::new(env.clone())
+        });
+        env.inner.spawn("tokio", runtime.clone().drive());
+        (env, runtime)
+    }
+
+    pub(super) fn end_run(&self) {
+        self.shared.end.notify_one();
+    }
+}
+
+impl SimulatedNetwork for TestEnv {
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>> {
+        Box::pin(async move { Ok(Box::new(Env::connect(self, address).await?) as Box<dyn SimulatedStream>) })
     }
 }
 
@@ -96,8 +119,9 @@ impl Env for TestEnv {
     }
 
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let Some(runtime) = self.runtime.upgrade() else { return };
         let shared = self.shared.clone();
-        self.inner.spawn(name, async move { shared.guard(task).await });
+        self.inner.spawn(name, runtime.host(async move { shared.guard(task).await }));
     }
 
     fn rng(&self) -> Rng {

@@ -21,6 +21,7 @@
 mod attempt;
 mod env;
 mod failure;
+mod runtime;
 mod search;
 mod sim;
 

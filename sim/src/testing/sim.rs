@@ -35,10 +35,10 @@ pub(super) fn start_machine<F: Future<Output = ()> + 'static>(
     let (world, program) = (shared.world.clone(), Arc::new(program));
     let number = world.start_machine(name, move |number, env| {
         let (shared, program) = (shared.clone(), program.clone());
-        let env = TestEnv::new(env, shared.clone(), number);
+        let (env, runtime) = TestEnv::start(env, shared.clone(), number);
         let sim = Sim { env, shared: shared.clone(), orders: orders.clone(), began };
         // The call is inside, since a closure can panic before it has a future.
-        async move { shared.guard(async { program(sim).await }).await }
+        runtime.host(async move { shared.guard(async { program(sim).await }).await })
     });
     Machine { world, number }
 }
@@ -54,7 +54,7 @@ impl Sim {
         self.env.clone()
     }
 
-    /// The HTTP addresses of the nodes, for [`Client::with_env`].
+    /// The HTTP addresses of the nodes, for [`Client::new`] or [`Client::with_env`].
     pub fn nodes(&self) -> Vec<String> {
         let world = &self.shared.world;
         (0..world.knobs().nodes).map(|node| world.http_address(node)).collect()

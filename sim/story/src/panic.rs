@@ -45,6 +45,11 @@ fn describe(info: &panic::PanicHookInfo<'_>) -> String {
     format!("{message} ({place})\n{}", std::backtrace::Backtrace::force_capture())
 }
 
+/// The number of panics that the present [`catch`] will report.
+pub fn count() -> usize {
+    MESSAGES.with_borrow(Vec::len)
+}
+
 /// Runs `work`. Gives its result with the messages of contained panics, or the messages of all panics if one was not
 /// contained.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<(T, Vec<String>), String> {

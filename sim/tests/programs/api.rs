@@ -119,8 +119,8 @@ fn a_failure_is_shrunk_drawn_and_replayed() {
 
 #[test]
 fn mistakes_of_a_test_are_explained() {
-    let real = calm().try_run(|_| async { tokio::time::sleep(SECOND).await }).unwrap_err();
-    assert!(real.message().contains("use `sim.sleep`"), "{real}");
+    let socket = calm().try_run(|_| async { drop(tokio::net::TcpListener::bind("127.0.0.1:0").await) }).unwrap_err();
+    assert!(socket.message().contains("sockets do not exist in a simulation"), "{socket}");
     let thread = calm().try_run(|_| async { drop(std::thread::spawn(|| ())) }).unwrap_err();
     assert!(thread.message().contains("a thread is not deterministic"), "{thread}");
     let endless = calm().time_limit(SECOND).try_run(|_| std::future::pending()).unwrap_err();

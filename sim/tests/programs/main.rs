@@ -8,6 +8,7 @@ mod cache;
 mod command;
 mod lock;
 mod payment;
+mod plain_tokio;
 mod visits;
 
 use matrixkv_sim::testing::{Sim, Test};
