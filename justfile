@@ -118,7 +118,7 @@ scrub:
     cargo build --release
     bash tests/bench/record.sh scrub "just scrub"
 
-# The seeds of a small test of a user's program in a CPU minute
+# The first build of a user's crate, and the seeds of its test in a CPU minute
 own-program:
     bash tests/bench/record.sh own-program "just own-program"
 
