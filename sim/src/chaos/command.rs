@@ -69,6 +69,11 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
 }
 
 async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
+    let (mut nodes, mut redis) = (Vec::new(), Vec::new());
+    for node in 0..cluster.knobs().nodes {
+        nodes.push(front::open_http(cluster, node).await?);
+        redis.push(front::open_redis(cluster, node).await?);
+    }
     cluster.begin_plan();
     cluster.begin();
     let mut interruption = pin!(stop_signal());
@@ -78,11 +83,6 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
         whole = wait_until_whole(cluster) => whole?,
     }
     *cluster.client_links() = Some(ClientLinks::default());
-    let (mut nodes, mut redis) = (Vec::new(), Vec::new());
-    for node in 0..cluster.knobs().nodes {
-        nodes.push(front::open(cluster, cluster.http_address(node)).await?);
-        redis.push(front::open(cluster, cluster.redis_address(node)).await?);
-    }
     let (orders, obey) = Orders::start::<Tasks>(cluster, plan);
     let mut process = Command::new(&command[0]);
     process.args(&command[1..]).kill_on_drop(true).env(MARK, run);

@@ -5,7 +5,7 @@
 use std::{
     future::pending,
     io,
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -25,6 +25,9 @@ const GLANCE: Duration = Duration::from_millis(10);
 /// Bytes that travel together at most.
 const CHUNK_BYTES: usize = 16 << 10;
 
+/// The host at which a node listens for Redis clients behind its proxy.
+const BEHIND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
 /// A listener at a free port of loopback, and its `host:port`.
 pub async fn listen() -> Result<(TcpListener, String), String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
@@ -32,9 +35,37 @@ pub async fn listen() -> Result<(TcpListener, String), String> {
     with_address.map_err(|error| format!("cannot listen on {}: {error}", Ipv4Addr::LOCALHOST))
 }
 
-/// Opens a proxy for `address`, and gives its own one.
-pub async fn open(cluster: &ProcessCluster, address: String) -> Result<String, String> {
+/// Opens a proxy for the HTTP port of `node`, and gives its address. No answer names an HTTP address: a route hint has
+/// only the number of a store.
+pub async fn open_http(cluster: &ProcessCluster, node: usize) -> Result<String, String> {
     let (listener, own) = listen().await?;
+    serve(cluster, listener, cluster.http_address(node));
+    Ok(own)
+}
+
+/// Opens a proxy for the Redis port of `node`, which has not started yet, and gives its address.
+///
+/// A node names its Redis address in `SENTINEL`, and its port in `INFO`, and clients connect to those. So the proxy
+/// takes the node's address, and the node moves to the same port of another host.
+pub async fn open_redis(cluster: &ProcessCluster, node: usize) -> Result<String, String> {
+    let own = cluster.redis_address(node);
+    let listener = TcpListener::bind(&own).await.map_err(|error| format!("cannot listen on {own}: {error}"))?;
+    let port = listener.local_addr().expect("the listener is bound").port();
+    let behind = SocketAddr::from((BEHIND, port)).to_string();
+    let path = cluster.places().config(node);
+    let named = |error: io::Error| format!("{}: {error}", path.display());
+    let text = std::fs::read_to_string(&path).map_err(named)?;
+    let mut config: toml::Table = text.parse().expect("the simulator has written TOML");
+    let redis = [("addr", &behind), ("advertise-addr", &own)];
+    let redis: toml::Table = redis.into_iter().map(|(key, value)| (key.to_owned(), value.as_str().into())).collect();
+    config.insert("redis".into(), redis.into());
+    std::fs::write(&path, config.to_string()).map_err(named)?;
+    serve(cluster, listener, behind);
+    Ok(own)
+}
+
+/// Leads the connections that arrive at `listener` to `address`.
+fn serve(cluster: &ProcessCluster, listener: TcpListener, address: String) {
     let (serving, mut rng) = (cluster.clone(), seeded_rng(cluster.seed(), &address));
     cluster.run(async move {
         loop {
@@ -46,7 +77,6 @@ pub async fn open(cluster: &ProcessCluster, address: String) -> Result<String, S
             drop(tokio::spawn(carry(serving.clone(), client, address.clone(), rng.fork())));
         }
     });
-    Ok(own)
 }
 
 async fn carry(cluster: ProcessCluster, mut client: TcpStream, address: String, mut rng: Rng) -> io::Result<()> {

@@ -67,6 +67,11 @@ impl Places {
         Ports { clients, peers: clients + 1, proxy: clients + 2 }
     }
 
+    /// The configuration file of `node`.
+    pub fn config(&self, node: usize) -> PathBuf {
+        self.file(&format!("node{node}.toml"))
+    }
+
     /// The log of `node`.
     pub fn log(&self, node: usize) -> PathBuf {
         self.file(&format!("node{node}.log"))

@@ -37,7 +37,7 @@ impl Software {
             let (path, written) = match self {
                 Software::Own(_) => {
                     let text = knobs.config_text_at(node, &|node| places.of(node));
-                    let path = places.file(&format!("node{node}.toml"));
+                    let path = places.config(node);
                     let written = fs::write(&path, text);
                     (path, written)
                 }
@@ -72,7 +72,7 @@ impl Server {
         let mut command = Command::new(program);
         command
             .arg(format!("--addr={}", places.address(node, 0)))
-            .arg(format!("--cfg={}", places.file(&format!("node{node}.toml")).display()))
+            .arg(format!("--cfg={}", places.config(node).display()))
             .arg(format!("--shard-capacity={}", knobs.shard_capacity))
             .arg(format!("--fault-hook={}", places.address(node, HOOK)))
             .arg("--die-with-parent")

@@ -29,7 +29,11 @@ fn is_command(name: &str, seconds: &str) -> bool {
 
 /// The whole answer of the first address in `variable`; empty if the connection breaks.
 fn exchange(variable: &str, request: &str) -> String {
-    let mut stream = TcpStream::connect(std::env::var(variable).unwrap().split(',').next().unwrap()).unwrap();
+    exchange_at(std::env::var(variable).unwrap().split(',').next().unwrap(), request)
+}
+
+fn exchange_at(address: &str, request: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
     let mut answer = String::new();
     let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
     answer
@@ -71,6 +75,30 @@ fn a_command_orders_faults_and_healing() {
     assert_eq!(order("POST /fault", "clock-jump").0, 409);
     let (status, why) = order("POST /fault", r#"{"fault": "kill", "down": 2}"#);
     assert!(status == 400 && why.contains("down: "), "{why}");
+}
+
+#[test]
+fn each_address_that_a_node_names_has_the_faults() {
+    if !is_command("each_address_that_a_node_names_has_the_faults", "0") {
+        return;
+    }
+    let mut named = Vec::new();
+    for given in std::env::var("MATRIXKV_REDIS").unwrap().split(',') {
+        let words = |command: &str| -> Vec<String> {
+            let answer = exchange_at(given, &format!("{command}\r\nQUIT\r\n"));
+            answer.lines().filter(|line| !line.starts_with(['*', '$'])).map(String::from).collect()
+        };
+        let [master, masters, info] =
+            ["SENTINEL get-master-addr-by-name matrixkv", "SENTINEL masters", "INFO"].map(words);
+        let port = info.iter().find_map(|line| line.strip_prefix("tcp_port:")).unwrap();
+        let addresses = [master[..2].join(":"), format!("{}:{}", masters[3], masters[5]), format!("127.0.0.1:{port}")];
+        assert_eq!(addresses, [given; 3]);
+        named.extend(addresses);
+    }
+    assert_eq!(ask("MATRIXKV_CHAOS", "POST /fault", r#"{"fault": "lost-answers", "lasts": "10m"}"#).unwrap().0, 200);
+    for address in named {
+        assert_eq!(exchange_at(&address, "PING\r\nQUIT\r\n"), "", "{address}");
+    }
 }
 
 #[test]
