@@ -149,6 +149,7 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
         bug,
         foreign_command: None,
         plan_file: None,
+        arguments: Vec::new(),
         violations,
         undecided,
         story,

@@ -31,8 +31,9 @@ const SECONDS_MAX: u64 = 24 * 60 * 60;
 
 #[derive(Args)]
 pub struct Chaos {
-    /// The seed of knobs, faults and requests; a fresh one if not given. Runs of real processes are not reproducible
-    #[arg(long, conflicts_with = "plan")]
+    /// The seed of knobs, faults and requests; a fresh one if not given. Runs of real processes are not reproducible.
+    /// With --plan it needs a COMMAND, and draws the knobs that the plan leaves out
+    #[arg(long)]
     seed: Option<u64>,
     /// A plan, as `plan --seed` prints it. Faults that do not apply to real processes are skipped and counted
     #[arg(long)]
@@ -90,6 +91,9 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     if !arguments.command.is_empty() {
         return arguments.run_command(folder);
     }
+    if arguments.seed.is_some() && arguments.plan.is_some() {
+        return Err("--seed cannot be used with --plan, which has its own seed, unless there is a COMMAND".into());
+    }
     if arguments.seconds() < SECONDS_MIN {
         return Err(format!("--seconds: at least {SECONDS_MIN}, since the nodes have to start"));
     }
@@ -104,6 +108,7 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     let mut report = chaos::run(&options)?;
     report.plan_file.clone_from(&arguments.plan);
     report.foreign_command = arguments.other_store().map(|_| arguments.command(options.knobs.seed));
+    report.arguments = arguments.servers();
     report.keep_plan(Path::new(""));
     if arguments.verbose {
         println!("{report}")
@@ -130,7 +135,8 @@ impl Chaos {
 
     /// Runs the user's command; whether it has succeeded.
     fn run_command(&self, folder: PathBuf) -> Result<bool, String> {
-        let (knobs, plan) = self.what_for_command()?;
+        let drawn_from = self.seed.unwrap_or_else(fresh_seed);
+        let (knobs, plan) = self.what_for_command(drawn_from)?;
         let program = self.server.clone().map_or_else(chaos::server, Ok)?;
         let software = Software::Own(Server { program, old_program: None, bug: None });
         let options = Options { knobs, plan, software, folder };
@@ -145,8 +151,8 @@ impl Chaos {
         }
         let mut report = result?;
         let mut again: Vec<_> = std::env::args_os().map(|word| shell_word(&word.to_string_lossy())).collect();
-        if self.seed.is_none() && self.plan.is_none() {
-            again.insert(2, format!("--seed {seed}"));
+        if self.seed.is_none() {
+            again.insert(2, format!("--seed {drawn_from}"));
         }
         report.foreign_command = Some(again.join(" "));
         if self.verbose {
@@ -165,9 +171,9 @@ impl Chaos {
         Ok(!is_failed)
     }
 
-    fn what_for_command(&self) -> Result<(Knobs, Plan), String> {
+    fn what_for_command(&self, seed: u64) -> Result<(Knobs, Plan), String> {
         // A real program may write so much that small shards would be thousands.
-        let knobs = Knobs { shard_capacity: 64 << 20, ..Knobs::draw_for_program(self.seed.unwrap_or_else(fresh_seed)) };
+        let knobs = Knobs { shard_capacity: 64 << 20, ..Knobs::draw_for_program(seed) };
         let Some(path) = &self.plan else {
             if self.profile.as_ref().is_some_and(Profile::has_lasting_fault) {
                 return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
@@ -253,21 +259,57 @@ impl Chaos {
         Ok(())
     }
 
+    /// The arguments that name the binaries.
+    fn servers(&self) -> Vec<String> {
+        let flags = [("--server", &self.server), ("--old-server", &self.old_server)];
+        let given =
+            flags.into_iter().filter_map(|(flag, path)| Some([flag.into(), path.as_ref()?.display().to_string()]));
+        given.flatten().collect()
+    }
+
     /// The command for another run of this kind.
     fn command(&self, seed: u64) -> String {
-        let which = match &self.plan {
-            Some(path) => format!("--plan {}", path.display()),
-            None => {
-                let target = self.target.as_ref().map_or(String::new(), |target| format!("--target {target} "));
-                format!("{target}--seed {seed} --seconds {} --profile {}", self.seconds(), self.profile().name())
-            }
-        };
         // Users of the archive have no cargo.
-        format!("{} chaos {which}", std::env::args().next().unwrap_or_default())
+        let mut words = vec![std::env::args().next().unwrap_or_default(), "chaos".into()];
+        let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
+        if let Some(target) = &self.target {
+            add("--target", target.clone());
+        }
+        if let Some(path) = &self.plan {
+            add("--plan", path.display().to_string());
+        } else {
+            add("--seed", seed.to_string());
+            add("--seconds", self.seconds().to_string());
+            add("--profile", self.profile().name().to_owned());
+        }
+        if let Some(bug) = &self.bug {
+            add("--bug", bug.clone());
+        }
+        words.into_iter().chain(self.servers()).map(|word| shell_word(&word)).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// Milliseconds since 1970: no two runs are alike anyway.
 fn fresh_seed() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        chaos: Chaos,
+    }
+
+    #[test]
+    fn the_command_for_another_run_keeps_the_bug_and_the_binaries() {
+        let Line { chaos } = Line::parse_from(["chaos", "--old-server", "a b", "--bug", "x", "--plan", "p.toml"]);
+        let command = chaos.command(1);
+        assert!(command.ends_with(" chaos --plan p.toml --bug x --old-server 'a b'"), "{command}");
+    }
 }

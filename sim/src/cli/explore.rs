@@ -88,7 +88,10 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
     plans::write(&path, &file)?;
     println!("\n{}", file.split_once("\n---\n").map_or(&*file, |(_, output)| output));
     let planted = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
-    println!("kept as a story: matrixkv-sim story {}{planted}", path.display());
+    println!(
+        "kept as a story: matrixkv-sim story {}{planted}",
+        matrixkv_sim::show::shell_word(&path.to_string_lossy())
+    );
     let steering = if arguments.unsteered { " --unsteered" } else { "" };
     let schedules = failure.number.next_multiple_of(ROUND);
     println!("again: matrixkv-sim explore --seed {seed} --schedules {schedules}{steering}{planted}");

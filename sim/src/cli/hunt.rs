@@ -51,9 +51,12 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
         let failures = failures(source, &round, arguments.jobs);
         seeds += ROUND;
         failed += failures.len();
-        for report in failures {
+        for mut report in failures {
+            let kept = keep(&report, source.name(), &arguments.keep);
+            // Without a file the report prints the plan itself.
+            report.plan_file = kept.as_ref().ok().cloned();
             println!("{report}");
-            println!("kept as {}", keep(report, source.name(), &arguments.keep)?.display());
+            println!("kept as {}", kept?.display());
         }
         println!("{seeds} seeds in {:.0} min, {failed} failed", began.elapsed().as_secs_f64() / 60.0);
     }
@@ -78,12 +81,12 @@ fn failures(source: &mut Source, seeds: &Range<u64>, jobs: usize) -> Vec<Report>
     reports
 }
 
-fn keep(report: Report, name: &str, folder: &Path) -> Result<PathBuf, String> {
+fn keep(report: &Report, name: &str, folder: &Path) -> Result<PathBuf, String> {
     let seed = report.knobs.seed;
     let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
     let about = Some(format!("seed {seed} under {name}: {why}"));
     let path = folder.join(format!("{name}-{seed}.toml"));
-    let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs, plan: report.plan };
+    let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
     plans::write(&path, &file.text()?)?;
     Ok(path)
 }

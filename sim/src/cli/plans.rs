@@ -17,7 +17,7 @@ use matrixkv_sim::{
     replay,
     run::{Options, Verdict, run, simulator},
     script::Script,
-    show,
+    show::{self, shell_word},
     shrink::{self, Case, Progress, Shrunk, shrink},
     sweep::Sweep,
 };
@@ -153,9 +153,10 @@ impl Chosen {
     fn command(&self, bug: Option<Bug>) -> String {
         let features = if bug.is_some() { " --features planted" } else { "" };
         let Expand { seconds, profile } = &self.expand;
-        let faults = if profile.is_usual() { String::new() } else { format!(" --profile {}", profile.name()) };
+        let faults =
+            if profile.is_usual() { String::new() } else { format!(" --profile {}", shell_word(profile.name())) };
         let which = match (&self.which.plan, self.which.seed) {
-            (Some(path), _) => format!("--plan {}", path.display()),
+            (Some(path), _) => format!("--plan {}", shell_word(&path.to_string_lossy())),
             (None, seed) => format!("--seed {} --seconds {seconds}{faults}", seed.unwrap_or_default()),
         };
         let bug = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));

@@ -20,6 +20,7 @@ use crate::{
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
     seed,
+    show::shell_word,
 };
 
 /// Kinds of faults in a line of a brief report.
@@ -49,6 +50,8 @@ pub struct Report {
     pub foreign_command: Option<String>,
     /// Where the plan lies as a file, if it does.
     pub plan_file: Option<PathBuf>,
+    /// Further arguments that the command for another run needs.
+    pub arguments: Vec<String>,
     /// The violations in the order in which they were found.
     pub violations: Vec<Violation>,
     /// Why the linearizability checker could not decide.
@@ -98,14 +101,18 @@ impl Report {
     }
 
     /// Writes the plan of a run that did not pass into `folder`, unless it lies somewhere or is drawn from the seed
-    /// alone.
+    /// alone. An earlier report may name a file of another plan there, so that file stays.
     pub fn keep_plan(&mut self, folder: &Path) {
         let is_known = self.plan_file.is_some() || self.foreign_command.is_some();
         if self.verdict() == Verdict::Passed || is_known || self.seed_arguments().is_some() {
             return;
         }
-        let path = folder.join(self.plan_name());
-        let written = self.plan_text().and_then(|text| std::fs::write(&path, text).map_err(|error| error.to_string()));
+        let text = self.plan_text();
+        let is_free = |path: &PathBuf| !path.exists() || std::fs::read_to_string(path).ok() == text.clone().ok();
+        let later = (2..).map(|number| format!("failed-{}-{number}.toml", self.knobs.seed));
+        let mut paths = [self.plan_name()].into_iter().chain(later).map(|name| folder.join(name));
+        let path = paths.find(is_free).expect("the names never end");
+        let written = text.and_then(|text| std::fs::write(&path, text).map_err(|error| error.to_string()));
         match written {
             Ok(()) => self.plan_file = Some(path),
             // The report has the plan itself then.
@@ -146,13 +153,14 @@ impl Report {
 
     /// The command that does this run again, where `plan` is its plan as a file.
     fn command(&self, plan: &Path) -> String {
-        let which = self.seed_arguments().unwrap_or_else(|| format!("--plan {}", plan.display()));
+        let which = self.seed_arguments().unwrap_or_else(|| format!("--plan {}", shell_word(&plan.to_string_lossy())));
         let (features, bug) = match self.bug {
             Some(bug) => (" --features planted", format!(" --bug {}", bug.name())),
             None => ("", String::new()),
         };
         let command = if self.trace_hash.is_some() { "run" } else { "chaos" };
-        format!("{} {command} {which}{bug}", simulator(features))
+        let further: String = self.arguments.iter().map(|word| format!(" {}", shell_word(word))).collect();
+        format!("{} {command} {which}{bug}{further}", simulator(features))
     }
 
     /// The command that does this run again, once its plan is a file if it needs one.
@@ -302,6 +310,18 @@ mod tests {
         report.keep_plan(&folder);
         let path = folder.join("failed-3.toml");
         assert!(report.to_string().ends_with(&format!("run --plan {}", path.display())), "{report}");
+
+        // The same plan keeps its file. Another plan of that seed gets its own, and the shell can read its name.
+        let mut kept = |plan: Plan, folder: &Path| {
+            (report.plan, report.plan_file) = (plan, None);
+            report.keep_plan(folder);
+            report.again()
+        };
+        let other = Plan::empty(Duration::from_secs(6));
+        assert!(kept(file.plan.clone(), &folder).ends_with("/failed-3.toml"));
+        assert!(kept(other.clone(), &folder).ends_with("/failed-3-2.toml"));
+        std::fs::create_dir(folder.join("a b")).unwrap();
+        assert!(kept(other, &folder.join("a b")).ends_with("/a b/failed-3.toml'"));
         assert_eq!(PlanFile::read(&path), Ok(file));
         std::fs::remove_dir_all(&folder).unwrap();
     }

@@ -102,6 +102,18 @@ fn each_address_that_a_node_names_has_the_faults() {
 }
 
 #[test]
+fn the_command_for_another_run_of_a_plan_draws_the_same_knobs() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let (plan, data) = (folder.join("plan without a seed.toml"), folder.join("plan-without-a-seed"));
+    std::fs::write(&plan, "heal-at = '1s'").unwrap();
+    let first = chaos(&["--plan", plan.to_str().unwrap(), "--dir", data.to_str().unwrap(), "--", "false"]).stderr;
+    let first = String::from_utf8(first).unwrap();
+    let again = first.lines().find_map(|line| line.strip_prefix("chaos: again: ")).expect(&first);
+    let second = Command::new("sh").args(["-c", again]).env_remove("CARGO").output().unwrap().stderr;
+    assert_eq!(String::from_utf8(second).unwrap().lines().next(), first.lines().next(), "the seeds differ");
+}
+
+#[test]
 fn an_interrupted_command_may_clean_up() {
     let script = "trap 'sleep 0.2; echo clean; exit' TERM; kill -TERM $PPID; sleep 60 >/dev/null 2>&1 & wait";
     let output = chaos(&["--seconds", "0", "--", "sh", "-c", script]);
