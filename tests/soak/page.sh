@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Looks at the page of a run in a real browser: everything that the run had is on it, a click shows what was clicked, it needs
 # nothing beside itself, and 100,000 events are drawn. On pages and pictures no label is cut or overlapped, and each lane has a name.
+# The page of a user's program leads with its own requests and notes, and is searched by key. cargo builds that test.
 # Status 77 where there is no browser.
 #   tests/soak/page.sh [SIMULATOR]
 #   SEEDS="4 5"   the seeds whose labels are checked
@@ -68,13 +69,38 @@ seeds=${SEEDS:-1 3 7}
 for seed in $seeds; do
     "$sim" replay --seed "$seed" --seconds 30 --html "$folder/$seed.html" --svg "$folder/$seed.svg" --from 5 --until 30
 done
-for name in history $seeds; do
+# A job queue has lost the job with this key.
+cargo test --test programs a_job_is_lost_with_an_answer -- --nocapture >"$folder/report"
+cp "$(sed -n 's/^page: *//p' "$folder/report")" "$folder/program.html"
+key='"jobs/\xff\x00\x00\x00\x00\x00\x00\x00\x07"'
+visit program.html
+window 1600
+within 20 "the page opens with the request that took the job" shows '#rows .now' "delete $key"
+within 5 "a note is on it, as text" shows '#rows' 'worker notes: gave up on <b>job</b> 7'
+click '#rows .fault'
+within 5 "a click selects a line" shows '#fields' 'lost-answers'
+click '#jump'
+for part in "request of worker" "get $key" "which is lost on its way" 'value="mail 7 x'; do
+    within 5 "\"show it\" selects the request, with $part" shows '#fields' "$part"
+done
+within 5 "the earlier events are the program's" shows '#before' 'worker notes: INFO done job=6'
+click '#fields button'
+within 5 "the key has its write, the transaction and the event of the watch" shows '#found' '3 of '
+within 5 "the address names the search" holds "location.hash.includes('&search=%22jobs')"
+value "search.value = ''" >/dev/null
+type '#search' 'job=12'
+within 5 "a search finds a note that the report leaves out" shows '#rows' 'worker notes: INFO done job=12'
+visit "history.html#search=v68"
+within 20 "a history is searched too" shows '#found' '1 of 70 '
+
+for name in program history $seeds; do
     visit "$name.html"
     within 20 "the page is drawn" holds "'counts' in document.documentElement.dataset"
     for width in 360 1600; do
         window $width
         expect_none "the labels of $name.html at $width pixels are whole and apart" "[...await labelFaults(), ...widthFaults($width)]"
     done
+    [ "$name" != program ] || continue
     visit "$name.svg"
     expect_none "the labels of $name.svg are whole and apart" "pictureFaults()"
 done

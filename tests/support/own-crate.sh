@@ -21,5 +21,5 @@ own_crate() {
     cp tests/soak/worker-pool/test.rs "$app/tests/pool.rs"
     cp sim/tests/programs/*.rs "$app/tests/programs"
     # These two need the checkout.
-    sed -i '/^mod \(api\|command\);/d' "$app/tests/programs/main.rs"
+    sed -i '/^mod \(api\|report\|command\);/d' "$app/tests/programs/main.rs"
 }

@@ -1,7 +1,10 @@
 //! The record of a run. The world writes into it, and a panic does not destroy it.
 
 mod counters;
+mod decode;
 mod exchange;
+mod readable;
+mod transcript;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +22,9 @@ use crate::{
 };
 
 pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
-pub use exchange::Exchange;
+pub use exchange::{Activity, Effect, Exchange, Note};
+pub use readable::{quoted, replace_quoted};
+pub use transcript::{Conversation, Transcript};
 
 /// Finds the fault in a history that grows, if it is time for a look and there is one.
 pub type Look = Box<dyn FnMut(&[Event]) -> Option<(Invariant, Finding)> + Send>;

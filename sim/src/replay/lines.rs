@@ -12,6 +12,7 @@ use raft::eraftpb::MessageType;
 use serde::Serialize;
 
 use super::{
+    excerpt::{Excerpt, Source},
     frames::{Framed, frames},
     words::{Word, Words},
 };
@@ -19,7 +20,7 @@ use crate::{
     env::recording::Recording,
     history::{Event, EventType, Function, Operation, Value},
     linear,
-    record::Exchange,
+    record::{Exchange, quoted},
 };
 
 /// Bytes of a text that are shown.
@@ -39,6 +40,11 @@ pub struct Happening(pub u64, Option<usize>, Word, u64, Word);
 /// Client, when, answered (missing: never), outcome, what, node, whether it is part of what has no order.
 #[derive(Serialize)]
 pub struct Ask(pub usize, pub u64, pub Option<u64>, pub &'static str, Word, Option<u64>, bool);
+
+/// A line of a user's program: when, lane (missing: a fault), kind, text, answer, keys, the place of its [`Ask`], and
+/// whether the report shows it.
+#[derive(Serialize)]
+pub struct Row(u64, Option<usize>, &'static str, Word, Word, Vec<Word>, Option<usize>, bool);
 
 fn cut(mut text: String) -> String {
     if text.len() > TEXT_MAX {
@@ -246,8 +252,26 @@ pub fn asks(
 pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<Ask> {
     let micros = |at: Duration| at.as_micros() as u64;
     let ask = |one: &Exchange| {
-        let (text, node) = (words.of(cut(one.to_string())), one.node.map(|node| node as u64));
+        let (text, node) = (words.of(&*one.request), one.node.map(|node| node as u64));
         Ask(one.machine, micros(one.began), one.ended.map(micros), one.outcome().name(), text, node, false)
     };
     exchanges.iter().map(ask).collect()
+}
+
+/// All lines of a user's program, whole.
+pub fn rows(excerpt: &Excerpt<'_>, exchanges: &[Exchange], words: &mut Words) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for line in &excerpt.lines {
+        let (kind, ask) = match line.source {
+            Source::Request(place) => ("request", Some(place)),
+            Source::Note => ("note", None),
+            Source::Event => ("watch event", None),
+            Source::Fault => ("fault", None),
+        };
+        let reply = words.of(ask.map(|place| exchanges[place].reply()).unwrap_or_default());
+        let keys = line.keys.iter().map(|key| words.of(quoted(key))).collect();
+        let at = line.at.as_micros() as u64;
+        rows.push(Row(at, line.machine, kind, words.of(line.text), reply, keys, ask, line.is_chosen));
+    }
+    rows
 }

@@ -7,9 +7,11 @@
 
 mod bands;
 mod card;
+mod excerpt;
 mod frames;
 mod lanes;
 mod lines;
+mod suspects;
 mod svg;
 mod words;
 
@@ -20,12 +22,16 @@ use flate2::{Compression, write::GzEncoder};
 pub use matrixkv_checker::card::{card, card_of_transactions};
 use serde::Serialize;
 
-pub use self::card::card_of_run;
 use self::words::Words;
+pub use self::{
+    card::card_of_run,
+    excerpt::{Excerpt, Line, Source},
+};
 use crate::{
     check::Invariant,
     history::{Event, Operation, operations},
     linear::{self, Budget},
+    record::Activity,
     run::{Recorded, Report, Verdict},
 };
 
@@ -57,6 +63,10 @@ struct Run<'a> {
     messages: Vec<lines::Message>,
     events: Vec<lines::Happening>,
     asks: Vec<lines::Ask>,
+    /// The lines of a user's program, if the run had one.
+    program: Option<Vec<lines::Row>>,
+    /// The place of the line to look at first, and the reason.
+    focus: Option<(usize, String)>,
     states: Vec<bands::Away>,
     /// From, until, and the fault in words.
     faults: Vec<(u128, u128, String)>,
@@ -78,8 +88,23 @@ struct Wrong<'a> {
 /// # Panics
 /// If it was not.
 pub fn page(report: &Report, command: String) -> String {
+    titled_page(report, format!("seed {}", report.knobs.seed), command)
+}
+
+/// As [`page`], for a run that its seed alone does not give.
+pub fn titled_page(report: &Report, title: String, command: String) -> String {
     let recorded = report.recorded.as_ref().expect("a page is drawn of a run that was recorded");
-    run(report, recorded, command).draw()
+    Run { title, ..run(report, recorded, command) }.draw()
+}
+
+/// The lines of the user's program in a run, with a choice for its first violation.
+pub fn excerpt<'a>(report: &Report, recorded: &'a Recorded) -> Excerpt<'a> {
+    let message = report.violations.first().map_or("", |violation| match violation.invariant {
+        // The line number in the place of a panic names no key.
+        Invariant::Panic => violation.message.rsplit_once(" (").map_or(&*violation.message, |(message, _)| message),
+        _ => "",
+    });
+    Excerpt::of(recorded, message)
 }
 
 /// A picture of a recorded run between two moments.
@@ -154,9 +179,11 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
     events.sort_by_key(|event| event.0);
     let operations = operations(&recorded.history).expect("a recorded history is well-formed");
     let order = linear::check_operations(&operations, Budget::default());
-    let (asks, lanes) = match &recorded.machines[..] {
+    let Activity { machines, exchanges, forgotten, .. } = &recorded.program;
+    let excerpt = (!machines.is_empty()).then(|| excerpt(report, recorded));
+    let (asks, lanes) = match &machines[..] {
         [] => (lines::asks(&recorded.history, &operations, &order, knobs.lanes(), &mut words), lanes::of_run(knobs)),
-        machines => (lines::exchanges(&recorded.exchanges, &mut words), machines.to_vec()),
+        machines => (lines::exchanges(exchanges, &mut words), machines.to_vec()),
     };
     let wrong = |violation: &'a crate::check::Violation| Wrong {
         at: violation.at.as_micros() as u64,
@@ -183,10 +210,12 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
         lanes,
         end,
-        missing: recording.missing,
+        missing: recording.missing + forgotten,
         messages,
         events,
         asks,
+        program: excerpt.as_ref().map(|excerpt| lines::rows(excerpt, exchanges, &mut words)),
+        focus: excerpt.and_then(|excerpt| excerpt.focus),
         states: bands::away(recording, end),
         cuts: bands::cuts(recording, end),
         leaders: bands::led(recording, end),

@@ -42,7 +42,7 @@ use crate::{
     knobs::Knobs,
     linear::write_events,
     plan::{Plan, Profile},
-    record::{Exchange, Record},
+    record::{Activity, Record},
     world::World,
 };
 
@@ -93,10 +93,8 @@ pub struct Recorded {
     pub faults: Vec<(std::ops::Range<Duration>, String)>,
     /// The clients' requests and answers.
     pub history: Vec<Event>,
-    /// The names of the machines of a user's program.
-    pub machines: Vec<String>,
-    /// The requests of that program.
-    pub exchanges: Vec<Exchange>,
+    /// The requests and notes of a user's program.
+    pub program: Activity,
 }
 
 impl Options {

@@ -11,7 +11,8 @@ use madsim::time::timeout;
 use tokio::sync::Notify;
 
 use super::{
-    env::{Exchanges, Shared},
+    env::Shared,
+    notes,
     sim::{Sim, start_machine},
 };
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
     nemesis::Tasks,
     orders::{Orders, wait_until_whole},
     plan::Plan,
+    record::Transcript,
     run::{End, Options, Report, run_course, start_nodes},
     show,
     shrink::Case,
@@ -33,12 +35,13 @@ const JUDGED: [Invariant; 3] = [Invariant::Panic, Invariant::Stopped, Invariant:
 
 /// Runs `program` in `case`. With `recording` the report has the material for a page.
 pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, recording: bool) -> Report {
-    let (exchanges, machines) = (Arc::<Mutex<Exchanges>>::default(), Arc::<Mutex<Vec<String>>>::default());
-    let given = (program.clone(), case.plan.clone(), exchanges.clone(), machines.clone());
+    let (transcript, machines) = (Transcript::new(recording), Arc::<Mutex<Vec<String>>>::default());
+    let given = (program.clone(), case.plan.clone(), transcript.clone(), machines.clone());
     let course = move |world: World| -> LocalBoxFuture<'static, End> {
-        let (program, plan, exchanges, machines) = given;
+        let (program, plan, transcript, machines) = given;
         Box::pin(async move {
-            let shared = Arc::new(Shared { world: world.clone(), exchanges, end: Notify::new() });
+            let _listening = notes::listen(&world, &transcript);
+            let shared = Arc::new(Shared { world: world.clone(), transcript, end: Notify::new() });
             if let Err(why) = drive(shared, program, &plan, time_limit).await {
                 world.record().violation(Invariant::Program, world.now(), why);
             }
@@ -53,11 +56,7 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
     report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
     report.violations.iter_mut().for_each(explain);
     if let Some(recorded) = &mut report.recorded {
-        // A run that loops may hold the lock for ever.
-        recorded.exchanges = exchanges.try_lock().map(|mut own| std::mem::take(&mut own.kept)).unwrap_or_default();
-        recorded.machines = std::mem::take(&mut *machines.lock().expect("no holder panics"));
-        let asked = recorded.exchanges.iter().map(|exchange| exchange.machine + 1).max().unwrap_or(1);
-        recorded.machines.extend((recorded.machines.len()..asked).map(|number| format!("machine {number}")));
+        recorded.program = transcript.take(std::mem::take(&mut *machines.lock().expect("no holder panics")));
     }
     report
 }

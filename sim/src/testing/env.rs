@@ -4,7 +4,7 @@ use std::{
     io,
     panic::AssertUnwindSafe,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, Weak},
+    sync::{Arc, Weak},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -15,10 +15,8 @@ use matrixkv::{
         Env, Listener, NetworkEvent, NetworkSetup,
         real::simulated::{SimulatedNetwork, SimulatedStream},
     },
-    text::printable,
     types::{Instant, Rng},
 };
-use percent_encoding::percent_decode_str;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{Notify, mpsc},
@@ -27,36 +25,19 @@ use tokio::{
 use super::runtime::MachineRuntime;
 use crate::{
     env::{SimDisk, SimEnv, SimListener, SimStream, TappedNetwork},
-    record::Exchange,
+    record::{Conversation, Transcript},
     world::World,
 };
-
-/// Requests that are kept for the page and the report. Later ones replace the older half.
-const EXCHANGES_MAX: usize = 100_000;
-/// Bytes of a body that are shown.
-const BODY_BYTES_MAX: usize = 120;
-
-/// The requests of a run.
-#[derive(Default)]
-pub(super) struct Exchanges {
-    /// How many are forgotten.
-    first: usize,
-    pub kept: Vec<Exchange>,
-}
 
 /// The state that all machines of a run share.
 pub(super) struct Shared {
     pub world: World,
-    pub exchanges: Arc<Mutex<Exchanges>>,
+    pub transcript: Transcript,
     /// Ends the run.
     pub end: Notify,
 }
 
 impl Shared {
-    fn exchanges(&self) -> MutexGuard<'_, Exchanges> {
-        self.exchanges.lock().expect("no holder panics")
-    }
-
     /// Runs code of the user. Its panic ends the run in order, and the panic hook keeps the message.
     pub async fn guard(&self, work: impl Future<Output = ()>) {
         if AssertUnwindSafe(work).catch_unwind().await.is_err() {
@@ -96,6 +77,10 @@ impl TestEnv {
 impl SimulatedNetwork for TestEnv {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>> {
         Box::pin(async move { Ok(Box::new(Env::connect(self, address).await?) as Box<dyn SimulatedStream>) })
+    }
+
+    pub(super) fn note(&self, text: &str) {
+        self.shared.transcript.note(self.machine, self.shared.world.now(), text);
     }
 }
 
@@ -139,7 +124,8 @@ impl Env for TestEnv {
     async fn connect(&self, address: &str) -> io::Result<TestStream> {
         let inner = self.inner.connect(address).await?;
         let node = address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
-        let tap = Tap { env: self.clone(), node, rng: self.rng(), is_asked: false, open: None, is_broken: false };
+        let conversation = self.shared.transcript.connection(self.machine, node);
+        let tap = Tap { env: self.clone(), conversation, rng: self.rng(), is_asked: false, is_broken: false };
         Ok(TestStream { inner, tap: Some(tap) })
     }
 
@@ -170,67 +156,36 @@ pub struct TestStream {
 /// The view of a connection that the program has opened.
 struct Tap {
     env: TestEnv,
-    node: Option<usize>,
+    conversation: Conversation,
     rng: Rng,
     /// Whether the next bytes that arrive begin an answer.
     is_asked: bool,
-    /// The number of the request that waits for it.
-    open: Option<usize>,
     is_broken: bool,
 }
 
 impl Tap {
     fn note_request(&mut self, bytes: &[u8]) {
-        if std::mem::replace(&mut self.is_asked, true) {
-            return;
-        }
-        let Some(request) = request_in_words(bytes) else { return };
-        let (shared, machine, node) = (&self.env.shared, self.env.machine, self.node);
-        let exchanges = &mut *shared.exchanges();
-        if exchanges.kept.len() == EXCHANGES_MAX {
-            exchanges.first += exchanges.kept.drain(..EXCHANGES_MAX / 2).len();
-        }
-        self.open = Some(exchanges.first + exchanges.kept.len());
-        let began = shared.world.now();
-        exchanges.kept.push(Exchange { machine, node, request, began, ended: None, status: None, is_lost: false });
+        self.is_asked = true;
+        self.conversation.sent(self.env.shared.world.now(), bytes);
     }
 
-    /// These bytes have arrived. Decides whether the connection breaks instead.
+    /// These bytes have arrived. If they begin an answer, decides whether the connection breaks instead.
     fn note_answer(&mut self, bytes: &[u8]) {
-        if !std::mem::take(&mut self.is_asked) {
-            return;
+        let world = &self.env.shared.world;
+        if std::mem::take(&mut self.is_asked) {
+            self.is_broken = !bytes.is_empty() && self.rng.chance(world.answer_loss());
         }
-        self.is_broken = !bytes.is_empty() && self.rng.chance(self.env.shared.world.answer_loss());
-        let status =
-            bytes.strip_prefix(b"HTTP/1.1 ").and_then(|rest| str::from_utf8(rest.get(..3)?).ok()?.parse().ok());
-        self.end_request(status);
-    }
-
-    fn end_request(&mut self, status: Option<u16>) {
-        // A stream may be dropped after the run, when there is no time any more.
-        let Some(number) = self.open.take().filter(|_| crate::env::now().is_some()) else { return };
-        let exchanges = &mut *self.env.shared.exchanges();
-        if let Some(exchange) = number.checked_sub(exchanges.first).map(|place| &mut exchanges.kept[place]) {
-            (exchange.ended, exchange.status) = (Some(self.env.shared.world.now()), status);
-            exchange.is_lost = self.is_broken;
-        }
+        self.conversation.received(world.now(), bytes, self.is_broken);
     }
 }
 
 impl Drop for Tap {
     fn drop(&mut self) {
-        self.end_request(None);
+        // A stream may be dropped after the run, when there is no time any more.
+        if crate::env::now().is_some() {
+            self.conversation.closed(self.env.shared.world.now());
+        }
     }
-}
-
-/// The method, the path and the start of the body, if `bytes` begin a request over HTTP.
-fn request_in_words(bytes: &[u8]) -> Option<String> {
-    let head_bytes = bytes.windows(4).position(|four| four == b"\r\n\r\n")?;
-    let line = str::from_utf8(&bytes[..head_bytes]).ok()?.lines().next()?.strip_suffix(" HTTP/1.1")?;
-    let body = &bytes[head_bytes + 4..];
-    let (shown, more) = if body.len() > BODY_BYTES_MAX { (&body[..BODY_BYTES_MAX], "...") } else { (body, "") };
-    let words = format!("{} {}{more}", percent_decode_str(line).decode_utf8_lossy(), String::from_utf8_lossy(shown));
-    Some(printable(words.trim_end()))
 }
 
 impl TestStream {
@@ -259,7 +214,7 @@ impl AsyncWrite for TestStream {
         self.check()?;
         let written = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
         if let Some(tap) = &mut self.tap {
-            tap.note_request(bytes);
+            tap.note_request(&bytes[..written]);
         }
         Poll::Ready(Ok(written))
     }

@@ -2,26 +2,29 @@
 
 use std::{
     fmt::{self, Write as _},
-    panic::Location,
     path::{Path, PathBuf},
 };
 
+use super::origin::{Origin, command};
 use crate::{
-    history::Outcome,
     plan_file::PlanFile,
-    replay,
-    run::{Recorded, Report},
-    show::shell_word,
+    record::{Activity, replace_quoted},
+    replay::{self, Excerpt, Line, Source},
+    run::Report,
 };
 
-/// The variables that replay a run: a seed or a range `A..B` of seeds, and the file of a plan.
-pub(super) const SEED_VARIABLE: &str = "MATRIXKV_SEED";
-pub(super) const PLAN_VARIABLE: &str = "MATRIXKV_PLAN";
+/// Characters of a key or a value, and of an answer or a note, that a report prints. Its files have the rest.
+const VALUE_CHARS_MAX: usize = 1000;
+const TEXT_CHARS_MAX: usize = 4000;
 
-/// Requests that a report shows: the last ones with an unknown outcome, and the last ones of all.
-const SHOWN: usize = 4;
+/// A request and its answer share a line up to this length.
+const ONE_LINE_MAX: usize = 100;
 
-/// A run that has failed, after its faults were shrunk. It prints as a report, with the command that replays it.
+/// The columns before the text of a line.
+const INDENT: &str = "               ";
+
+/// A run that has failed, after its faults were shrunk unless it is a replay. It prints as a report, with the command
+/// that replays it.
 #[derive(Clone)]
 pub struct TestFailure(Box<Details>);
 
@@ -61,30 +64,53 @@ impl TestFailure {
         self.0.page.as_deref()
     }
 
-    /// Describes `report`, which is left of `seed` and its `drawn` faults, and writes its plan and its page.
-    pub(super) fn save(seed: u64, drawn: usize, report: &Report, caller: &Location<'_>) -> Self {
-        // The test harness gives the name of a test to its thread, unless it has only one.
-        let test = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);
-        let command = format!("cargo test {}", test.as_deref().unwrap_or_default());
-        let name = format!("{}-{}", test.as_deref().unwrap_or(caller.file()), caller.line());
-        let name = name.replace(|letter: char| !letter.is_alphanumeric() && letter != '_', "-");
-        let mut text = String::new();
+    /// Describes `report`, a run of `seed`, and writes its files. If it is shrunk, `drawn` counts the faults before.
+    pub(super) fn save(seed: u64, drawn: Option<usize>, report: &Report, origin: &Origin<'_>) -> Self {
+        let (title, name) = (origin.title(seed), origin.file_name(seed, drawn.is_some()));
         let violation = &report.violations[0];
+        let mut text = String::new();
         let mut line = |line: String| writeln!(text, "{}", line.trim_end()).expect("a string grows");
-        line(format!("seed {seed} fails at {:.3} s: {}", violation.at.as_secs_f64(), violation.message));
-        line(format!("\n{} of its {drawn} planned faults are left. The run had:", report.plan.faults.len()));
-        report.recorded.iter().flat_map(events).for_each(&mut line);
-        line(format!("\nagain:   {SEED_VARIABLE}={seed} {command}"));
+        line(format!("{title} fails at {:.3} s: {}", violation.at.as_secs_f64(), violation.message));
+        let left = report.plan.faults.len();
+        line(match drawn {
+            Some(drawn) => format!("\n{left} of its {drawn} planned faults are left. The run had:"),
+            None => format!("\nThe run is not shrunk, so {left} of its {left} planned faults are left. It had:"),
+        });
+        let story = report.recorded.as_ref().map(|recorded| (&recorded.program, replay::excerpt(report, recorded)));
+        if let Some((program, excerpt)) = &story {
+            line(chosen_lines(program, excerpt));
+        }
 
-        let about = Some(format!("left of seed {seed}: {}", violation.message));
-        let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
-        let plan = file.text().and_then(|text| write(&format!("{name}.toml"), &text));
-        let again =
-            plan.as_ref().map(|path| format!("{PLAN_VARIABLE}={} {command}", shell_word(&path.display().to_string())));
-        line(format!("shrunk:  {}", again.as_ref().unwrap_or_else(|why| why)));
-        let page = report.recorded.as_ref().ok_or_else(|| "the run was not recorded".to_owned());
-        let page = page.and_then(|_| write(&format!("{name}.html"), &replay::page(report, again.unwrap_or_default())));
-        line(format!("page:    {}", page.as_ref().map_or_else(String::clone, |path| path.display().to_string())));
+        let mut again = origin.again(seed);
+        line(format!("\nagain:   {again}"));
+        let plan = match origin.whole_plan() {
+            Some(path) => Ok(PathBuf::from(path)),
+            None => {
+                let about = Some(format!("{}{title}: {}", drawn.map_or("", |_| "left of "), violation.message));
+                let (knobs, plan) = (report.knobs.clone(), report.plan.clone());
+                let file = PlanFile { about, bug: None, breaks: None, knobs, plan };
+                file.text().and_then(|text| write(&format!("{name}.toml"), &text))
+            }
+        };
+        let shown = |file: &Result<PathBuf, String>| match file {
+            Ok(path) => path.display().to_string(),
+            Err(why) => why.clone(),
+        };
+        match (&plan, drawn) {
+            (Ok(path), Some(_)) => {
+                again = command(None, Some(path));
+                line(format!("shrunk:  {again}"));
+            }
+            _ if origin.whole_plan().is_some() => {}
+            _ => line(format!("plan:    {}", shown(&plan))),
+        }
+        let mut page = Err("the run was not recorded".to_owned());
+        if let Some((program, excerpt)) = &story {
+            line(format!("log:     {}", shown(&write(&format!("{name}.log"), &all_lines(program, excerpt)))));
+            let title = if drawn.is_some() { format!("{title}, shrunk") } else { title };
+            page = write(&format!("{name}.html"), &replay::titled_page(report, title, again));
+        }
+        line(format!("page:    {}", shown(&page)));
 
         let faults = report.plan.faults.iter().map(ToString::to_string).collect();
         let message = violation.message.clone();
@@ -92,17 +118,75 @@ impl TestFailure {
     }
 }
 
-/// The faults of a run and some of its requests, by time.
-fn events(recorded: &Recorded) -> Vec<String> {
-    let Recorded { faults, exchanges, machines, .. } = recorded;
-    let places = (0..exchanges.len()).rev();
-    let unknown = places.clone().filter(|place| exchanges[*place].outcome() == Outcome::Unknown).take(SHOWN);
-    let shown: std::collections::BTreeSet<_> = unknown.chain(places.take(SHOWN)).collect();
-    let requests = shown.into_iter().map(|place| &exchanges[place]);
-    let mut events: Vec<_> = requests.map(|one| (one.began, format!("{}: {one}", machines[one.machine]))).collect();
-    events.extend(faults.iter().map(|(span, text)| (span.start, format!("fault {text}"))));
-    events.sort_by_key(|(at, _)| *at);
-    events.into_iter().map(|(at, text)| format!("  {:>9.3} s  {text}", at.as_secs_f64())).collect()
+/// The time, the machine and the text of a line, and the answer of a request.
+fn in_words(program: &Activity, line: &Line<'_>) -> (String, Option<String>) {
+    let machine = line.machine.map_or("", |machine| program.machines[machine].as_str());
+    let (label, reply) = match line.source {
+        Source::Request(place) => (format!("{machine}:"), Some(program.exchanges[place].reply())),
+        Source::Note => (format!("{machine} notes:"), None),
+        Source::Event => (format!("{machine} watches:"), None),
+        Source::Fault => ("fault".into(), None),
+    };
+    (format!("{:>9.3} s  {label} {}", line.at.as_secs_f64(), line.text), reply)
+}
+
+/// The part of the report between the failure and the commands.
+fn chosen_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
+    let short_values = |text: &str| replace_quoted(text, |value| shortened(value, VALUE_CHARS_MAX));
+    let mut text = String::new();
+    let mut left_out = program.forgotten;
+    for (place, line) in excerpt.lines.iter().enumerate() {
+        let is_focus = excerpt.focus.as_ref().is_some_and(|(focus, _)| *focus == place);
+        if !line.is_chosen && !is_focus {
+            left_out += 1;
+            continue;
+        }
+        if left_out > 0 {
+            text += &format!("{INDENT}... {} more\n", std::mem::take(&mut left_out));
+        }
+        text += if is_focus { "> " } else { "  " };
+        text += &match in_words(program, line) {
+            (words, None) => shortened(&words, TEXT_CHARS_MAX),
+            (request, Some(reply)) if request.len() + reply.len() <= ONE_LINE_MAX => format!("{request} -> {reply}"),
+            (request, Some(reply)) => {
+                format!("{}\n{INDENT}-> {}", short_values(&request), shortened(&short_values(&reply), TEXT_CHARS_MAX))
+            }
+        };
+        text += "\n";
+    }
+    if left_out > 0 {
+        text += &format!("{INDENT}... {left_out} more\n");
+    }
+    if let Some((_, reason)) = &excerpt.focus {
+        text += &format!("\nLook first at the line with `>`: {reason}.");
+    }
+    text
+}
+
+/// The log: each request with its answer on one line, for `grep`.
+fn all_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
+    let mut text = String::new();
+    if program.forgotten > 0 {
+        text += &format!("{} earlier requests and notes were too many to keep\n", program.forgotten);
+    }
+    for line in &excerpt.lines {
+        text += &match in_words(program, line) {
+            (request, Some(reply)) => format!("{request} -> {reply}\n"),
+            (words, None) => format!("{words}\n"),
+        };
+    }
+    text
+}
+
+/// A long text without its middle.
+fn shortened(text: &str, chars_max: usize) -> String {
+    let letters: Vec<_> = text.chars().collect();
+    if letters.len() <= chars_max {
+        return text.into();
+    }
+    let half = chars_max / 2;
+    let [start, end] = [&letters[..half], &letters[letters.len() - half..]].map(String::from_iter);
+    format!("{start}[... {} more characters in the log]{end}", letters.len() - 2 * half)
 }
 
 /// Writes a file into cargo's target folder, in which the test program lies, or else into the temporary one.

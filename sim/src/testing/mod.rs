@@ -21,6 +21,8 @@
 mod attempt;
 mod env;
 mod failure;
+mod notes;
+mod origin;
 mod runtime;
 mod search;
 mod sim;
@@ -29,7 +31,7 @@ use std::{ops::Range, panic::Location, path::Path, sync::Arc, time::Duration};
 
 use self::{
     attempt::Program,
-    failure::{PLAN_VARIABLE, SEED_VARIABLE},
+    origin::{Origin, PLAN_VARIABLE, SEED_VARIABLE},
     search::Search,
 };
 use crate::{
@@ -147,8 +149,7 @@ impl Test {
             return Err(format!("the profile {} needs the simulator's own clients", profile.name()));
         }
         let case = |seed| self.case(seed, &profile);
-        let is_replay = seeds.is_some() || path.is_some();
-        let search = Search { program, time_limit: self.time_limit, is_replay, caller };
+        let search = Search { program, time_limit: self.time_limit, origin: Origin { caller, seeds, plan: path } };
         search.run(&self.seeds, &case)
     }
 

@@ -2,7 +2,6 @@
 
 use std::{
     ops::Range,
-    panic::Location,
     sync::{
         Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -13,6 +12,7 @@ use std::{
 use super::{
     attempt::{Program, attempt},
     failure::TestFailure,
+    origin::Origin,
 };
 use crate::{
     check::{Invariant, Violation},
@@ -31,9 +31,7 @@ const RUNS_MAX: u64 = 200;
 pub(super) struct Search<'a> {
     pub program: Program,
     pub time_limit: Duration,
-    /// Whether a variable has chosen the runs.
-    pub is_replay: bool,
-    pub caller: &'a Location<'a>,
+    pub origin: Origin<'a>,
 }
 
 impl Search<'_> {
@@ -60,7 +58,10 @@ impl Search<'_> {
         if let Some(failing) = lowest(seeds.start + 1..seeds.end, run) {
             return self.examine(failing).map(Some);
         }
-        if !self.is_replay && !met_a_fault.into_inner() && (has_faults.into_inner() || !first.plan.faults.is_empty()) {
+        if self.origin.is_own()
+            && !met_a_fault.into_inner()
+            && (has_faults.into_inner() || !first.plan.faults.is_empty())
+        {
             return Err("the test has ended before its first fault with each seed, so it shows nothing: let it work \
                         until `sim.is_healed()`, or ask for no faults with `faults_for(Duration::ZERO)`"
                 .into());
@@ -92,14 +93,15 @@ impl Search<'_> {
         let (seed, faults) = (found.case.knobs.seed, found.case.plan.faults.len());
         // The thread of a run that loops cannot be ended, so each further run would take a core for good.
         if found.report.violations[0].invariant == Invariant::Stopped {
-            return Ok(TestFailure::save(seed, faults, &found.report, self.caller));
+            return Ok(TestFailure::save(seed, None, &found.report, &self.origin));
         }
         let recorded = self.repeat(&found.case, &found.report, true)?;
-        if self.is_replay {
-            return Ok(TestFailure::save(seed, faults, &recorded, self.caller));
+        if self.origin.is_replay() {
+            return Ok(TestFailure::save(seed, None, &recorded, &self.origin));
         }
         let smallest = self.shrink(found);
-        Ok(TestFailure::save(seed, faults, &self.repeat(&smallest.case, &smallest.report, true)?, self.caller))
+        let recorded = self.repeat(&smallest.case, &smallest.report, true)?;
+        Ok(TestFailure::save(seed, Some(faults), &recorded, &self.origin))
     }
 
     /// Removes faults while the test still fails at the same place.

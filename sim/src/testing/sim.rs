@@ -75,6 +75,12 @@ impl Sim {
         self.env.sleep(duration).await;
     }
 
+    /// Adds a line to the report and the page of a failure, with the time and the name of this machine. Events of
+    /// `tracing` become such notes too.
+    pub fn note(&self, text: impl std::fmt::Display) {
+        self.env.note(&text.to_string());
+    }
+
     /// A number in `range` that the seed decides.
     ///
     /// # Panics

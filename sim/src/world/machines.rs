@@ -86,6 +86,12 @@ impl World {
         Some(1 + number.checked_rem(self.machines().all.len().checked_sub(1)?)?)
     }
 
+    /// The machine of the task that calls this, unless that is a task of a node or of the simulator.
+    pub fn running_machine(&self) -> Option<usize> {
+        let id = madsim::plugin::node();
+        self.machines().all.iter().position(|machine| machine.id == id)
+    }
+
     /// The name that the test has given to `machine`.
     pub fn machine_name(&self, machine: usize) -> String {
         self.machines().all[machine].name.clone()

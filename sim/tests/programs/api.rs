@@ -85,7 +85,7 @@ fn a_machine_pauses_crashes_and_starts_again() {
     });
 }
 
-async fn writes_for_ever(sim: Sim) {
+pub async fn writes_for_ever(sim: Sim) {
     while !sim.is_healed() {
         sim.client().set("a <b>", "1").await.unwrap();
         sim.sleep(SECOND / 2).await;
@@ -101,7 +101,7 @@ fn a_failure_is_shrunk_drawn_and_replayed() {
     println!("{report}");
     assert_eq!(failure.seed(), 5);
     assert!(failure.message().contains("api.rs") && failure.page().unwrap().is_file());
-    assert!(report.contains("test: PUT /kv/a <b> 1 -> 200, which is lost on its way"));
+    assert!(report.contains(r#"test: PUT "a <b>" value="1""#) && report.contains("-> 200, which is lost on its way"));
     if ["MATRIXKV_SEED", "MATRIXKV_PLAN"].iter().any(|name| std::env::var_os(name).is_some()) {
         return;
     }
@@ -112,7 +112,8 @@ fn a_failure_is_shrunk_drawn_and_replayed() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    assert!(replay("MATRIXKV_PLAN", failure.plan().unwrap().as_os_str()).contains(report.lines().next().unwrap()));
+    let moment_and_message = report.lines().next().unwrap().strip_prefix("seed 5").unwrap();
+    assert!(replay("MATRIXKV_PLAN", failure.plan().unwrap().as_os_str()).contains(moment_and_message));
     assert!(report.contains("MATRIXKV_SEED=5 cargo test"));
     assert!(replay("MATRIXKV_SEED", "5".as_ref()).contains("2 of its 2 planned faults"));
 }

@@ -1,5 +1,5 @@
 //! Programs under a failing cluster, written with nothing but the promised API. Each example has a wrong and a right
-//! form. `api` tests the API itself, and `command` tests `matrixkv-sim chaos -- COMMAND`.
+//! form. `api` tests the API itself, `report` its reports, and `command` tests `matrixkv-sim chaos -- COMMAND`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
@@ -9,6 +9,7 @@ mod command;
 mod lock;
 mod payment;
 mod plain_tokio;
+mod report;
 mod visits;
 
 use matrixkv_sim::testing::{Sim, Test};

@@ -1,0 +1,235 @@
+//! Turns the bytes of a request and of its answer into an [`Exchange`], after the run.
+
+use std::{ops::Range, time::Duration};
+
+use httparse::{EMPTY_HEADER, Header, Status};
+use matrixkv::{
+    client::{KEY_PATH, Keys},
+    text::printable,
+};
+use percent_encoding::percent_decode_str;
+use serde_json::{Map, Value};
+
+use super::{
+    exchange::{Effect, Exchange, Note},
+    readable::{Reader, bytes_of, quoted},
+};
+
+const HEADERS_MAX: usize = 64;
+
+/// The headers by which a node recognises a retry.
+const RETRY_HEADERS: [&str; 2] = ["client-session", "idempotency-key"];
+
+/// The bytes of one request and of its answer, as the program's connection has carried them.
+#[derive(Default)]
+pub(super) struct Captured {
+    pub machine: usize,
+    pub node: Option<usize>,
+    pub began: Duration,
+    pub ended: Option<Duration>,
+    pub sent: Vec<u8>,
+    pub received: Vec<u8>,
+    /// The length of `received` after each read, and the time of that read.
+    pub reads: Vec<(usize, Duration)>,
+    pub is_lost: bool,
+    /// Whether further bytes were too many to keep.
+    pub is_truncated: bool,
+}
+
+/// A request in words.
+pub(super) struct Decoded {
+    pub exchange: Exchange,
+    /// The events, if the answer is a watch.
+    pub events: Vec<Note>,
+    /// The range, if the request deletes one.
+    pub deleted: Option<Keys>,
+}
+
+/// The body of a message, as ranges of the message's bytes.
+struct Body {
+    parts: Vec<Range<usize>>,
+    is_whole: bool,
+}
+
+impl Body {
+    fn find(message: &[u8], mut at: usize, headers: &[Header<'_>]) -> Body {
+        if header(headers, "transfer-encoding").is_none() {
+            let length = header(headers, "content-length").and_then(|length| length.parse().ok());
+            let is_whole = message.len() - at >= length.unwrap_or(0);
+            return Body { parts: Vec::from([Range { start: at, end: message.len() }]), is_whole };
+        }
+        let mut parts = Vec::new();
+        while let Some(Ok(Status::Complete((line, size)))) = message.get(at..).map(httparse::parse_chunk_size) {
+            if size == 0 {
+                return Body { parts, is_whole: true };
+            }
+            let end = (at + line).saturating_add(size as usize).min(message.len());
+            parts.push(at + line..end);
+            at = end + "\r\n".len();
+        }
+        Body { parts, is_whole: false }
+    }
+
+    fn bytes(&self, message: &[u8]) -> Vec<u8> {
+        self.parts.iter().flat_map(|part| &message[part.clone()]).copied().collect()
+    }
+}
+
+fn header<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
+    str::from_utf8(headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?.value).ok()
+}
+
+/// A header as a field, without the quotes of a version.
+fn header_in_words(name: &str, value: &str) -> String {
+    format!("{name}={}", printable(&value.replace('"', "")))
+}
+
+fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
+    serde_json::from_slice(bytes).ok()
+}
+
+fn join(mut words: Vec<String>) -> String {
+    words.retain(|word| !word.is_empty());
+    words.join(" ")
+}
+
+/// The parts of an answer.
+#[derive(Default)]
+struct Answer {
+    status: Option<u16>,
+    text: String,
+    json: Map<String, Value>,
+    events: Vec<Note>,
+    is_whole: bool,
+}
+
+impl Captured {
+    /// `None` unless the bytes are a request over HTTP.
+    pub fn decode(&self) -> Option<Decoded> {
+        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+        let mut head = httparse::Request::new(&mut headers);
+        let Ok(Status::Complete(head_bytes)) = head.parse(&self.sent) else { return None };
+        let (method, target) = head.method.zip(head.path)?;
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let key = path.strip_prefix(KEY_PATH).map(|key| percent_decode_str(key).collect::<Vec<_>>());
+
+        let mut reader = Reader::default();
+        let mut words = vec![method.to_owned()];
+        words.push(key.as_ref().map_or_else(|| printable(path), |key| reader.field("key", key)));
+        for (name, value) in query.split('&').filter_map(|parameter| parameter.split_once('=')) {
+            words.push(reader.parameter(name, &percent_decode_str(&value.replace('+', " ")).collect::<Vec<_>>()));
+        }
+        let named = |name| header(head.headers, name).map(|value| header_in_words(name, value));
+        words.extend(["if-match", "if-none-match"].into_iter().filter_map(named));
+        let body = Body::find(&self.sent, head_bytes, head.headers);
+        let bytes = body.bytes(&self.sent);
+        let json = json_object(&bytes).filter(|_| key.is_none());
+        match &json {
+            Some(json) => words.push(reader.object(json)),
+            None if key.is_some() && method == "PUT" => words.push(reader.field("value", &bytes)),
+            None if !bytes.is_empty() => words.push(reader.field("body", &bytes)),
+            None => {}
+        }
+        if !body.is_whole {
+            words.push("...".into());
+        }
+        let retry_id = RETRY_HEADERS.into_iter().find_map(named);
+        words.extend(retry_id.clone());
+
+        let answer = self.answer(key.is_some() && method == "GET", &mut reader).unwrap_or_default();
+        let json = json.unwrap_or_default();
+        let effect = match (method, path) {
+            _ if matches!(answer.status, Some(300..500 | 503)) => Effect::Nothing,
+            ("GET" | "HEAD", _) | (_, "/watch") => Effect::Nothing,
+            (_, "/txn") => effect_of_transaction(&json, &answer.json),
+            ("DELETE", _) | (_, "/delete" | "/delete-range") => Effect::Delete,
+            _ => Effect::Write,
+        };
+        let exchange = Exchange {
+            machine: self.machine,
+            node: self.node,
+            request: join(words),
+            answer: answer.text,
+            keys: reader.keys,
+            values: reader.values,
+            effect,
+            retry_id,
+            began: self.began,
+            ended: self.ended,
+            status: answer.status,
+            is_lost: self.is_lost || answer.status.is_some() && !answer.is_whole && !self.is_truncated,
+        };
+        let deleted = (path == "/delete-range").then(|| range_of(&json));
+        Some(Decoded { exchange, events: answer.events, deleted })
+    }
+
+    /// `None` if not even its head has arrived. The body of a success is a value if the request `reads_value`.
+    fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Answer> {
+        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+        let mut head = httparse::Response::new(&mut headers);
+        let Ok(Status::Complete(head_bytes)) = head.parse(&self.received) else { return None };
+        let body = Body::find(&self.received, head_bytes, head.headers);
+        let mut answer = Answer { status: head.code, is_whole: body.is_whole, ..Answer::default() };
+        if header(head.headers, "content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
+            let text = if self.is_truncated { "its later events were too many to keep" } else { "" };
+            let events = if self.is_lost { Vec::new() } else { self.events(&body) };
+            return Some(Answer { text: text.into(), events, is_whole: true, ..answer });
+        }
+        let mut words = Vec::from_iter(header(head.headers, "etag").map(|tag| header_in_words("version", tag)));
+        let bytes = body.bytes(&self.received);
+        if reads_value && head.code == Some(200) {
+            words.push(reader.field("value", &bytes));
+        } else if let Some(mut json) = json_object(&bytes) {
+            // This repeats the key of the request, and loses its bytes that are not UTF-8.
+            json.retain(|name, _| !matches!(name.as_str(), "key" | "key-base64"));
+            words.push(reader.object(&json));
+            answer.json = json;
+        } else if !bytes.is_empty() {
+            words.push(quoted(&bytes));
+        }
+        if !body.is_whole {
+            words.push("...".into());
+        }
+        Some(Answer { text: join(words), ..answer })
+    }
+
+    /// The events of a watch, each at the time of its last byte. Those that only move the position are left out.
+    fn events(&self, body: &Body) -> Vec<Note> {
+        let (mut events, mut line, mut name) = (Vec::new(), Vec::new(), String::new());
+        for place in body.parts.iter().cloned().flatten() {
+            if self.received[place] != b'\n' {
+                line.push(self.received[place]);
+                continue;
+            }
+            if let Some(named) = line.strip_prefix(b"event:") {
+                name = printable(String::from_utf8_lossy(named).trim());
+            } else if let Some(json) = line.strip_prefix(b"data:").filter(|_| name != "position").and_then(json_object)
+            {
+                let mut reader = Reader::default();
+                let text = join(vec![name.clone(), reader.object(&json)]);
+                let (_, at) = self.reads[self.reads.partition_point(|(length, _)| *length <= place)];
+                events.push(Note { machine: self.machine, at, text, event_keys: Some(reader.keys) });
+            }
+            line.clear();
+        }
+        events
+    }
+}
+
+/// The effect of the branch that the answer names, or else of either branch.
+fn effect_of_transaction(request: &Map<String, Value>, answer: &Map<String, Value>) -> Effect {
+    let taken = answer.get("branch").and_then(Value::as_str);
+    let branches = ["then", "else"].into_iter().filter(|branch| taken.is_none_or(|taken| taken == *branch));
+    let steps = branches.filter_map(|branch| request.get(branch)?.as_array()).flatten();
+    let effect = |step: &Value| match step["op"].as_str() {
+        Some("get") => Effect::Nothing,
+        Some("delete") => Effect::Delete,
+        _ => Effect::Write,
+    };
+    steps.map(effect).max().unwrap_or_default()
+}
+
+fn range_of(request: &Map<String, Value>) -> Keys {
+    let [start, end] = ["start", "end"].map(|name| bytes_of(request, name).unwrap_or_default());
+    bytes_of(request, "prefix").map_or_else(|| Keys { start: start.into(), end: end.into() }, Keys::prefix)
+}

@@ -1,0 +1,238 @@
+//! Keeps the bytes on the connections of a user's program, and its notes.
+//!
+//! Invariant: a transcript only listens, so a run is the same with one and without one.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv::text::printable;
+
+use super::{
+    decode::Captured,
+    exchange::{Activity, Note},
+};
+
+/// Bytes of a run that are kept. Beyond them the oldest requests and notes are forgotten.
+const BYTES_MAX: usize = 64 << 20;
+/// Bytes of a request, and of an answer.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+enum Entry {
+    Request(Captured),
+    Note(Note),
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        size_of::<Entry>()
+            + match self {
+                Entry::Request(request) => request.sent.len() + request.received.len(),
+                Entry::Note(note) => note.text.len(),
+            }
+    }
+}
+
+#[derive(Default)]
+struct Entries {
+    kept: VecDeque<Entry>,
+    forgotten: usize,
+    bytes: usize,
+}
+
+impl Entries {
+    /// Gives the number of the entry.
+    fn push(&mut self, entry: Entry) -> usize {
+        self.bytes += entry.bytes();
+        while self.bytes > BYTES_MAX
+            && let Some(oldest) = self.kept.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            self.forgotten += 1;
+        }
+        self.kept.push_back(entry);
+        self.forgotten + self.kept.len() - 1
+    }
+}
+
+fn lock(entries: &Mutex<Entries>) -> MutexGuard<'_, Entries> {
+    entries.lock().expect("no holder panics")
+}
+
+/// The transcript of a run. Cheap to clone; all clones are one.
+#[derive(Clone)]
+pub struct Transcript(Option<Arc<Mutex<Entries>>>);
+
+impl Transcript {
+    /// An empty one. Unless it `is_kept`, it stays empty.
+    pub fn new(is_kept: bool) -> Self {
+        Transcript(is_kept.then(Arc::default))
+    }
+
+    /// Adds a line of the program's own.
+    pub fn note(&self, machine: usize, at: Duration, text: &str) {
+        if let Some(entries) = &self.0 {
+            lock(entries).push(Entry::Note(Note { machine, at, text: printable(text), event_keys: None }));
+        }
+    }
+
+    /// The part for a new connection of `machine`.
+    pub fn connection(&self, machine: usize, node: Option<usize>) -> Conversation {
+        Conversation { transcript: self.clone(), machine, node, last: None, is_asking: false }
+    }
+
+    /// Takes out all of it, in words. `machines` may lack names if the run has ended by a panic of a node.
+    pub fn take(&self, machines: Vec<String>) -> Activity {
+        // A run that loops may hold the lock for ever.
+        let taken = self.0.as_ref().and_then(|entries| Some(std::mem::take(&mut *entries.try_lock().ok()?)));
+        let Entries { kept, forgotten, .. } = taken.unwrap_or_default();
+        let mut activity = Activity { machines, forgotten, ..Activity::default() };
+        let mut deletions = Vec::new();
+        for entry in kept {
+            match entry {
+                Entry::Note(note) => activity.notes.push(note),
+                Entry::Request(request) => {
+                    let Some(decoded) = request.decode() else { continue };
+                    if let Some(range) = decoded.deleted {
+                        deletions.push((activity.exchanges.len(), range));
+                    }
+                    activity.exchanges.push(decoded.exchange);
+                    activity.notes.extend(decoded.events);
+                }
+            }
+        }
+        let Activity { machines, exchanges, notes, .. } = &mut activity;
+        let keys: BTreeSet<_> = exchanges.iter().flat_map(|exchange| exchange.keys.clone()).collect();
+        for (place, range) in deletions {
+            exchanges[place].keys = keys.iter().filter(|key| range.contains(key)).cloned().collect();
+        }
+        let active = exchanges.iter().map(|exchange| exchange.machine).chain(notes.iter().map(|note| note.machine));
+        machines.extend((machines.len()..=active.max().unwrap_or(0)).map(|number| format!("machine {number}")));
+        activity
+    }
+}
+
+/// The part of a transcript for one connection. A request begins with the first bytes that are sent after an answer.
+pub struct Conversation {
+    transcript: Transcript,
+    machine: usize,
+    node: Option<usize>,
+    /// The number of the last request.
+    last: Option<usize>,
+    is_asking: bool,
+}
+
+impl Conversation {
+    /// The program has sent these bytes.
+    pub fn sent(&mut self, now: Duration, bytes: &[u8]) {
+        let Some(entries) = &self.transcript.0 else { return };
+        if !std::mem::replace(&mut self.is_asking, true) {
+            let request = Captured { machine: self.machine, node: self.node, began: now, ..Captured::default() };
+            self.last = Some(lock(entries).push(Entry::Request(request)));
+        }
+        self.change(|request| request.is_truncated |= !append(&mut request.sent, bytes));
+    }
+
+    /// These bytes have arrived. If they are lost, the program gets an error instead.
+    pub fn received(&mut self, now: Duration, bytes: &[u8], is_lost: bool) {
+        self.is_asking = false;
+        self.change(|request| {
+            request.ended.get_or_insert(now);
+            request.is_lost |= is_lost;
+            request.is_truncated |= !append(&mut request.received, bytes);
+            if request.reads.last().is_none_or(|(length, _)| *length < request.received.len()) {
+                request.reads.push((request.received.len(), now));
+            }
+        });
+    }
+
+    /// The connection has ended.
+    pub fn closed(&mut self, now: Duration) {
+        self.change(|request| _ = request.ended.get_or_insert(now));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Captured)) {
+        let Some((entries, number)) = self.transcript.0.as_ref().zip(self.last) else { return };
+        let Entries { kept, forgotten, bytes } = &mut *lock(entries);
+        let Some(entry) = number.checked_sub(*forgotten).and_then(|place| kept.get_mut(place)) else { return };
+        *bytes -= entry.bytes();
+        if let Entry::Request(request) = entry {
+            change(request);
+        }
+        *bytes += entry.bytes();
+    }
+}
+
+/// Whether all of `bytes` have fitted.
+fn append(message: &mut Vec<u8>, bytes: &[u8]) -> bool {
+    let fitting = bytes.len().min(MESSAGE_BYTES_MAX - message.len());
+    message.extend_from_slice(&bytes[..fitting]);
+    fitting == bytes.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{history::Outcome, record::Effect};
+
+    /// Requests and answers on one connection, a byte in each microsecond.
+    fn heard(exchanges: &[(&str, &str)]) -> Activity {
+        let transcript = Transcript::new(true);
+        let mut connection = transcript.connection(0, None);
+        let mut clock = (0..).map(Duration::from_micros);
+        for (request, answer) in exchanges {
+            request.bytes().for_each(|byte| connection.sent(clock.next().unwrap(), &[byte]));
+            answer.bytes().for_each(|byte| connection.received(clock.next().unwrap(), &[byte], false));
+        }
+        transcript.take(Vec::new())
+    }
+
+    #[test]
+    fn messages_in_any_pieces_are_read_whole() {
+        let Activity { exchanges, notes, .. } = heard(&[
+            (
+                "PUT /kv/j%FF?ttl=5s HTTP/1.1\r\nauthorization: Bearer t\r\nif-match: \"4\"\r\n\r\n{}",
+                "HTTP/1.1 412 No\r\netag: \"5\"\r\n\r\n{\"key\":\"j?\",\"error\":\"\"}",
+            ),
+            (
+                "GET /scan?start-base64=av8%3D HTTP/1.1\r\n\r\n",
+                "HTTP/1.1 200 OK\r\n\r\n{\"rows\":[{\"value\":\"v\",\"key\":\"k?\",\"key-base64\":\"a/8=\"}]}",
+            ),
+            ("POST /delete-range HTTP/1.1\r\n\r\n{\"prefix\":\"j\"}", "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{"),
+            ("PING\r\n", "+PONG\r\n"),
+            (
+                "GET /watch HTTP/1.1\r\n\r\n",
+                "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n\
+                 e\r\nevent: delete\n\r\n8\r\ndata: {\"\r\nb\r\nkey\":\"k\"}\n\n\r\nffff\r\nevent: put\ndata: {",
+            ),
+        ]);
+        let shown: Vec<_> = exchanges.iter().map(|one| format!("{} -> {}", one.request, one.answer)).collect();
+        let expected = [
+            r#"PUT "j\xff" ttl=5s if-match=4 value="{}" -> version=5"#,
+            r#"GET /scan start="j\xff" -> rows=["k\xff" value="v"]"#,
+            r#"POST /delete-range prefix="j" -> "{" ..."#,
+            "GET /watch -> ",
+        ];
+        assert_eq!(shown, expected);
+        assert_eq!((exchanges[0].effect, exchanges[2].effect), (Effect::Nothing, Effect::Delete));
+        assert_eq!((exchanges[2].outcome(), &exchanges[2].keys), (Outcome::Unknown, &vec![b"j\xff".to_vec()]));
+        assert!(matches!(&notes[..], [only] if only.text == "delete \"k\"" && Some(only.at) > exchanges[3].ended));
+    }
+
+    #[test]
+    fn a_long_run_forgets_its_beginning() {
+        let transcript = Transcript::new(true);
+        let mut first = transcript.connection(0, None);
+        first.sent(Duration::ZERO, b"GET /first HTTP/1.1\r\n\r\n");
+        let long = vec![0; MESSAGE_BYTES_MAX + 1];
+        for _ in 0..BYTES_MAX / MESSAGE_BYTES_MAX {
+            transcript.connection(0, None).sent(Duration::ZERO, &long);
+        }
+        transcript.note(2, Duration::ZERO, "last\n");
+        first.received(Duration::ZERO, b"HTTP/1.1 200 OK\r\n\r\n", false);
+        let Activity { machines, exchanges, notes, forgotten } = transcript.take(vec!["test".into()]);
+        assert_eq!((forgotten, exchanges.len(), &*notes[0].text, machines.len()), (2, 0, "last\\n", 3));
+    }
+}
