@@ -15,8 +15,8 @@ use matrixkv::{
         link::{self, Hello},
         real::RealEnv,
     },
-    types::{CallId, ClusterId, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, ShardId, StoreId},
-    wire::{Body, RaftMessage, Request, Response},
+    types::{CallId, ClusterId, Epoch, Incarnation, NodeToken, Peer, PeerRole, ReplicaId, ShardId, StoreId},
+    wire::{Body, DataRequest, Op, RaftMessage, Request, Response},
 };
 use tokio::{sync::mpsc, time::timeout};
 
@@ -485,4 +485,25 @@ async fn the_tasks_end_with_the_last_handle() {
     drop(other);
     timeout(PATIENCE, async { while events.recv().await.is_some() {} }).await.expect("all tasks end");
     tokio::net::TcpStream::connect(&address).await.expect_err("the listener is closed");
+}
+
+/// On a busy machine the last write of a node that stops may take seconds.
+#[tokio::test]
+async fn a_node_that_leaves_answers_pings_until_its_last_write_is_answered() {
+    let (mut caller, mut leaver) = (Node::start(identity(1, 7, 1)).await, Node::start(identity(2, 7, 1)).await);
+    let ask = |call, request| Body::Request { call: CallId(call), request };
+    let (op, timeout) = (Op::set("k".into(), "v".into()), PATIENCE);
+    let write = ask(1, Request::Data(DataRequest { shard: ShardId(1), epoch: Epoch::FIRST, timeout, op }));
+    caller.network.send(Channel::Client, &leaver.address, write);
+    let (_, via, _) = leaver.message().await;
+    let network = leaver.network.clone();
+    let slow_write = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        caller.network.send(Channel::Client, &leaver.address, ask(2, Request::Ping));
+        assert_eq!(leaver.message().await.2, ask(2, Request::Ping));
+        let answer = Body::Response { call: CallId(1), response: Response::LastVersion(None) };
+        leaver.network.reply(&via, answer.clone());
+        assert_eq!(caller.message().await.2, answer);
+    };
+    tokio::join!(network.leave(), slow_write);
 }

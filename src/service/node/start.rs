@@ -53,7 +53,7 @@ const HAND_OVER: Duration = Duration::from_secs(2);
 /// The time for requests in flight when the node stops.
 const DRAIN: Duration = Duration::from_secs(5);
 /// The time for the last answers to other nodes, and for those nodes to close their connections.
-const GOODBYE: Duration = Duration::from_secs(2);
+const GOODBYE: Duration = Duration::from_secs(6);
 /// The interval at which a starting node is checked for readiness.
 const LOOK_WHETHER_READY: Duration = Duration::from_millis(100);
 /// The interval at which a stopping node is checked.

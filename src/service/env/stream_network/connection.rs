@@ -29,9 +29,9 @@ const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 const FAREWELL_MAX: Duration = Duration::from_secs(1);
 const FAREWELL_BYTES_MAX: u64 = 1 << 20;
 
-/// The time for the answers to the writes that a node has taken before it stops, and the interval at which they are
-/// looked for. The caller's later requests wait meanwhile.
-const ANSWERS_MAX: Duration = Duration::from_secs(1);
+/// The time for the answers to the writes that a node has taken before it stops: the default deadline of a request,
+/// after which its caller has given up. The caller's later requests wait meanwhile.
+const ANSWERS_MAX: Duration = Duration::from_secs(5);
 const ANSWERS_POLL: Duration = Duration::from_millis(2);
 
 /// The end of a connection.

@@ -68,7 +68,8 @@ impl Writes {
     pub fn take(&self, seq: u64, body: &Body) -> bool {
         let mut state = lock(&self.0);
         if state.is_closed {
-            return false;
+            // A caller gives up its writes at a node that answers no ping.
+            return matches!(body, Body::Request { request: Request::Ping, .. });
         }
         state.last_taken = seq;
         state.unanswered.extend(write_in(body));
@@ -78,7 +79,7 @@ impl Writes {
         true
     }
 
-    /// This side takes no further envelope.
+    /// This side takes no further envelope but pings.
     pub fn close(&self) {
         lock(&self.0).is_closed = true;
     }
