@@ -37,7 +37,8 @@ pub async fn doubt(config: &Config) -> Option<String> {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    if is_store {
+    // A name that has not resolved in time says nothing of its machine.
+    if is_store && !own.is_empty() {
         // A host with an address of its own may be a further node on a member's machine.
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
