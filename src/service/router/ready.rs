@@ -9,10 +9,10 @@ use std::{
 
 use futures_util::future::select_ok;
 
-use super::{Router, lock};
+use super::{Router, State, lock};
 use crate::{
     env::{Env, within},
-    types::{ShardRoute, StoreId},
+    types::ShardRoute,
     wire::{Op, StoreInfo},
 };
 
@@ -89,7 +89,7 @@ impl<E: Env> Router<E> {
             if state.is_redis_closed {
                 return Check { name: "shards", is_needed: true, trouble: Some(NO_SERVICE.into()) };
             }
-            if voting(state.local.values(), state.store).any(|route| route.leader.is_some()) {
+            if state.hears_a_leader() == Some(true) {
                 return Check { name: "shards", is_needed: true, trouble: None };
             }
             // Shards on the same stores fail together.
@@ -125,13 +125,8 @@ impl<E: Env> Router<E> {
     pub(crate) fn seems_isolated(&self) -> bool {
         let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
         let state = lock(&self.state);
-        let mut voting = voting(state.local.values(), state.store).peekable();
-        if voting.peek().is_none() {
-            // Prophet's only voter may be on this node, and answers it in any partition.
-            is_prophet_silent || state.are_others_silent
-        } else {
-            voting.all(|route| route.leader.is_none())
-        }
+        // Prophet's only voter may be on this node, and answers it in any partition.
+        state.hears_a_leader().map_or(is_prophet_silent || state.are_others_silent, |hears| !hears)
     }
 
     /// Prophet has answered a heartbeat with these stores.
@@ -158,12 +153,37 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// The `local` shards in which `store` votes. A learner never campaigns, and so keeps the name of a silent leader.
-fn voting<'a>(local: impl Iterator<Item = &'a ShardRoute>, store: StoreId) -> impl Iterator<Item = &'a ShardRoute> {
-    local.filter(move |route| route.shard.voters().any(|peer| peer.store == store))
+impl State {
+    /// Whether one of this node's voters knows a leader; `None` if the node has no voter. A learner never campaigns, and
+    /// so keeps the name of a silent leader.
+    fn hears_a_leader(&self) -> Option<bool> {
+        let voting = self.local.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
+        voting.map(|route| route.leader.is_some()).max()
+    }
 }
 
 /// A read of the first possible key of the shard that begins at `start`.
 fn first_read(start: Vec<u8>) -> Op {
     Op::get(if start.is_empty() { vec![0] } else { start }.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId};
+
+    #[test]
+    fn the_leader_that_a_learner_names_keeps_no_node_ready() {
+        let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
+        let (other, mut state) = (peer(1, PeerRole::Voter), State { store: StoreId(2), ..State::default() });
+        let mut add = |id, role, leader| {
+            let peers = vec![other, peer(2, role)];
+            let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };
+            state.local.insert(shard.id, ShardRoute { shard, leader, term: 1 });
+            state.hears_a_leader()
+        };
+        assert_eq!(add(1, PeerRole::Learner, Some(other)), None);
+        assert_eq!(add(2, PeerRole::Voter, None), Some(false));
+        assert_eq!(add(3, PeerRole::Voter, Some(other)), Some(true));
+    }
 }
