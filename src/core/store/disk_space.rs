@@ -28,6 +28,7 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::KvMachine,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, Shard, ShardId},
     wire::{Fullness, Op, RaftMessage, RangeOp, Refusal, decode},
 };
@@ -41,6 +42,8 @@ const SNAPSHOT_COPIES: u64 = 3;
 const TINY_PART: u64 = 256;
 /// Views are ended if they keep this part of the reserve, while the disk has less than twice that part beyond it.
 const PINNED_PART: u64 = 8;
+/// Beside a very large reserve they are ended if they keep this many bytes.
+const PINNED_BYTES: Threshold<u64> = threshold!("pinned-bytes", 1 << 30);
 
 /// Free space in bytes. All is zero until the disk was measured.
 #[derive(Debug, Default)]
@@ -90,7 +93,8 @@ impl DiskSpace {
     /// Whether pinned views keep space that clients are about to need.
     fn are_views_too_dear(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_PART;
-        self.capacity > 0 && self.available < reserve + 2 * part && self.slack > self.slack_without_views + part
+        let keep_much = self.slack > self.slack_without_views + part.min(PINNED_BYTES.get());
+        self.capacity > 0 && self.available < reserve + 2 * part && keep_much
     }
 }
 
