@@ -36,6 +36,12 @@ macro_rules! bugs {
 bugs! {
     /// A commit returns before its sync.
     SkipSync = "skip-sync",
+    /// A shard keeps no results for the retry of a transaction.
+    ForgetResults = "forget-results",
+    /// The Rust client counts the TTL of a lock from the answer, instead of from the first try.
+    LockFromAnswer = "lock-from-answer",
+    /// The Rust client takes a lock for held after its TTL.
+    OverstayLock = "overstay-lock",
     /// The journal is not synced, and the engine reports that it is.
     PretendSync = "pretend-sync",
     /// A write is answered when it is proposed.

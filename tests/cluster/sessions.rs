@@ -41,7 +41,7 @@ fn a_session_repeats_its_last_answer_and_refuses_earlier_numbers() {
     // The last transaction has acknowledged lower numbers in both of its shards.
     assert_eq!(["a 6", "a 7"].map(|session| ask(&node, "PUT /kv/z", session, "late").0), [409, 409]);
     let (status, body) = take_lock();
-    assert!(status == 409 && body.contains("the next valid number is 8"), "{status} {body}");
+    assert!(status == 409 && body.contains(r#"the next valid number is 8","next-number":8}"#), "{status} {body}");
 
     let too_high = format!("a {}", u64::MAX);
     for wrong in
@@ -51,6 +51,30 @@ fn a_session_repeats_its_last_answer_and_refuses_earlier_numbers() {
     }
     assert_eq!(ask(&node, "POST /delete-range", "a 9", r#"{"prefix":"l"}"#).0, 400);
     assert!(node.reads("lock", "theirs") && node.reads("a", "2"));
+}
+
+#[test]
+fn a_retry_gets_short_results_after_a_restart_and_is_told_of_long_ones() {
+    let folder = Folder::new();
+    let node = with_two_shards(&folder);
+    within("it serves", || node.writes("long", &"v".repeat(17_000)));
+    let body = |second, read| {
+        let add = |key| format!(r#"{{"op":"add","key":"{key}","by":1}}"#);
+        format!(r#"{{"then":[{},{},{{"op":"get","key":"{read}"}}]}}"#, add("a"), add(second))
+    };
+    let cases = [("b", "a"), ("z", "a"), ("b", "long"), ("z", "long")];
+    let send_all =
+        |node: &Node| cases.map(|(key, read)| ask(node, "POST /txn", &format!("{key}-{read} 1"), &body(key, read)));
+    let first = send_all(&node);
+    let mut node = node.kill().start();
+    node.wait_until_ready();
+    within("it serves", || node.reads("a", "4") && node.reads("z", "2"));
+    let again = send_all(&node);
+    assert!(first[..2] == again[..2] && first[1].1.contains(r#""number":2"#), "{:?} {:?}", &first[..2], &again[..2]);
+    for (status, body) in &again[2..] {
+        assert!(*status == 200 && body.contains(r#""results":null,"results-missing":"an earlier"#), "{body}");
+    }
+    assert!(node.reads("a", "4"));
 }
 
 #[test]

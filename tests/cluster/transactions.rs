@@ -125,7 +125,7 @@ fn a_copy_with_the_same_idempotency_key_changes_nothing() {
         let both = json!({ "then": [add(first, 1), add(second, 1)] });
         let [original, copy] = [(); 2].map(|()| txn(&node, "idempotency-key: 7c1f\r\n", &both));
         assert_eq!(original["results"][1]["number"], 1);
-        assert_eq!(copy, json!({ "branch": "then", "results": null, "error": "" }));
+        assert_eq!(copy, original);
         assert_eq!(txn(&node, "idempotency-key: other\r\n", &both)["results"][1]["number"], 2);
 
         // The copy gets the first branch, although the condition holds by then.

@@ -426,6 +426,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ReadyBeforeRefill => {
             (ANY, &[Processes("rejoining::an_empty_node_is_strictly_ready_only_with_its_replicas")])
         }
+        Bug::ForgetResults => (&[Answer], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
+        Bug::OverstayLock => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
+        Bug::LockFromAnswer => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
         Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
 
         // Their author had not read the simulator.

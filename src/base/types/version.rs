@@ -53,8 +53,11 @@ impl ClusterVersion {
     /// damage and scrubs. Also the conditions of nodes, the settings for leaders, `wire::Fullness` and `wire::Top`.
     pub const REPAIRS: ClusterVersion = ClusterVersion(13);
 
+    /// Shards keep the results of transactions for their retries: `wire::Replay`.
+    pub const REPLAYS: ClusterVersion = ClusterVersion(14);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::REPAIRS;
+    pub const BUILD: ClusterVersion = ClusterVersion::REPLAYS;
 }
 
 impl Default for ClusterVersion {

@@ -24,6 +24,7 @@ mod nodes;
 mod program;
 mod prophet;
 mod range;
+mod replay;
 mod shared;
 mod snapshot;
 mod sound;
@@ -57,6 +58,7 @@ pub use prophet::{
     StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
+pub use replay::{Remember, Replay};
 pub use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use top::{Busy, SlowRequest, SlowTries, Top};

@@ -106,8 +106,8 @@ impl Change {
 pub struct Ran {
     /// Whether all conditions held.
     pub is_then: bool,
-    /// One for each step of that branch. `None` if an earlier copy of the request has done it: a key remembers only
-    /// the branch.
+    /// One for each step of that branch. `None` if an earlier copy of the request has done it, and no shard has kept
+    /// its results.
     pub results: Option<Vec<StepResult>>,
 }
 

@@ -8,7 +8,7 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KeyUse, Program, Ran, Slot, Step, WriteId, shared};
+use super::{Change, Found, Judged, KeyUse, Program, Ran, Remember, Replay, Slot, Step, WriteId, shared};
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// Steps of a program that may copy a value before it counts as multiplying them.
@@ -86,14 +86,19 @@ pub struct Effect {
     pub version: u64,
     /// The change of the value, if there is one.
     pub change: Option<Change>,
-    /// The id that the key is to remember, and whether the conditions held.
-    pub remember: Option<(WriteId, bool)>,
+    /// The memory of the transaction, for its retries.
+    pub remember: Remember,
 }
 
 impl Effect {
-    /// The bytes of its value.
+    /// A change that leaves no memory for retries.
+    pub fn of(version: u64, change: Change) -> Effect {
+        Effect { version, change: Some(change), remember: Remember::Nothing }
+    }
+
+    /// The bytes of its value and its results.
     pub fn bytes(&self) -> usize {
-        self.change.as_ref().map_or(0, Change::bytes)
+        self.change.as_ref().map_or(0, Change::bytes) + self.remember.replay().map_or(0, Replay::bytes)
     }
 }
 
@@ -150,6 +155,12 @@ impl TxnOp {
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
         match self {
+            TxnOp::Run(_, Some(id)) if id.keeps_results() => ClusterVersion::REPLAYS,
+            TxnOp::Decide(_, keys)
+                if keys.iter().flat_map(|(_, effect)| effect).any(|effect| effect.remember.replay().is_some()) =>
+            {
+                ClusterVersion::REPLAYS
+            }
             TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
                 ClusterVersion::SESSIONS
             }
@@ -295,6 +306,8 @@ pub enum TxnAnswer {
     Concluded(Ran, Settlements),
     /// Whether the transaction has committed; `None` if the leader does not remember. It cannot commit any more.
     Outcome(Option<bool>),
+    /// As [`TxnAnswer::Remembered`]: whether the conditions of the earlier request held, and its results.
+    Replayed(bool, Replay),
 }
 
 /// Keys of one shard that a transaction has held for longer than it should need.

@@ -12,6 +12,8 @@ use super::encode;
 
 /// Released commands and rows have an id as 16 bytes without a tag. This value in their place announces a session.
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
+/// This one announces an id that [keeps results](WriteId::keeping_results).
+const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
 
 /// The id of a write and its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +21,7 @@ pub struct WriteId {
     /// Of the request, and of the name or number that its client gave it.
     hash: [u8; 16],
     sequence: Option<Sequence>,
+    keeps_results: bool,
 }
 
 /// The place of a write in a client session.
@@ -48,13 +51,26 @@ impl Sequence {
 impl WriteId {
     /// The id with this hash, which the written key remembers.
     pub(super) fn named(hash: [u8; 16]) -> WriteId {
-        WriteId { hash: if hash == SESSION_FOLLOWS { [0; 16] } else { hash }, sequence: None }
+        let hash = if matches!(hash, SESSION_FOLLOWS | KEEPS_RESULTS) { [0; 16] } else { hash };
+        WriteId { hash, sequence: None, keeps_results: false }
     }
 
     /// The id of `request` at its place in a session, which the shard remembers.
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
         // Two nodes may disagree about the user of one client, and its retry must have the same hash.
-        WriteId { hash: xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes(), sequence: Some(sequence) }
+        let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
+        WriteId { hash, sequence: Some(sequence), keeps_results: false }
+    }
+
+    /// This id, with or without the order to keep the results of its [`super::TxnOp::Run`]. The coordinator gives that
+    /// order, since a store that has just started does not know the cluster's version.
+    pub fn keeping_results(self, keeps_results: bool) -> WriteId {
+        WriteId { keeps_results, ..self }
+    }
+
+    /// Whether it has that order.
+    pub fn keeps_results(self) -> bool {
+        self.keeps_results
     }
 
     /// Its hash, which differs for any other write of the same key.
@@ -76,6 +92,7 @@ impl WriteId {
 impl Serialize for WriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.sequence {
+            sequence if self.keeps_results => (KEEPS_RESULTS, (self.hash, sequence)).serialize(serializer),
             None => self.hash.serialize(serializer),
             Some(sequence) => (SESSION_FOLLOWS, (self.hash, sequence)).serialize(serializer),
         }
@@ -85,13 +102,13 @@ impl Serialize for WriteId {
 impl<'de> Deserialize<'de> for WriteId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<WriteId, D::Error> {
         // postcard writes no length for a tuple, so the second element may be absent.
-        deserializer.deserialize_tuple(2, EitherForm)
+        deserializer.deserialize_tuple(2, AnyForm)
     }
 }
 
-struct EitherForm;
+struct AnyForm;
 
-impl<'de> Visitor<'de> for EitherForm {
+impl<'de> Visitor<'de> for AnyForm {
     type Value = WriteId;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,11 +117,18 @@ impl<'de> Visitor<'de> for EitherForm {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<WriteId, A::Error> {
         let hash = fields.next_element()?.ok_or_else(|| Error::missing_field("hash"))?;
-        if hash != SESSION_FOLLOWS {
-            return Ok(WriteId { hash, sequence: None });
-        }
-        let (hash, sequence) = fields.next_element()?.ok_or_else(|| Error::missing_field("sequence"))?;
-        Ok(WriteId { hash, sequence: Some(sequence) })
+        let missing = || Error::missing_field("sequence");
+        Ok(match hash {
+            SESSION_FOLLOWS => {
+                let (hash, sequence) = fields.next_element()?.ok_or_else(missing)?;
+                WriteId { hash, sequence: Some(sequence), keeps_results: false }
+            }
+            KEEPS_RESULTS => {
+                let (hash, sequence) = fields.next_element()?.ok_or_else(missing)?;
+                WriteId { hash, sequence, keeps_results: true }
+            }
+            _ => WriteId { hash, sequence: None, keeps_results: false },
+        })
     }
 }
 
@@ -140,10 +164,12 @@ mod tests {
     use crate::wire::decode;
 
     #[test]
-    fn both_forms_of_an_id_leave_the_next_field_alone() {
+    fn all_forms_of_an_id_leave_the_next_field_alone() {
         let in_session = WriteId::in_session(Sequence::new("user", b"session", 7), &"request");
-        for id in [WriteId::named([1; 16]), WriteId::named(SESSION_FOLLOWS), in_session] {
-            assert_eq!(decode(&encode(&(id, 9_u8))), Ok((id, 9_u8)));
+        for id in [WriteId::named([1; 16]), WriteId::named(SESSION_FOLLOWS), WriteId::named(KEEPS_RESULTS), in_session]
+        {
+            let ids = (id, id.keeping_results(true), 9_u8);
+            assert_eq!(decode(&encode(&ids)), Ok(ids));
         }
         assert_eq!(encode(&WriteId::named([1; 16])), encode(&[1_u8; 16]), "the released form");
     }

@@ -70,7 +70,9 @@ fn lines(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResu
         false => ("a condition does not hold, so the steps of `else` are done", &transaction.otherwise),
     };
     let Some(results) = results else {
-        return vec![format!("{head}; that was the answer to an earlier request with this idempotency key")];
+        return vec![format!(
+            "{head}; that was the answer to an earlier request with this idempotency key, whose results are not kept"
+        )];
     };
     let steps = steps.iter().zip(results).map(|(step, result)| line(step, result));
     [head.to_owned()].into_iter().chain(steps).collect()

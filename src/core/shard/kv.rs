@@ -8,6 +8,7 @@ use super::{
     Content, Head, Row, Sums,
     commits::Commits,
     removals::Removals,
+    replays::{ReplayTable, Replays},
     row::value_of,
     sessions::{SessionTable, Sessions},
     tail::Tail,
@@ -58,6 +59,11 @@ pub struct KvMachine {
     /// The entries of `sessions`, only while the machine travels in a snapshot, a split or a merge.
     #[serde(deserialize_with = "zero_if_missing")]
     pub(super) packed_sessions: SessionTable,
+    #[serde(deserialize_with = "zero_if_missing")]
+    pub(super) replays: Replays,
+    /// The entries of `replays`, likewise.
+    #[serde(deserialize_with = "zero_if_missing")]
+    pub(super) packed_replays: ReplayTable,
     #[serde(skip)]
     pub(super) removals: Removals,
     #[serde(skip)]
@@ -161,6 +167,8 @@ impl KvMachine {
             tail: None,
             sessions: Sessions::default(),
             packed_sessions: SessionTable::default(),
+            replays: Replays::default(),
+            packed_replays: ReplayTable::default(),
             removals: Removals::since(revision),
             commits: Commits::since(revision),
             is_timed: false,

@@ -35,8 +35,8 @@ impl Machine for KvMachine {
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left, is_pinned } => {
-                let sessions = self.sessions.load(self.shard.id, batch)?;
-                self.split(epoch, shard, &replicas, left, is_pinned, sessions)
+                let tables = (self.sessions.load(self.shard.id, batch)?, self.replays.load(self.shard.id, batch)?);
+                self.split(epoch, shard, &replicas, left, is_pinned, tables)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
             Command::Pin { epoch_version } => Ok(self.pin(epoch_version)),

@@ -14,6 +14,8 @@ impl Serialize for KvMachine {
             self.tail.is_some(),
             self.sessions.is_used(),
             !self.packed_sessions.is_empty(),
+            self.replays.is_used(),
+            !self.packed_replays.is_empty(),
         ];
         let used = optional.iter().rposition(|is_used| *is_used).map_or(0, |last| last + 1);
         let mut row = serializer.serialize_tuple(1 + used)?;
@@ -27,6 +29,12 @@ impl Serialize for KvMachine {
         }
         if used > 4 {
             row.serialize_element(&self.packed_sessions)?;
+        }
+        if used > 5 {
+            row.serialize_element(&self.replays)?;
+        }
+        if used > 6 {
+            row.serialize_element(&self.packed_replays)?;
         }
         row.end()
     }

@@ -23,7 +23,8 @@ impl KvMachine {
         let sums = frozen.rows.iter().fold(Sums::default(), |sums, (key, row)| sums.plus(Sums::of(key, row)));
         let are_own = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let has_sessions = machine.sessions.describes(&machine.packed_sessions);
-        (machine.is_frozen() && are_own && has_sessions && sums == machine.sums).then_some(machine)
+        let has_replays = machine.replays.describes(&machine.packed_replays);
+        (machine.is_frozen() && are_own && has_sessions && has_replays && sums == machine.sums).then_some(machine)
     }
 
     /// Void unless the rows are those that the proposer has measured: they must fit into one entry.
@@ -93,6 +94,7 @@ impl KvMachine {
         tail.next = next;
         self.sums = self.sums.plus(right.sums);
         self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, self.time, batch)?;
+        self.replays.absorb(self.shard.id, right.packed_replays, (right.time, self.time), batch)?;
         let to = self.time;
         let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { to };
         for (key, bytes) in frozen.rows {

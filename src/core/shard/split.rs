@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::{Event, KvMachine, Preparation, Reply, Sums, sessions::SessionTable, tail::Tail};
+use super::{Event, KvMachine, Preparation, Reply, Sums, replays::ReplayTable, sessions::SessionTable, tail::Tail};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -35,7 +35,7 @@ impl KvMachine {
         replicas: &[ReplicaId],
         left: Sums,
         is_pinned: bool,
-        sessions: SessionTable,
+        (packed_sessions, packed_replays): (SessionTable, ReplayTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         let is_stale = if planted(Bug::DropEpochCheck) { false } else { is_stale };
@@ -62,7 +62,9 @@ impl KvMachine {
             fence,
             // A session does not know the key of its last write, so both halves keep all of them.
             sessions: self.sessions,
-            packed_sessions: sessions,
+            packed_sessions,
+            replays: self.replays,
+            packed_replays,
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
         }
         .opened();

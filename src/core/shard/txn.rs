@@ -19,8 +19,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::Cause,
     wire::{
-        Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Seen, Settlements, Slot, Take, TxnAnswer, TxnId,
-        TxnOp, WriteId, encoded_bytes,
+        Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take,
+        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
     },
 };
 
@@ -126,6 +126,10 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
+    fn earlier_results(&self, id: Option<WriteId>) -> Result<Option<Replay>, EngineError> {
+        id.map_or(Ok(None), |id| self.machine.earlier_results(id, self.batch))
+    }
+
     /// Evaluates a program, and writes its keys but the last ones, which its transaction has found as `held`.
     fn run(
         &mut self,
@@ -136,7 +140,9 @@ impl Applying<'_> {
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let mut keys = program.sorted_uses();
         keys.truncate(keys.len().saturating_sub(held.len()));
-        let id = id.zip(Program::place_of_id(&keys).map(|place| keys[place].0));
+        // A key remembers the plain id, since another try may come through a node that knows an older version.
+        let keeps_results = id.is_some_and(WriteId::keeps_results);
+        let id = id.map(|id| id.keeping_results(false)).zip(Program::place_of_id(&keys).map(|place| keys[place].0));
         let mut rows = Few::with_capacity(keys.len());
         for &(key, key_use) in &keys {
             if !self.may_take(key) {
@@ -153,7 +159,10 @@ impl Applying<'_> {
             let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
             match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
-                Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results: None }))),
+                Ok(Some(judged)) => {
+                    let results = self.earlier_results(own_id)?.and_then(|replay| replay.results(program));
+                    return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results })));
+                }
                 Err(busy) => return Ok(Err(busy)),
             }
         }
@@ -172,19 +181,20 @@ impl Applying<'_> {
         };
         self.machine.revision = version;
         if let Some((id, _)) = id {
-            self.machine.record_in_session(id, Judged { is_done: ran.is_then, version: None }, self.batch)?;
+            let replay = if keeps_results { Replay::new(program, &ran) } else { None };
+            self.machine.record_try(id, Judged { is_done: ran.is_then, version: None }, replay, self.batch)?;
         }
         let mut slots = slots.drain(..);
         for (open, Slot { change, .. }) in rows.iter_mut().zip(&mut slots) {
-            let remember = id.filter(|(_, of)| *of == open.key).map(|(id, _)| (id, ran.is_then));
-            if change.is_some() || remember.is_some_and(|(id, _)| id.is_kept_in_row()) {
+            let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
+            if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
+                let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
                 self.batch.applies_part(program.bytes_after(open.key));
                 self.write(open, Some(Effect { version, change, remember }));
             }
         }
-        let settlement = |Slot { key, next_version: version, change, .. }| {
-            (key, change.is_some().then_some(Effect { version, change, remember: None }))
-        };
+        let settlement =
+            |Slot { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
         Ok(Ok(if held.is_empty() {
             TxnAnswer::Ran(ran)
         } else {
@@ -253,7 +263,11 @@ impl Applying<'_> {
             let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
             match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
-                Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Remembered(judged))),
+                Ok(Some(judged)) => {
+                    let replayed =
+                        self.earlier_results(own_id)?.map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
+                    return Ok(Ok(replayed.unwrap_or(TxnAnswer::Remembered(judged))));
+                }
                 Err(busy) => return Ok(Err(busy)),
             }
         }
@@ -339,8 +353,11 @@ impl Applying<'_> {
             let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
             let reserved = effect.filter(|effect| hold.reserved == Some(effect.version));
             let reserved = if planted(Bug::SettleAnyVersion) { effect } else { reserved };
-            if let Some((id, is_done)) = reserved.and_then(|effect| effect.remember) {
-                self.machine.record_in_session(id, Judged { is_done, version: None }, self.batch)?;
+            if let Some(Effect { remember, .. }) = reserved
+                && let Some((id, is_done)) = remember.branch()
+            {
+                let replay = remember.replay().cloned();
+                self.machine.record_try(id, Judged { is_done, version: None }, replay, self.batch)?;
             }
             self.release(open, reserved);
         }
@@ -372,7 +389,7 @@ impl Applying<'_> {
     /// Writes the row, with the effect if there is one.
     fn write(&mut self, open: &mut Open, effect: Option<Effect>) {
         let time = self.machine.time;
-        let id = effect.as_ref().and_then(|effect| effect.remember).map(|(id, _)| id.bytes());
+        let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id.bytes());
         let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
             probe!("a key comes and goes within one transaction");
@@ -402,7 +419,7 @@ fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64)
         None => {}
     }
     row.writes.forget(time);
-    if let Some((id, is_done)) = remember.filter(|(id, _)| id.is_kept_in_row()) {
+    if let Some((id, is_done)) = remember.branch().filter(|(id, _)| id.is_kept_in_row()) {
         row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
     }
 }

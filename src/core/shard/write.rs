@@ -52,7 +52,7 @@ impl KvMachine {
         let judged = Judged { is_done, version: content.as_ref().map(|content| content.version) };
         match id {
             Some(id) if id.is_kept_in_row() => writes.add(id, judged, self.time),
-            Some(id) => self.record_in_session(id, judged, batch)?,
+            Some(id) => self.record_try(id, judged, None, batch)?,
             None => {}
         }
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");

@@ -30,11 +30,15 @@ pub struct Key<'a> {
 /// The answer to a write, and the body of most errors.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
 pub struct Written<'a> {
     /// The key of the request; empty if it has none.
     pub key: &'a str,
     /// The reason why the request has failed; empty if it has not.
     pub error: &'a str,
+    /// With the status 409: the lowest number that the session may use next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_number: Option<u64>,
 }
 
 /// The answer to a read of one key.

@@ -115,11 +115,15 @@ pub enum StepKind {
 /// The answer to a transaction that is done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
 pub struct Transacted {
     /// The branch whose steps are done.
     pub branch: Branch,
-    /// The result of each of these steps. It is null if an earlier request with this `Idempotency-Key` has done them.
+    /// The result of each of these steps. A retry gets those of its first attempt, or null if they are not kept.
     pub results: Option<Vec<StepResult>>,
+    /// The reason why `results` is null.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub results_missing: Option<String>,
     /// Empty.
     pub error: String,
 }

@@ -44,7 +44,8 @@ pub struct Step(txn::Step);
 pub struct TxnResult {
     /// Whether all conditions held.
     pub is_then: bool,
-    /// One for each step of that branch. `None` if a try without an answer has done them, see [`Client::with_retries`].
+    /// One for each step of that branch. `None` if a try without an answer has done them, and the cluster has not
+    /// kept its results, for example because they had more than 16 KB. See [`Client::with_retries`].
     pub results: Option<Vec<StepResult>>,
 }
 

@@ -23,7 +23,7 @@ use crate::{
     probe::probe,
     router::txn::unexpected,
     types::Instant,
-    wire::{KeyUse, Program, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
+    wire::{KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
 
 /// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
@@ -48,6 +48,12 @@ pub(super) struct Taken {
     pub own: Try,
     pub deadline: Instant,
     _memory: Tally,
+}
+
+/// The end of an earlier try with the same id.
+pub(super) struct Earlier {
+    pub is_then: bool,
+    pub replay: Option<Replay>,
 }
 
 /// The answers of all shards, or the reason why the requests have ended.
@@ -98,9 +104,9 @@ impl<E: Env> Front<E> {
         Ok(is_moment.then_some(first))
     }
 
-    /// Holds all keys, and reads them. If the id is remembered, it gives whether the conditions of that request held.
-    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), bool>, Failure> {
-        let Wanted { uses, mut waits, deadline, .. } = wanted;
+    /// Holds all keys, and reads them. If the id is remembered, it gives the end of that request.
+    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), Earlier>, Failure> {
+        let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
         loop {
             let mut own = self.transactions.begin_try(uses, self.limits.key_bytes_max);
@@ -113,9 +119,18 @@ impl<E: Env> Front<E> {
                     own.revision = seen.remove(before.len()).revision;
                     return Ok(Ok((Taken { own, deadline, _memory: memory }, seen)));
                 }
+                // Each written shard remembers a session, but only the first has the results. In order, that one answers.
+                Err(Stop::Answer(TxnAnswer::Remembered(_)))
+                    if !waits && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
+                {
+                    waits = true;
+                }
                 Err(Stop::Answer(TxnAnswer::Remembered(judged))) => {
+                    return Ok(Err(Earlier { is_then: judged.is_done, replay: None }));
+                }
+                Err(Stop::Answer(TxnAnswer::Replayed(is_then, replay))) => {
                     probe!("the retry of a transaction meets the result of its first try");
-                    return Ok(Err(judged.is_done));
+                    return Ok(Err(Earlier { is_then, replay: Some(replay) }));
                 }
                 Err(Stop::Answer(TxnAnswer::Fenced(fence))) => self.transactions.pass_fence(fence),
                 Err(Stop::Answer(TxnAnswer::Conflict)) => {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     Front,
-    gather::{Taken, Wanted, did_not_happen},
+    gather::{Earlier, Taken, Wanted, did_not_happen},
     subject::Subject,
 };
 use crate::{
@@ -21,8 +21,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
     wire::{
-        Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, Step, Test, TxnAnswer, TxnOp, When,
-        Write, WriteId, encoded_bytes,
+        Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Step, Test,
+        TxnAnswer, TxnOp, When, Write, WriteId, encoded_bytes,
     },
 };
 
@@ -30,6 +30,9 @@ use crate::{
 const COMMIT_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 /// Bytes that count for each key of such a program, beside the key and its values.
 const KEY_BYTES_BESIDE: usize = 64;
+
+/// Bytes of a decision beside its settlements and the key of its anchor.
+const DECISION_BYTES: usize = 128;
 
 /// Keys that a transaction holds. Dropping it releases them.
 pub struct Holding<E: Env> {
@@ -51,9 +54,10 @@ enum Short {
 }
 
 impl<E: Env> Front<E> {
-    /// Runs a program. With an `id`, a copy of the request changes nothing.
+    /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
-        let run = Arc::new(TxnOp::Run(program, id));
+        let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
+        let run = Arc::new(TxnOp::Run(program, in_one_shard));
         let is_one_command = self.check_program(program_of(&run))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), program_of(&run).bytes());
         self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.run(&run, id, is_one_command)).await
@@ -240,7 +244,9 @@ impl<E: Env> Front<E> {
         loop {
             let (taken, seen) = match self.take(wanted).await? {
                 Ok(taken) => taken,
-                Err(is_then) => return Ok(Ran { is_then, results: None }),
+                Err(Earlier { is_then, replay }) => {
+                    return Ok(Ran { is_then, results: replay.and_then(|replay| replay.results(program)) });
+                }
             };
             let (ran, slots) = match self.evaluate(program, wanted.uses, &seen) {
                 Ok(evaluated) => evaluated,
@@ -251,17 +257,32 @@ impl<E: Env> Front<E> {
                 // Each shard that is written must learn the number of a session, or it would still execute lower ones.
                 let is_wanted =
                     |(of, id): &(usize, WriteId)| *of == place || !id.is_kept_in_row() && slot.change.is_some();
-                let remember = wanted.id.filter(is_wanted).map(|(_, id)| (id, ran.is_then));
-                let effect = Effect { version: slot.next_version, change: slot.change, remember };
-                (slot.key, (effect.change.is_some() || remember.is_some()).then_some(effect))
+                let id = wanted.id.filter(is_wanted);
+                let is_changed = slot.change.is_some() || id.is_some();
+                let remember = id.map_or(Remember::Nothing, |(_, id)| Remember::Branch(id, ran.is_then));
+                (slot.key, is_changed.then_some(Effect { version: slot.next_version, change: slot.change, remember }))
             });
-            match self.decide(taken, settlements.collect()).await? {
+            let mut settlements: Settlements = settlements.collect();
+            if let Some((place, id)) = wanted.id
+                && let Some(replay) = self.replay_beside(&settlements, program, &ran)
+                && let Some(effect) = &mut settlements[place].1
+            {
+                effect.remember = Remember::Results(id, ran.is_then, replay);
+            }
+            match self.decide(taken, settlements).await? {
                 Decision::Committed => return Ok(ran),
                 Decision::Lost if wanted.id.is_none() => return Err(lost()),
                 Decision::Lost => *may_be_done = true,
                 Decision::Aborted => probe!("a transaction that was aborted begins again"),
             }
         }
+    }
+
+    /// The results that commit with `settlements`. They never make a decision too long for its entry.
+    fn replay_beside(&self, settlements: &Settlements, program: &Program, ran: &Ran) -> Option<Replay> {
+        let replay = Replay::new(program, ran).filter(|_| self.router.knows(ClusterVersion::REPLAYS))?;
+        let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECISION_BYTES;
+        (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
 
     fn evaluate<T>(&self, program: &Program, keys: &[(Bytes, T)], seen: &[Seen]) -> Result<(Ran, Vec<Slot>), Failure> {
@@ -292,9 +313,8 @@ impl<E: Env> Front<E> {
     async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Failure> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
-            let value_bytes = effect.as_ref().map_or(0, Effect::bytes);
-            self.check_value(value_bytes)?;
-            bytes += key.len() + value_bytes;
+            self.check_value(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
+            bytes += key.len() + effect.as_ref().map_or(0, Effect::bytes);
         }
         self.check_writes(bytes)?;
         self.transactions.decide(taken.own, settlements, taken.deadline).await
@@ -325,7 +345,7 @@ impl<E: Env> Holding<E> {
         let passed = front.env.now().since(since).as_millis() as u64;
         let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
             let change = key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after(passed));
-            (key, change.is_some().then_some(Effect { version: seen.revision, change, remember: None }))
+            (key, change.map(|change| Effect::of(seen.revision, change)))
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {

@@ -15,6 +15,7 @@ use crate::{
         Failure,
         route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
     },
+    wire::StaleNumber,
 };
 
 /// Bytes that are enough for most answers without a value.
@@ -28,7 +29,7 @@ pub(super) fn exact(bytes: &[u8]) -> Option<String> {
 /// The answer to a write, or to a read that failed.
 pub(super) fn answer_data<T>(key: &str, result: Result<T, Failure>, is_read: bool) -> Response {
     match result.map_err(ApiError::from) {
-        Ok(_) => json(StatusCode::OK, &Written { key, error: "" }),
+        Ok(_) => json(StatusCode::OK, &Written { key, error: "", next_number: None }),
         Err(error) => failed(key, error.status, &error.error, is_read),
     }
 }
@@ -65,7 +66,10 @@ pub(super) fn tag_of(version: u64) -> String {
 }
 
 fn failed(key: &str, status: StatusCode, error: &str, is_read: bool) -> Response {
-    if is_read { without_value(key, status, error, false) } else { json(status, &Written { key, error }) }
+    if is_read {
+        return without_value(key, status, error, false);
+    }
+    json(status, &Written { key, error, next_number: StaleNumber::parse(error).map(|stale| stale.next) })
 }
 
 fn without_value(key: &str, status: StatusCode, error: &str, found: bool) -> Response {

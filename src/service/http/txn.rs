@@ -19,6 +19,9 @@ use crate::{
 /// Bytes that count for a condition or a step beside its JSON: its place in the program, the holds and the result.
 const ENTRY_BYTES: usize = 512;
 
+const NOT_KEPT: &str = "an earlier attempt has done these steps, and its results are not kept: they had more than 16 KB, \
+                        newer ones have displaced them, or the cluster is being upgraded";
+
 pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let name = parse::idempotency_key(&head.headers)?;
     let session = ClientSession::of(&head.headers)?;
@@ -68,7 +71,7 @@ fn answer<E: Env>(front: &Front<E>, Ran { is_then, results }: Ran, kinds: &Kinds
     let mut json = Escaped::new(front);
     json.raw(if is_then { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });
     let Some(results) = results else {
-        json.raw(r#"null,"error":""}"#);
+        json.formatted(format_args!(r#"null,"results-missing":"{NOT_KEPT}","error":""}}"#));
         return json.finish();
     };
     json.raw("[");

@@ -29,7 +29,7 @@ const NAMED_MAX: usize = 25;
 #[derive(Debug)]
 struct Ran {
     is_then: bool,
-    /// `None` if an earlier copy has done it.
+    /// `None` if an earlier copy has done it, and its results are not kept.
     results: Option<Vec<Value>>,
 }
 
@@ -210,7 +210,7 @@ impl<G: Cluster> Teller<G> {
         Ok((ran?, Some((body.clone(), name))))
     }
 
-    /// Now and then sends one more copy of a transaction that is done. It changes nothing, and names the same branch.
+    /// Now and then sends one more copy of a transaction that is done. It changes nothing, and gets no other results.
     async fn send_again(&mut self, ran: Result<(Ran, Option<(Value, String)>), End>) -> bool {
         let Ok((first, Some((body, name)))) = ran else { return true };
         if self.rng.chance(0.6) {
@@ -218,7 +218,11 @@ impl<G: Cluster> Teller<G> {
         }
         let (asked, node) = (self.now(), (self.node + 1) % self.client.cluster.knobs().nodes);
         let end = match self.post(node, &body, Some(&name), None).await {
-            Ok(Ran { is_then, results: None }) if is_then == first.is_then => End::Done(Vec::new()),
+            Ok(Ran { is_then, results })
+                if is_then == first.is_then && results.iter().zip(&first.results).all(|(own, first)| own == first) =>
+            {
+                End::Done(Vec::new())
+            }
             Ok(again) => End::Wrong(format!("{again:?}, after {first:?} to the first")),
             Err(end) => end,
         };

@@ -74,7 +74,7 @@ impl Coordinator {
             true => seen.found.as_ref().map(|_| Change::Remove),
             false => Some(Change::Put(value.clone(), Lifetime::Forever)),
         };
-        let effect = change.map(|change| Effect { version: seen.revision, change: Some(change), remember: None });
+        let effect = change.map(|change| Effect::of(seen.revision, change));
         self.effects.push((key.clone(), effect));
         if self.requests.is_empty() {
             self.requests.push_back(TxnOp::Decide(self.holder.clone(), self.effects.clone()));

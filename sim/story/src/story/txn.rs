@@ -70,7 +70,7 @@ fn settlements<'a>(holder: &Holder, words: impl Iterator<Item = &'a str>, earlie
         let version = earlier.iter().find_map(|request| reserved(request, holder, key));
         let version = version.unwrap_or_else(|| panic!("the answer to a hold of {key} is missing"));
         let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Lifetime::Forever) };
-        (bytes(key), Some(Effect { version, change: Some(change), remember: None }))
+        (bytes(key), Some(Effect::of(version, change)))
     };
     words.map(settlement).collect()
 }

@@ -16,9 +16,11 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::rows::{erase_sessions, shards_with_sessions};
-pub(super) use self::table::SessionTable;
 use self::table::{ENTRIES_MAX, Entry, Owner};
+pub(super) use self::{
+    rows::{erase, shards},
+    table::SessionTable,
+};
 use crate::{
     engine::{Batch, EngineError},
     planted::{Bug, planted},
@@ -101,7 +103,8 @@ impl Sessions {
         Ok(entries)
     }
 
-    /// Remembers the hash and the result of a write that is executed at `time`.
+    /// Remembers the hash and the result of a write that is executed at `time`. Gives the hash of the write that no retry
+    /// can ask for any more.
     pub fn record(
         &mut self,
         shard: ShardId,
@@ -109,12 +112,12 @@ impl Sessions {
         result: ([u8; 16], Judged),
         time: u64,
         batch: &mut Batch,
-    ) -> Result<(), EngineError> {
+    ) -> Result<Option<[u8; 16]>, EngineError> {
         let owner = Owner::of(sequence);
         let last = rows::get(shard, owner, batch)?;
         // A transaction's locks are released after its answer, so the session's next write may have come first.
         if last.is_some_and(|last| last.number >= sequence.number) {
-            return Ok(());
+            return Ok(None);
         }
         self.highest = self.highest.max(sequence.number);
         self.has_users |= sequence != sequence.anonymous();
@@ -122,7 +125,7 @@ impl Sessions {
         if self.entries >= ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
             self.add_and_prune(shard, SessionTable::default(), time, batch)?;
         }
-        Ok(())
+        Ok(last.and_then(|last| last.result).map(|(hash, _)| hash))
     }
 
     /// Takes over the sessions of a merged shard.
@@ -167,7 +170,7 @@ impl Sessions {
         self.check(shard, &table)?;
         if self.is_used() {
             probe!("a split or a snapshot carries client sessions");
-            erase_sessions(shard, batch)?;
+            erase(shard, batch)?;
         }
         for (owner, entry) in table.0 {
             rows::put(shard, owner, Some(entry), batch);

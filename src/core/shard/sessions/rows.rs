@@ -60,7 +60,7 @@ pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, Engine
 }
 
 /// Removes the sessions of a replica. It decodes nothing, since a damaged replica is removed too.
-pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+pub(in crate::shard) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
     let [start, end] = bounds(shard);
     let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
     for (key, _) in rows {
@@ -70,7 +70,7 @@ pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), En
 }
 
 /// The shards that have rows of sessions, ascending.
-pub(crate) fn shards_with_sessions(view: &View) -> Result<Vec<ShardId>, EngineError> {
+pub(in crate::shard) fn shards(view: &View) -> Result<Vec<ShardId>, EngineError> {
     let mut shards = Vec::new();
     for row in view.scan(Table::Meta, PREFIX, &bounds(ShardId(u64::MAX))[1])? {
         let (shard, _) = parse(&row?.0)?;

@@ -87,7 +87,7 @@ pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
 
 /// Each replica has the client sessions that it has counted, and no others are left.
 fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineError> {
-    let mut unowned = std::collections::BTreeSet::from_iter(shards_with_sessions(view)?);
+    let mut unowned = shards_with_sessions(view)?;
     for row in view.scan(Table::Group, &[], &[])? {
         let (key, row) = row?;
         let shard = shard_of(&key)?;

@@ -11,7 +11,7 @@ const ERRORS: [(u16, &str, &str); 9] = [
     (401, "Unauthenticated", "The request needs the token of a user, and did not happen."),
     (403, "Denied", "The user may not do that, and the request did not happen."),
     (408, "Slow", "The body has not arrived in time, and the request did not happen."),
-    (409, "StaleNumber", "The number of the session is too low. `error` ends with the next valid one."),
+    (409, "StaleNumber", "The number of the session is too low. `next-number` is the next valid one."),
     (412, "Unmet", "The condition does not hold, and nothing was changed."),
     (413, "TooLarge", "The body or the value is too large, and the request did not happen."),
     (503, "NotNow", "The request did not happen, and may be sent again."),

@@ -1,0 +1,298 @@
+//! The results of a shard's recent transactions with an id, which their retries get. They are written with the memory
+//! of that id, and travel with the client sessions. Without them a retry still learns its branch, so they may go early.
+//!
+//! Invariant: they take at most [`BYTES_MAX`].
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    engine::{Batch, EngineError, Table},
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::ShardId,
+    wire::{Replay, WriteId, decode, encode},
+};
+
+/// Results are replayed for so many milliseconds of the shard's time. A key remembers an id for no less, so results
+/// that are found are never those of an earlier use of that id.
+const MILLIS: u64 = 10 * 60_000;
+/// A transaction looks for expired results at most once in so many milliseconds.
+const PRUNE_MILLIS: u64 = 60_000;
+/// The budget of a shard. With the sessions it fits into any frame, beside the rows of a merged shard.
+const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
+
+/// Shard and [`Name`] follow this in [`Table::Meta`].
+const PREFIX: &[u8] = b"replay/";
+
+/// The hash of a write's id, and then its user. Two users may send the same request in sessions of the same name.
+type Name = [u8; 24];
+
+fn name(hash: [u8; 16], user: u64) -> Name {
+    let mut name = [0; 24];
+    name[..16].copy_from_slice(&hash);
+    name[16..].copy_from_slice(&user.to_be_bytes());
+    name
+}
+
+fn user_of(id: WriteId) -> u64 {
+    id.sequence().map_or(0, |sequence| sequence.user)
+}
+
+fn key(shard: ShardId, name: &Name) -> Vec<u8> {
+    [PREFIX, &shard.0.to_be_bytes(), name].concat()
+}
+
+/// The first key from `first` on, and one behind that of `last`.
+fn bounds(shard: ShardId, first: &Name, last: &Name) -> [Vec<u8>; 2] {
+    [key(shard, first), [&key(shard, last)[..], &[0]].concat()]
+}
+
+/// The results of one transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    /// The shard's time at its commit.
+    time: u64,
+    replay: Replay,
+}
+
+impl Entry {
+    /// With its name and its time.
+    fn bytes(&self) -> u64 {
+        self.replay.bytes() as u64 + 40
+    }
+
+    fn hash(&self, name: &Name) -> u64 {
+        xxh3_64(&encode(&(name, self)))
+    }
+
+    fn is_expired(&self, time: u64) -> bool {
+        self.time.saturating_add(MILLIS) < time
+    }
+}
+
+/// All results of a shard as one value, for pruning, splits, merges and snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ReplayTable(BTreeMap<Name, Entry>);
+
+impl ReplayTable {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn read(shard: ShardId, first: &Name, last: &Name, batch: &Batch) -> Result<ReplayTable, EngineError> {
+        let ([start, end], mut table) = (bounds(shard, first, last), ReplayTable::default());
+        for row in batch.scan(Table::Meta, &start, &end)? {
+            let (key, row) = row?;
+            let damaged = |_| EngineError::Damaged(format!("the key of a replay has {} bytes", key.len()));
+            table.0.insert(key[PREFIX.len() + 8..].try_into().map_err(damaged)?, decode(&row)?);
+        }
+        Ok(table)
+    }
+}
+
+/// The summary of a shard's results, in the row of its machine. All is zero until there were some.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Replays {
+    bytes: u64,
+    /// The sum of the entries' hashes. It makes them part of the state that replicas compare.
+    hash: u64,
+    /// The shard's time at the last pruning.
+    pruned_at: u64,
+}
+
+impl Replays {
+    pub fn is_used(&self) -> bool {
+        *self != Replays::default()
+    }
+
+    /// The results of the transaction `id`, which the shard remembers as done.
+    pub fn find(&self, shard: ShardId, id: WriteId, time: u64, batch: &Batch) -> Result<Option<Replay>, EngineError> {
+        if self.bytes == 0 {
+            return Ok(None);
+        }
+        let mut found = ReplayTable::read(shard, &name(id.bytes(), 0), &name(id.bytes(), u64::MAX), batch)?.0;
+        let anonymous = id.sequence().map_or(0, |sequence| sequence.anonymous().user);
+        let own = [user_of(id), anonymous].into_iter().find_map(|user| found.remove(&name(id.bytes(), user)));
+        // An anonymous caller shares the sessions of every user.
+        let entry = own.or_else(|| found.into_values().next().filter(|_| user_of(id) == anonymous));
+        Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
+    }
+
+    /// Keeps the results of `id`. They replace those of the write with the hash `acknowledged`.
+    pub fn record(
+        &mut self,
+        shard: ShardId,
+        (id, replay): (WriteId, Replay),
+        acknowledged: Option<[u8; 16]>,
+        time: u64,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        if let Some(hash) = acknowledged {
+            self.put(shard, &name(hash, user_of(id)), None, batch)?;
+        }
+        self.put(shard, &name(id.bytes(), user_of(id)), Some(Entry { time, replay }), batch)?;
+        if self.bytes > BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
+            self.prune(shard, time, batch)?;
+        }
+        Ok(())
+    }
+
+    /// Takes over the results of a merged shard, whose clock showed `from` when this one's shows `time`.
+    pub fn absorb(
+        &mut self,
+        shard: ShardId,
+        table: ReplayTable,
+        (from, time): (u64, u64),
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        if table.is_empty() {
+            return Ok(());
+        }
+        probe!("a merge carries the results of transactions");
+        let own = self.load(shard, batch)?;
+        for (name, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
+            let entry = Entry { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
+            // Both halves of a split have a copy, and the id may have been used again in one of them.
+            if own.0.get(&name).is_none_or(|own| own.time < entry.time) {
+                self.put(shard, &name, Some(entry), batch)?;
+            }
+        }
+        self.prune(shard, time, batch)
+    }
+
+    /// Whether this is the summary of `table`.
+    pub fn describes(&self, table: &ReplayTable) -> bool {
+        let hash = table.0.iter().map(|(name, entry)| entry.hash(name)).fold(0, u64::wrapping_add);
+        hash == self.hash && table.0.values().map(Entry::bytes).sum::<u64>() == self.bytes
+    }
+
+    /// Reads all entries.
+    pub fn load(&self, shard: ShardId, batch: &Batch) -> Result<ReplayTable, EngineError> {
+        let mut table = ReplayTable::default();
+        if self.is_used() {
+            table = ReplayTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
+        }
+        self.check(shard, &table)?;
+        Ok(table)
+    }
+
+    /// Makes `table` the rows of a replica that begins with this summary.
+    pub fn install(&self, shard: ShardId, table: ReplayTable, batch: &mut Batch) -> Result<(), EngineError> {
+        self.check(shard, &table)?;
+        probe!(!table.is_empty(), "a split or a snapshot carries the results of transactions");
+        erase(shard, batch)?;
+        for (name, entry) in table.0 {
+            batch.write(Table::Meta, &key(shard, &name), Some(encode(&entry).into()));
+        }
+        Ok(())
+    }
+
+    fn check(&self, shard: ShardId, table: &ReplayTable) -> Result<(), EngineError> {
+        if self.describes(table) {
+            return Ok(());
+        }
+        Err(EngineError::Damaged(format!("the results of transactions in {shard} are not those that it has counted")))
+    }
+
+    /// Leaves a quarter of the budget free, which spreads the cost of this over many transactions.
+    fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
+        let bytes_kept = if self.bytes > BYTES_MAX.get() { BYTES_MAX.get() / 4 * 3 } else { self.bytes };
+        probe!(bytes_kept < self.bytes, "a shard drops results to stay within its budget");
+        let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
+        // Long results go sooner than short ones, so that a few of them displace no counter or fencing token.
+        let cost = |entry: &Entry| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);
+        entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
+        for (name, entry) in entries {
+            if entry.is_expired(time) || self.bytes > bytes_kept {
+                self.put(shard, &name, None, batch)?;
+            }
+        }
+        self.pruned_at = time;
+        assert!(self.bytes <= BYTES_MAX.get(), "pruning has left {} bytes of results", self.bytes);
+        Ok(())
+    }
+
+    fn put(&mut self, shard: ShardId, name: &Name, new: Option<Entry>, batch: &mut Batch) -> Result<(), EngineError> {
+        let key = key(shard, name);
+        let old: Option<Entry> = batch.get(Table::Meta, &key)?.map(|row| decode(&row)).transpose()?;
+        if old == new {
+            return Ok(());
+        }
+        let sums = |entry: &Option<Entry>| entry.as_ref().map_or((0, 0), |entry| (entry.bytes(), entry.hash(name)));
+        let ((old_bytes, old_hash), (new_bytes, new_hash)) = (sums(&old), sums(&new));
+        self.bytes = self.bytes + new_bytes - old_bytes;
+        self.hash = self.hash.wrapping_add(new_hash).wrapping_sub(old_hash);
+        batch.write(Table::Meta, &key, new.map(|entry| encode(&entry).into()));
+        Ok(())
+    }
+}
+
+/// Removes the results of a replica. It decodes nothing, since a damaged replica is removed too.
+pub(super) fn erase(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    let [start, end] = bounds(shard, &[0; 24], &[u8::MAX; 24]);
+    let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
+    for (key, _) in rows {
+        batch.delete(Table::Meta, key);
+    }
+    Ok(())
+}
+
+/// The shard of each row of results.
+pub(super) fn shards(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
+    let [_, end] = bounds(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
+    let shard = |key: &[u8]| key[PREFIX.len()..].first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
+    batch.scan(Table::Meta, PREFIX, &end)?.map(|row| Ok(ShardId(shard(&row?.0)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        engine::Engine,
+        env::MemoryDisk,
+        wire::{Found, Program, Ran, Sequence, StepResult},
+    };
+
+    const SHARD: ShardId = ShardId(1);
+
+    fn replay(bytes: usize) -> Replay {
+        let found = Found { value: vec![0; bytes].into(), version: 1, millis_left: None };
+        let ran = Ran { is_then: true, results: Some(vec![StepResult::Found(Some(found))]) };
+        Replay::new(&Program::default(), &ran).unwrap()
+    }
+
+    fn engine() -> Engine {
+        Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap()
+    }
+
+    #[test]
+    fn long_results_stay_within_the_budget_and_displace_no_short_one() {
+        let (engine, mut replays) = (engine(), Replays::default());
+        let batch = &mut Batch::new(engine.view());
+        let id = |number: u64| Program::default().id(&number.to_be_bytes());
+        replays.record(SHARD, (id(0), replay(1)), None, 1, batch).unwrap();
+        for time in 1..1000 {
+            replays.record(SHARD, (id(time), replay(16_000)), None, time, batch).unwrap();
+            assert!(replays.bytes <= BYTES_MAX.get());
+        }
+        let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
+        assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);
+        assert_eq!([find(0, MILLIS + 1), find(0, MILLIS + 2)], [Some(replay(1)), None]);
+    }
+
+    #[test]
+    fn each_user_gets_their_own_results_until_the_next_write_of_the_session() {
+        let (engine, mut replays) = (engine(), Replays::default());
+        let batch = &mut Batch::new(engine.view());
+        let id = |user, number| WriteId::in_session(Sequence::new(user, b"session", number), &());
+        replays.record(SHARD, (id("ann", 1), replay(1)), None, 1, batch).unwrap();
+        assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
+        replays.record(SHARD, (id("bob", 1), replay(2)), None, 1, batch).unwrap();
+        replays.record(SHARD, (id("ann", 2), replay(3)), Some(id("ann", 1).bytes()), 1, batch).unwrap();
+        let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| replays.find(SHARD, id(user, at), 1, batch));
+        assert_eq!(found.map(Result::unwrap), [None, Some(replay(2)), Some(replay(3))]);
+    }
+}
