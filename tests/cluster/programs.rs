@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use matrixkv::client::{Client, Failure, When};
+use futures_util::TryStreamExt;
+use matrixkv::client::{Client, Failure, Keys, Step, Txn, When};
 
 use crate::support::{Folder, single, within};
 
@@ -52,4 +53,21 @@ fn a_program_in_rust_uses_all_of_its_client() {
     drop(node);
     let refused = runtime.block_on(client.set("b", "2"));
     assert!(matches!(refused, Err(Failure::NotNow(_))), "it did not happen: {refused:?}");
+}
+
+#[tokio::test]
+async fn a_stream_has_the_rows_of_its_range_from_all_pages() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let client = Client::new([node.plan.address()]).with_retries(Duration::from_secs(60));
+    let key = |prefix: u8, number: u16| [&[prefix][..], &number.to_be_bytes()].concat();
+    for (prefix, numbers) in [(b'a', 0..1000), (b'a', 1000..1500), (b'b', 0..5), (0xfe, 0..3), (0xff, 0..2)] {
+        let rows = numbers.fold(Txn::new(), |txn, number| txn.then(Step::set(key(prefix, number), "v")));
+        client.txn(&rows).await.unwrap();
+    }
+    let keys = async |keys| client.rows(keys).map_ok(|(key, _)| key.to_vec()).try_collect::<Vec<_>>().await.unwrap();
+    assert_eq!(keys(Keys::prefix("a")).await, Vec::from_iter((0..1500).map(|number| key(b'a', number))));
+    assert_eq!(keys(Keys::range(key(b'b', 4), key(0xfe, 1))).await, [key(b'b', 4), key(0xfe, 0)]);
+    assert_eq!(keys(Keys::prefix([0xff])).await.len(), 2);
+    assert!(keys(Keys::range("b", "a")).await.is_empty());
 }

@@ -1,13 +1,16 @@
 //! The client for programs in Rust, [`Client`], and the HTTP connection below it.
 
+mod election;
 mod failure;
 pub mod http;
 mod keys;
 mod leaders;
+mod lock;
 mod nodes;
 mod program;
 mod retries;
 pub(crate) mod route_hint;
+mod rows;
 mod sessions;
 #[doc(hidden)]
 pub mod tool;
@@ -15,11 +18,14 @@ mod transact;
 mod txn;
 mod watch;
 
+pub use election::Leaders;
 pub use failure::Failure;
 pub use keys::Keys;
+pub use lock::Lock;
 #[doc(hidden)]
 pub use program::page;
 pub use program::{Client, KEY_PATH, Page, key_path};
+pub use rows::Rows;
 pub use transact::Transaction;
 #[doc(hidden)]
 pub use txn::txn_result;

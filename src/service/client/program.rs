@@ -24,7 +24,7 @@
 //!
 //! Invariant: a write is sent again only if it has not left, or if it has an id for retries. Reads are repeated.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -51,10 +51,12 @@ pub fn key_path(key: &[u8]) -> String {
     format!("{KEY_PATH}{}", percent_encode(key, NON_ALPHANUMERIC))
 }
 
-/// A client of a cluster. It keeps its connections, and any number of tasks may use it at once.
+/// A client of a cluster. It keeps its connections, and any number of tasks may use it at once. Clones share
+/// its connections and sessions.
+#[derive(Clone)]
 pub struct Client<E: Env = RealEnv> {
     pub(super) nodes: Nodes<E>,
-    pub(super) retries: Option<Retries>,
+    pub(super) retries: Option<Arc<Retries>>,
 }
 
 /// Rows of a scan.
@@ -97,7 +99,7 @@ impl<E: Env> Client<E> {
     /// Before cluster version 12 it uses an `Idempotency-Key` instead, of which a key takes 256 in ten minutes.
     #[must_use]
     pub fn with_retries(mut self, period: Duration) -> Self {
-        self.retries = Some(Retries::new(period, self.nodes.env.rng()));
+        self.retries = Some(Arc::new(Retries::new(period, self.nodes.env.rng())));
         self
     }
 
@@ -176,9 +178,14 @@ impl<E: Env> Client<E> {
 
     /// Up to `rows_max` rows from the key `start` on. Each shard shows one moment, another one may show a later one.
     pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
+        self.scan_page(start.as_ref(), "", rows_max).await
+    }
+
+    /// As [`Self::scan`], before `end` unless that is empty.
+    pub(super) async fn scan_page(&self, start: &[u8], end: &str, rows_max: usize) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
-        let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
-        let answer = self.read(Request::get(&format!("/scan?start-base64={start}&limit={rows_max}"))).await?;
+        let [start, end] = [start.as_str(), end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
+        let answer = self.read(Request::get(&format!("/scan?start-base64={start}&end={end}&limit={rows_max}"))).await?;
         if answer.status != 200 {
             return Err(failure(&answer));
         }

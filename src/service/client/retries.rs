@@ -192,7 +192,7 @@ impl Retries {
 }
 
 /// A name that no other write or client has.
-fn random_name(rng: &mut Rng) -> String {
+pub(super) fn random_name(rng: &mut Rng) -> String {
     format!("{:016x}{:016x}", rng.id(), rng.id())
 }
 
