@@ -28,6 +28,7 @@ mod increments;
 mod init;
 mod late_writes;
 mod limits;
+mod locks;
 mod logs;
 mod long_values;
 mod members;

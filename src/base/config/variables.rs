@@ -12,7 +12,7 @@ pub(super) const DATA: &str = "MATRIXKV_DATA";
 pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
 
 /// The variables of flags, of `ctl`, of the simulator and of the build, without their prefix.
-const OF_OTHERS: [&str; 20] = [
+const OF_OTHERS: [&str; 22] = [
     "BACKTRACE",
     "CA",
     "CERT",
@@ -22,6 +22,8 @@ const OF_OTHERS: [&str; 20] = [
     "HISTORIES",
     "IN_IMAGE",
     "KEY",
+    "LOCK_HOLDER",
+    "LOCK_TOKEN",
     "LOG",
     "LOG_FORMAT",
     "NODES",

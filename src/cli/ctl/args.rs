@@ -11,7 +11,7 @@ use crate::cli::values;
 #[derive(Debug, Args)]
 #[command(after_help = "Exit codes: 0 done, 1 not done or different, 2 usage, 3 the outcome of a write is unknown, \
                         4 there is no such key, shard, store or member, 5 the cluster is not healthy, 6 no node can be \
-                        reached.")]
+                        reached, 7 a lock was lost.")]
 pub struct CtlArgs {
     /// HTTP addresses or URLs of nodes, with commas; the first that can be reached is asked. Without it, the node on
     /// this machine or in this container

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::{
     End, accepted, decode, get_path, load,
+    lock::{self, Locked},
     operate::refused,
     print_done,
     ranges::{self, Range},
@@ -80,6 +81,8 @@ pub enum KeyCommand {
     },
     /// Read and write several keys at one moment; exit code 1 if a condition does not hold
     Txn(TxnFile),
+    /// Run a command while holding a lock, and exit with its code. If the lock is lost, end the command and exit with 7
+    Lock(Locked),
     /// Read the keys from START on, in order, as rows that `load` reads back exactly
     Scan(Scan),
     /// Print the changes of a key, a prefix or a range as they happen, until Ctrl-C. It goes on through the other given
@@ -172,6 +175,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
         }
         KeyCommand::Delete { .. } => usage("give either a key or --prefix PREFIX"),
         KeyCommand::Txn(options) => txn::txn(&client, options).await,
+        KeyCommand::Lock(options) => lock::lock(env, &client, options).await,
         KeyCommand::Scan(options) => scan::scan(&client, options).await,
         KeyCommand::Watch(options) => watch::watch(env, &client, options).await,
         KeyCommand::Load(Bulk { file, in_flight, give_up }) => match file.read() {

@@ -2,7 +2,7 @@
 //!
 //! Exit codes: 0 done, 1 not done (or `verify` found differences), 2 the command line is wrong, 3 the outcome of a
 //! write is unknown, 4 the key, shard, store or member does not exist, 5 the cluster is not healthy, 6 no node can be
-//! reached.
+//! reached, 7 a lock was lost.
 
 mod args;
 mod backup;
@@ -12,7 +12,9 @@ mod file;
 mod goal;
 mod keys;
 mod load;
+mod lock;
 mod operate;
+mod process_tree;
 mod ranges;
 mod recover;
 #[cfg(test)]
@@ -40,6 +42,7 @@ pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, 
 pub use self::{
     backup::BackupArgs,
     keys::{Bulk, Condition, KeyCommand},
+    lock::Locked,
     restore::RestoreArgs,
     rows::RowsFile,
     scan::Scan,
@@ -81,6 +84,10 @@ pub(super) enum End {
     Missing,
     Unhealthy,
     Unreachable,
+    /// A lock was lost.
+    Lost,
+    /// The exit code of the user's command.
+    Command(u8),
 }
 
 /// Runs the command.
@@ -97,6 +104,8 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
         End::Missing => 4,
         End::Unhealthy => 5,
         End::Unreachable => 6,
+        End::Lost => 7,
+        End::Command(code) => code,
     })
 }
 

@@ -1,0 +1,148 @@
+//! The lock and the election of the Rust client, and `ctl lock`.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::{Child, Command},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use matrixkv::{
+    client::{Client, Failure, Step, Txn},
+    planted::plant_from_environment,
+};
+
+use crate::support::{Folder, Node, ctl, signal, single, wait, within};
+
+const LONG: Duration = Duration::from_secs(600);
+
+#[tokio::test]
+async fn waiters_take_turns_with_rising_tokens() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let client = Client::new([node.plan.address()]);
+    let task = async |client: Client| {
+        for round in 0..10 {
+            let lock = client.lock("lock", LONG).await.unwrap();
+            let seen = client.get("tokens").await.unwrap().map_or(Vec::new(), |tokens| tokens.value.into());
+            let write = Step::set("tokens", [&seen[..], &lock.token().to_be_bytes()].concat());
+            assert!(client.txn(&Txn::new().when_held(&lock).then(write)).await.unwrap().is_then);
+            // In the other rounds the lock is dropped.
+            if round % 2 == 0 {
+                assert_eq!(lock.unlock().await, Ok(true));
+            }
+        }
+    };
+    join_all(vec![client.clone(); 4].into_iter().map(task)).await;
+    let tokens = client.get("tokens").await.unwrap().unwrap().value;
+    assert!(tokens.len() == 40 * 8 && tokens.chunks(8).is_sorted_by(|a, b| a < b), "{tokens:?}");
+    assert!(matches!(client.lock("tokens", LONG).await, Err(Failure::Invalid(why)) if why.contains("no lock")));
+}
+
+#[tokio::test]
+async fn an_observer_follows_the_leaders_and_a_deposed_one_learns_it() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let client = Client::new([node.plan.address()]).with_retries(LONG);
+    let mut leaders = client.observe("leader").await.unwrap();
+    assert_eq!(leaders.changed().await, Ok(None));
+    let ann = client.campaign("leader", "ann at :1", Duration::from_secs(3)).await.unwrap();
+    assert_eq!(leaders.changed().await, Ok(Some("ann at :1".into())));
+    assert_eq!(client.leader("leader").await, Ok(Some("ann at :1".into())));
+    assert!(client.try_lock("leader", LONG).await.unwrap().is_none());
+    client.delete("leader").await.unwrap();
+    let bob = client.campaign("leader", "bob", LONG).await.unwrap();
+    ann.lost().await;
+    assert!(!ann.is_held() && bob.is_held() && bob.token() > ann.token());
+    assert_eq!(ann.unlock().await, Ok(false));
+    assert_eq!([leaders.changed().await, leaders.changed().await], [Ok(None), Ok(Some("bob".into()))]);
+}
+
+/// The address of a relay to `node` that delays each answer, and passes no request on once `is_cut` is set.
+fn slow_relay(node: &Node, delay: Duration, is_cut: Arc<AtomicBool>) -> String {
+    let (listener, node) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.plan.address());
+    let address = listener.local_addr().unwrap().to_string();
+    let copy = |mut from: TcpStream, mut to: TcpStream, delay, is_cut: Arc<AtomicBool>| {
+        thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let count @ 1.. = from.read(&mut bytes)? {
+                thread::sleep(delay);
+                to.write_all(if is_cut.load(Relaxed) { &[] } else { &bytes[..count] })?;
+            }
+            io::Result::Ok(())
+        })
+    };
+    thread::spawn(move || {
+        for caller in listener.incoming().map(Result::unwrap) {
+            let Ok(node) = TcpStream::connect(&node) else { return };
+            copy(caller.try_clone().unwrap(), node.try_clone().unwrap(), Duration::ZERO, is_cut.clone());
+            copy(node, caller, delay, is_cut.clone());
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_holder_with_late_answers_gives_up_before_its_successor() {
+    plant_from_environment().unwrap();
+    let (folder, is_cut) = (Folder::new(), Arc::<AtomicBool>::default());
+    let node = single(&folder, "");
+    let distant = Client::new([slow_relay(&node, Duration::from_millis(900), is_cut.clone())]);
+    let first = distant.lock("lock", Duration::from_secs(3)).await.unwrap();
+    is_cut.store(true, Relaxed);
+    let second = Client::new([node.plan.address()]).lock("lock", LONG).await.unwrap();
+    assert!(!first.is_held() && second.token() > first.token());
+    first.lost().await;
+}
+
+/// `ctl lock` with a script, which runs in `folder`.
+fn hold(node: &Node, folder: &Folder, ttl: &str, script: &str) -> Child {
+    let arguments = ["ctl", "--node", &node.plan.address(), "lock", "job", "--ttl", ttl, "--", "sh", "-c", script];
+    Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).current_dir(&folder.0).spawn().unwrap()
+}
+
+/// The line that a script writes into the file `name`.
+fn line_in(folder: &Folder, name: &str) -> String {
+    let read = || fs::read_to_string(folder.0.join(name)).unwrap_or_default();
+    within("the script runs", || read().ends_with('\n'));
+    read().trim_end().to_owned()
+}
+
+#[test]
+fn ctl_holds_the_lock_as_long_as_its_command_runs() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let mut first = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_HOLDER > holder; sleep 600");
+    assert!(node.reads("job", &line_in(&folder, "holder")));
+    for wait in ["0", "100ms"] {
+        let (code, out, error) = ctl(&node, &["lock", "job", "--wait", wait, "--", "echo", "ran"]);
+        assert!(code == 1 && out.is_empty() && error.contains("another program holds"), "{code} {out} {error}");
+    }
+    let mut second = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_TOKEN > token; exit 42");
+    signal("TERM", first.id());
+    assert_eq!([wait(&mut first).code(), wait(&mut second).code()], [Some(143), Some(42)]);
+    assert!(line_in(&folder, "token").parse::<u64>().is_ok() && node.has_nothing_at("job"));
+    assert_eq!(ctl(&node, &["lock", "job", "--", "/no/such/program"]).0, 127);
+    assert!(node.has_nothing_at("job"));
+}
+
+#[test]
+fn ctl_ends_all_processes_of_its_command_when_the_lock_is_lost() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    // The grandchild loses its parent at once, and ignores SIGTERM.
+    let mut holder = hold(&node, &folder, "6s", "(trap '' TERM; sleep 600 & echo $! > pid); sleep 600");
+    let orphan = format!("/proc/{}", line_in(&folder, "pid"));
+    assert!(Path::new(&orphan).exists());
+    drop(node);
+    assert_eq!(wait(&mut holder).code(), Some(7));
+    assert!(!Path::new(&orphan).exists());
+}
