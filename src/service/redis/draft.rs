@@ -102,7 +102,7 @@ impl KeyCommand {
 pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(), String> {
     for (key, command) in parts {
         Program::check_key(key, limits.key_bytes_max)?;
-        if let OnKey::Set { value, .. } = command {
+        if let OnKey::Set { value, .. } | OnKey::SetIf { value, .. } = command {
             Program::check_value(value.len(), limits.value_bytes_max)?;
         }
     }

@@ -20,6 +20,7 @@ pub(super) enum Name {
     PexpireTime,
     Persist,
     GetDel,
+    DelIfEq,
     Incr,
     Decr,
     IncrBy,
@@ -76,6 +77,8 @@ pub(super) enum Name {
     Hello,
     Auth,
     Select,
+    ReadOnly,
+    ReadWrite,
     Quit,
     Reset,
     Client,
@@ -111,10 +114,10 @@ impl Name {
     pub fn arity(self) -> Arity {
         use Name::*;
         match self {
-            DbSize | Multi | Discard | Exec | Unwatch | Reset | Time | Role => 0..=0,
+            DbSize | Multi | Discard | Exec | Unwatch | Reset | Time | Role | ReadOnly | ReadWrite => 0..=0,
             Get | Strlen | Type | Ttl | Pttl | ExpireTime | PexpireTime | Persist | GetDel | Incr | Decr => 1..=1,
             Keys | Echo | Select => 1..=1,
-            IncrBy | DecrBy | IncrByFloat | Append | SetNx | GetSet | Rename | RenameNx => 2..=2,
+            IncrBy | DecrBy | IncrByFloat | Append | SetNx | GetSet | DelIfEq | Rename | RenameNx => 2..=2,
             GetRange | Substr | SetRange | SetEx | PsetEx => 3..=3,
             FlushDb | FlushAll | Ping | Hello | Quit | Info | Command | Unknown => 0..=ANY,
             GetEx | Mget | Del | Unlink | Exists | Touch | Scan | Watch | Auth | Client | Config => 1..=ANY,
@@ -139,6 +142,7 @@ impl Name {
                 ("SETNAME", 1..=1),
                 ("GETNAME", 0..=0),
                 ("ID", 0..=0),
+                ("INFO", 0..=0),
                 ("LIST", 0..=ANY),
                 ("SETINFO", 2..=2),
                 ("NO-EVICT", 1..=1),

@@ -76,7 +76,8 @@ impl Connections {
 }
 
 impl Listed {
-    fn line(&self, id: u64, now: Instant) -> String {
+    /// Its line in `CLIENT LIST` and `CLIENT INFO`.
+    pub fn line(&self, id: u64, now: Instant) -> String {
         let Listed { protocol, commands, .. } = self;
         let (age, idle) = (now.since(self.began).as_secs(), now.since(self.active).as_secs());
         let command = self.command.filter(|name| *name != Name::Unknown);

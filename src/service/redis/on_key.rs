@@ -63,6 +63,13 @@ pub(super) enum OnKey {
         expiry: Expiry,
         reply: SetReply,
     },
+    /// `SET` with `IFEQ`.
+    SetIf {
+        expected: Bytes,
+        value: Bytes,
+        expiry: Expiry,
+        reply: SetReply,
+    },
     SetRange(usize, Bytes),
     Add(i64),
     AddFloat(Bytes),
@@ -70,6 +77,8 @@ pub(super) enum OnKey {
     Expire(Expiry, ExpireIf),
     Persist,
     Remove,
+    /// `DELIFEQ`.
+    RemoveIf(Bytes),
     GetAndRemove,
     GetAndExpire(Expiry),
     /// `GETEX` with a wrong time: Redis gives this error only for a key that is there.
@@ -127,6 +136,8 @@ impl OnKey {
             OnKey::Set { value, .. } | OnKey::SetRange(_, value) | OnKey::Append(value) | OnKey::AddFloat(value) => {
                 value.len()
             }
+            OnKey::SetIf { expected, value, .. } => expected.len() + value.len(),
+            OnKey::RemoveIf(expected) => expected.len(),
             _ => 0,
         }
     }
@@ -217,18 +228,13 @@ impl OnKey {
             OnKey::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.lifetime(), clock)),
             OnKey::End(unit) => unit.reply(is_there, unix_end(slot.lifetime(), clock)),
             OnKey::Set { value, when, expiry, reply } => {
-                let old = slot.value().cloned();
-                let is_done = when.holds(is_there.then_some(0));
-                if is_done {
-                    slot.put(value.clone(), expiry.lifetime(clock));
-                }
-                match reply {
-                    SetReply::Ok if is_done => Reply::OK,
-                    SetReply::Ok => Reply::Nil,
-                    SetReply::Number => Reply::Number(is_done.into()),
-                    SetReply::OldValue => Reply::text_or_nil(old),
-                }
+                set(slot, when.holds(is_there.then_some(0)), value, expiry.lifetime(clock), *reply)
             }
+            OnKey::SetIf { expected, value, expiry, reply } => {
+                let holds = slot.value() == Some(expected);
+                set(slot, holds, value, expiry.lifetime(clock), *reply)
+            }
+            OnKey::RemoveIf(expected) if slot.value() != Some(expected) => Reply::Number(0),
             OnKey::SetRange(_, part) if part.is_empty() => Reply::Number(slot.length() as i64),
             OnKey::SetRange(at, part) => write_at(slot, *at, part, value_bytes_max),
             OnKey::Append(tail) => write_at(slot, slot.length(), tail, value_bytes_max),
@@ -248,7 +254,7 @@ impl OnKey {
                 Reply::Number(is_done.into())
             }
             OnKey::Persist => Reply::Number(persist(slot).into()),
-            OnKey::Remove => Reply::Number(slot.remove().is_some().into()),
+            OnKey::Remove | OnKey::RemoveIf(_) => Reply::Number(slot.remove().is_some().into()),
             OnKey::GetAndRemove => Reply::text_or_nil(slot.remove()),
             OnKey::GetAndExpire(expiry) => {
                 let old = slot.value().cloned();
@@ -274,6 +280,20 @@ impl Unit {
             (Some(millis), Unit::Millis) => millis as i64,
             (Some(millis), Unit::Seconds) => ((millis + 500) / 1000) as i64,
         })
+    }
+}
+
+/// A `SET` whose condition `holds`, or not.
+fn set(slot: &mut Slot, holds: bool, value: &Bytes, lifetime: Option<Lifetime>, reply: SetReply) -> Reply {
+    let old = slot.value().cloned();
+    if holds {
+        slot.put(value.clone(), lifetime);
+    }
+    match reply {
+        SetReply::Ok if holds => Reply::OK,
+        SetReply::Ok => Reply::Nil,
+        SetReply::Number => Reply::Number(holds.into()),
+        SetReply::OldValue => Reply::text_or_nil(old),
     }
 }
 

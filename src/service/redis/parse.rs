@@ -183,6 +183,7 @@ impl Args<'_> {
             (Name::PexpireTime, _) => OnKey::End(Unit::Millis),
             (Name::Persist, _) => OnKey::Persist,
             (Name::GetDel, _) => OnKey::GetAndRemove,
+            (Name::DelIfEq, [_, expected]) => OnKey::RemoveIf(expected.clone()),
             (Name::Incr, _) => OnKey::Add(1),
             (Name::Decr, _) => OnKey::Add(-1),
             (Name::IncrBy, [_, by]) => OnKey::Add(integer(by)?),
@@ -210,11 +211,12 @@ impl Args<'_> {
     fn set(&self) -> Result<OnKey, String> {
         let ([_, value], options) = self.split();
         let (mut when, mut timing, mut reply) = (When::Always, None, SetReply::Ok);
-        let mut options = options.iter();
+        let (mut options, mut expected) = (options.iter(), None);
         while let Some(option) = options.next() {
             match &word_of(option)[..] {
-                "NX" if when != When::Present => when = When::Absent,
-                "XX" if when != When::Absent => when = When::Present,
+                "NX" if when != When::Present && expected.is_none() => when = When::Absent,
+                "XX" if when != When::Absent && expected.is_none() => when = When::Present,
+                "IFEQ" if when == When::Always && expected.is_none() => expected = Some(options.next().ok_or(SYNTAX)?),
                 "GET" => reply = SetReply::OldValue,
                 word => read_timing(&mut timing, word, "KEEPTTL", &mut options)?,
             }
@@ -224,7 +226,10 @@ impl Args<'_> {
             Some((_, None)) => Expiry::Keep,
             Some((unit, Some(length))) => self.expiry(&unit, length)?,
         };
-        Ok(set(value, when, expiry, reply))
+        Ok(match expected {
+            Some(expected) => OnKey::SetIf { expected: expected.clone(), value: value.clone(), expiry, reply },
+            None => set(value, when, expiry, reply),
+        })
     }
 
     fn get_and_expire(&self) -> Result<OnKey, String> {
@@ -314,6 +319,10 @@ mod tests {
         for (wrong, part) in [
             ("SET k", "wrong number of arguments for 'set'"),
             ("SET k v NX XX", "syntax"),
+            ("SET k v NX IFEQ a", "syntax"),
+            ("SET k v IFEQ a XX", "syntax"),
+            ("SET k v IFEQ a IFEQ a", "syntax"),
+            ("SET k v IFEQ", "syntax"),
             ("SET k v EX 1 PX 1", "syntax"),
             ("SET k v EX", "syntax"),
             ("SET k v EX a", "not an integer"),

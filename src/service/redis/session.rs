@@ -267,6 +267,10 @@ impl<E: Env> Session<E> {
                 self.publish(&batch.front, 0);
                 connections.list(&args[1..], batch.front.env.now())
             }
+            Name::Client if word_of(&args[0]) == "INFO" => {
+                self.publish(&batch.front, 0);
+                Reply::text(lock(&self.listed).line(self.id, batch.front.env.now()))
+            }
             Name::Slowlog => {
                 batch.front.caller.demand(Role::Admin)?;
                 observe::slowlog(args, &batch.front)
@@ -400,6 +404,8 @@ impl<E: Env> Session<E> {
                 Reply::status("RESET")
             }
             (Name::Client, [subcommand, rest @ ..]) => self.client(&word_of(subcommand), rest),
+            // Any node serves reads and writes, and every read is linearizable.
+            (Name::ReadOnly | Name::ReadWrite, _) => Reply::OK,
             (Name::Role, _) => sentinel::role(),
             (Name::Command, _) => server::commands(args),
             (Name::Config, _) => Reply::Map(Vec::new()),

@@ -46,6 +46,8 @@ pub enum Action {
     Put(Bytes, When, Ttl),
     /// Removes the key where the condition holds.
     Remove(When),
+    /// The action, where the key has this value.
+    IfValue(Bytes, Box<Action>),
     /// Puts bytes at the end.
     Append(Bytes),
     /// Overwrites the bytes from this place on.

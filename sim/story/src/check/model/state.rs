@@ -199,7 +199,10 @@ impl State {
             None => vec![(self.clone(), Effect::Invalid)],
         };
         let (holds, value, ttl) = match action {
-            Action::Read => return vec![(self.clone(), Effect::Unchanged)],
+            Action::IfValue(expected, action) if self.value.as_ref() == Some(expected) => {
+                return self.act(action, moment);
+            }
+            Action::Read | Action::IfValue(..) => return vec![(self.clone(), Effect::Unchanged)],
             Action::SetRange(_, part) if part.is_empty() => return vec![(self.clone(), Effect::Unchanged)],
             Action::SetRange(at, part) => return keeping_ttl(overwritten(&old, *at, part)),
             Action::Append(tail) => return keeping_ttl(Some([&old[..], tail].concat())),
