@@ -31,8 +31,8 @@ pub use crate::client::key_path as path;
 /// Bodies that libraries send where a request has none.
 const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 
-/// The methods that a key takes.
-static METHODS: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
+/// The methods that a key takes. `POST` is a `PUT`: OpenTofu saves its state with it, after it has created resources.
+static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, lifetime) = match key_of(&uri).and_then(|key| Ok((key, lifetime_of(&uri, &method)?))) {
@@ -43,7 +43,7 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
     let hinted_key = wants_hint(&headers).then(|| key.clone());
     let answer = match METHODS.iter().find(|known| **known == method) {
         Some(&Method::GET | &Method::HEAD) => get(&front, &method, &headers, &name, key).await,
-        Some(&Method::PUT) => write(&front, &headers, &name, key, Some(lifetime), body).await,
+        Some(&Method::PUT | &Method::POST) => write(&front, &headers, &name, key, Some(lifetime), body).await,
         Some(&Method::DELETE) => write(&front, &headers, &name, key, None, body).await,
         _ => {
             let methods = list(&METHODS, ", ");
@@ -81,7 +81,8 @@ fn lifetime_of(uri: &Uri, method: &Method) -> Result<Lifetime, ApiError> {
     if uri.query() == Some("") {
         return Err(ApiError::bad("", "a ? in a key is %3F"));
     }
-    parse::lifetime(uri, method == Method::PUT, "/kv/KEY takes ttl=DURATION for a PUT alone; a ? in a key is %3F")
+    let takes_ttl = matches!(*method, Method::PUT | Method::POST);
+    parse::lifetime(uri, takes_ttl, "/kv/KEY takes ttl=DURATION for a PUT or POST alone; a ? in a key is %3F")
 }
 
 /// `POST /import?key-bytes=&ttl=`: a `PUT` of a key that is too long for a URL. The body is the key, then the value.
@@ -210,7 +211,7 @@ mod tests {
         assert_eq!(lifetime("/kv/a", Method::GET), Ok(Lifetime::Forever));
         assert_eq!(lifetime("/kv/a?ttl=1m30s", Method::PUT), Ok(Lifetime::Millis(90_000)));
         assert!(lifetime("/kv/a?b=1", Method::PUT).unwrap_err().contains("%3F"));
-        assert!(lifetime("/kv/a?ttl=1s", Method::GET).unwrap_err().contains("for a PUT alone"));
+        assert!(lifetime("/kv/a?ttl=1s", Method::GET).unwrap_err().contains("for a PUT or POST alone"));
         assert_eq!(lifetime("/kv/a?ttl=1s&ttl=1s", Method::PUT), Ok(Lifetime::Millis(1000)));
         assert!(lifetime("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
         assert!(lifetime("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));

@@ -176,6 +176,10 @@ fn binary_keys(api: &mut Description) {
         .key_in_path()
         .takes_bytes("hello", "The value.")
         .writes_value();
+    api.route("POST /kv/{key}", "postBytes", "Writes a value, as `PUT` does.")
+        .key_in_path()
+        .takes_bytes("hello", "The value.")
+        .writes_value();
     api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").key_in_path().writes();
     api.route("POST /import", "import", "Writes a key that is too long for a URL.")
         .required("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
