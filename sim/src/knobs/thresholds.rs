@@ -66,7 +66,7 @@ const TINY: &[(&str, u64)] = &[
     ("redis-page-rows", 3),
     ("redis-reply-part-bytes", 16),
     ("remembered-removals", 2),
-    ("replay-bytes", 400),
+    ("replay-bytes", 200),
     ("reserved-ids", 64),
     ("routes-in-refusal", 1),
     ("run-piece-bytes", 64),

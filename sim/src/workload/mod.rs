@@ -77,6 +77,7 @@ workloads! {
     transactions::Transactions,
     ttls::Ttls,
     watches::Watches,
+    locks::Locks,
     bulk::Bulk,
     commands::Commands,
     users::Rights,

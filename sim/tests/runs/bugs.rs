@@ -80,6 +80,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     watches::watchers_learn_of_lost_history,
     workloads::clients_race_to_replace_the_same_value,
     workloads::copies_of_a_write_change_nothing,
+    workloads::locks_and_counters_through_all_faults,
 ];
 
 /// Each bug that has a scenario, with that scenario.

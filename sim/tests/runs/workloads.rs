@@ -9,6 +9,7 @@ use matrixkv_sim::{
     run::Report,
     script::{Act, Script, Step},
     target::Target,
+    workload::Locks,
 };
 
 use crate::support::*;
@@ -75,6 +76,17 @@ fn keys_deleted_and_made_again_through_all_faults() {
 #[test]
 fn a_number_is_added_to_through_all_faults() {
     must_hold_beside(210, &[(Clients::Counter, 150)]);
+}
+
+#[test]
+pub fn locks_and_counters_through_all_faults() {
+    let mut knobs = Knobs { think_max: millis(400), ..beside(214, &[]) };
+    knobs.thresholds.clear();
+    knobs.set(Locks { takes_locks: true });
+    let plan = faults(&knobs);
+    let report = must_hold(knobs, plan);
+    at_least(&report, "locks granted", 3);
+    at_least(&report, "results replayed", 3);
 }
 
 #[test]

@@ -74,12 +74,13 @@ impl<G: Cluster> Lane<G> {
     }
 
     pub fn draw_on_one(&mut self, keys: &Keys, slot: usize, time: Option<Duration>) -> Command {
-        let (mut words, action, shape) = match self.rng.below(20) {
+        let (mut words, action, shape) = match self.rng.below(22) {
             0..5 => self.draw_read(time),
             5..7 => self.draw_left(time),
             7..12 => self.draw_set(time),
             12..16 => self.draw_edit(),
             16..19 => self.draw_expire(time),
+            19..21 => self.draw_if_value(&keys[slot].value),
             _ => match pick(&mut self.rng, &["DEL", "UNLINK", "GETDEL"]) {
                 "GETDEL" => (words!["GETDEL"], Action::Remove(When::Present), Shape::Old),
                 name => (words![name], Action::Remove(When::Present), Shape::Count),
@@ -173,6 +174,23 @@ impl<G: Cluster> Lane<G> {
                 (words!["SET", value].into_iter().chain(flags).chain(option).collect(), put(when, ttl), shape)
             }
         }
+    }
+
+    fn draw_if_value(&mut self, expected: &Bytes) -> (Vec<Bytes>, Action, Shape) {
+        let (value, (ttl, option)) = (self.draw_value(), self.draw_ttl_option(None));
+        let (words, action, shape) = match self.rng.below(3) {
+            0 => (words!["DELIFEQ", expected], Action::Remove(When::Present), Shape::Flag),
+            1 => (
+                words!["SET", value, "IFEQ", expected, "GET"],
+                Action::Put(value, When::Always, Ttl::Forever),
+                Shape::Old,
+            ),
+            _ => {
+                let words = [words!["SET", value, "IFEQ", expected], option].concat();
+                (words, Action::Put(value, When::Always, ttl), Shape::Ok)
+            }
+        };
+        (words, Action::IfValue(expected.clone(), Box::new(action)), shape)
     }
 
     fn draw_edit(&mut self) -> (Vec<Bytes>, Action, Shape) {

@@ -175,6 +175,13 @@ impl<G: Cluster> Lane<G> {
                 }),
             ],
             0 => vec![begins(words!["PING"], "PONG"), begins(words!["SELECT", "0"], "OK")],
+            8 => vec![
+                begins(words![pick(&mut self.rng, &["READONLY", "READWRITE"])], "OK"),
+                fits(
+                    words!["CLIENT", "INFO"],
+                    |reply, _| matches!(reply, Reply::Text(Some(line)) if line.starts_with(b"id=")),
+                ),
+            ],
             1 => {
                 vec![Line { words: words![pick(&mut self.rng, &["PING", "ECHO"]), text], expects: Expects::Text(text) }]
             }

@@ -59,7 +59,9 @@ fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>)
         (2, _, Some((value, _))) => {
             Request::new("POST", format!("/import?key-bytes={}{}", key.len(), query('&')), [&key[..], value].concat())
         }
-        (_, _, Some((value, _))) => Request::new("PUT", path(key) + &query('?'), value.clone()),
+        (_, _, Some((value, _))) => {
+            Request::new(pick(rng, &["PUT", "PUT", "POST"]), path(key) + &query('?'), value.clone())
+        }
         (_, _, None) => Request::new("DELETE", path(key), pick(rng, &["", "", "{}"])),
     }
 }

@@ -67,7 +67,7 @@ impl<G: Cluster> Owner<G> {
         let mut results: Vec<_> = (0..COMMAND_KEYS).map(|slot| self.judge_counts(slot, &turns, &timing)).collect();
         for (slot, result) in results.iter_mut().enumerate() {
             let calls = calls_on(slot, &turns, None);
-            self.keys[slot].note_versions(&calls);
+            self.keys[slot].note_calls(&calls);
             let judged = self.models[slot].judge(calls, self.keys[slot].copied_id(), &timing);
             *result = judged.and(result.clone());
         }

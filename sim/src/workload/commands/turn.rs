@@ -31,6 +31,8 @@ pub(super) struct Key {
     generation: usize,
     /// The last two versions that answers have shown.
     versions: [u64; 2],
+    /// The value that a client has last tried to write.
+    pub value: Bytes,
     /// The write of which connections send copies.
     pub copied: Option<Write>,
     /// How many writes with an id there were, these and those of the Rust client.
@@ -44,7 +46,7 @@ impl Key {
     pub fn new(prefix: String, slot: usize, generation: usize) -> Key {
         let tail: &[u8] = if slot + 1 == COMMAND_KEYS { b"\xff\\ %" } else { b"" };
         let name = [format!("{prefix}{slot}/{generation:03}").as_bytes(), tail].concat().into();
-        Key { name, prefix, slot, generation, versions: [1, 1], copied: None, ids: 0 }
+        Key { name, prefix, slot, generation, versions: [1, 1], value: Bytes::new(), copied: None, ids: 0 }
     }
 
     /// The key that replaces this one.
@@ -56,7 +58,12 @@ impl Key {
         self.copied.as_ref().and_then(|write| write.id)
     }
 
-    pub fn note_versions(&mut self, calls: &[Call]) {
+    pub fn note_calls(&mut self, calls: &[Call]) {
+        for (action, _) in calls.iter().flat_map(|call| &call.steps) {
+            if let Action::Put(value, ..) = action {
+                self.value = value.clone();
+            }
+        }
         for claim in calls.iter().flat_map(|call| &call.steps).flat_map(|(_, claims)| claims) {
             if let Claim::Version(Some(version)) = claim
                 && *version > self.versions[1]

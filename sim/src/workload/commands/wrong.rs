@@ -89,7 +89,7 @@ const REQUESTS: [Wrong; 69] = [
     ("GET /get?key=+%ff", &[], "", 400),
     ("GET /get?key=%2", &[], "", 400),
     ("GET /nothing", &[], "", 404),
-    ("POST /kv/KEY", &[], "wrong", 405),
+    ("PATCH /kv/KEY", &[], "wrong", 405),
     ("PUT /kv/LONG", &[], "wrong", 400),
     ("PUT /kv/KEY%2", &[], "wrong", 400),
     ("PUT /kv/KEY?", &[], "wrong", 400),

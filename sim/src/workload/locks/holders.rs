@@ -1,0 +1,135 @@
+//! Programs compete for one lock. Tokens rise, two programs hold it at once only if a fast clock has expired it, and no
+//! write under an older token succeeds after a newer grant.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::future::{join, join_all};
+use matrixkv::{
+    client::{Client, Lock, Step, Txn},
+    env::within,
+};
+
+use super::has_lost_writes;
+use crate::{
+    check::{Invariant, model::FastClocks},
+    client::{BACK_OFF, fast_clocks},
+    cluster::Cluster,
+    knobs::{pick, seeded_rng},
+    plan::Plan,
+    world::World,
+};
+
+const KEY: &str = "mutex/lock";
+const PROGRAMS: usize = 3;
+const TTLS: [Duration; 2] = [Duration::from_millis(900), Duration::from_secs(2)];
+const RETRIES: Duration = Duration::from_secs(5);
+
+/// The knowledge that the programs share.
+struct Contest {
+    world: World,
+    clocks: FastClocks,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The highest token that a program has got.
+    newest: u64,
+    /// The locks that programs have not given back, by token, each with the time at which it was asked for.
+    open: BTreeMap<u64, (Arc<Lock>, Duration)>,
+}
+
+/// Competes until the end of `plan`.
+pub async fn compete(world: World, plan: Plan) {
+    let contest = Contest { world: world.clone(), clocks: fast_clocks(&plan), state: Mutex::default() };
+    let all = join(join_all((0..PROGRAMS).map(|number| contest.program(number))), contest.observe());
+    within(&world.watcher_env(), plan.end_at.saturating_sub(world.now()), all).await;
+}
+
+impl Contest {
+    /// The first program knows all nodes. The others know one, and so are cut off with it.
+    fn client(&self, number: usize) -> Client<<World as Cluster>::Env> {
+        let nodes = 0..self.world.knobs().nodes;
+        let known = nodes.filter(|node| number == 0 || *node == number % self.world.knobs().nodes);
+        Client::with_env(self.world.watcher_env(), known.map(|node| self.world.client_address(node)))
+            .with_retries(RETRIES)
+    }
+
+    async fn program(&self, number: usize) {
+        let (world, client) = (&self.world, self.client(number));
+        let mut rng = seeded_rng(world.knobs().seed, &format!("holder {number}"));
+        loop {
+            world.sleep(rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
+            let (ttl, asked, before) = (pick(&mut rng, &TTLS), world.now(), self.state().newest);
+            let taken = match rng.below(3) {
+                0 => client.try_lock(KEY, ttl).await.ok().flatten(),
+                1 => client.lock(KEY, ttl).await.ok(),
+                // Some programs stop waiting.
+                _ => {
+                    let campaign = client.campaign(KEY, format!("program {number}"), ttl);
+                    within(&world.watcher_env(), rng.duration(Duration::ZERO, ttl), campaign).await.and_then(Result::ok)
+                }
+            };
+            let Some(lock) = taken.map(Arc::new) else { continue };
+            self.judge_grant(&lock, asked, before);
+            // The program writes without asking whether it still holds the lock, as one that was paused.
+            for _ in 0..rng.between(1, 3) {
+                world.sleep(rng.duration(Duration::ZERO, ttl)).await;
+                let newest = self.state().newest;
+                let write = client.txn(&Txn::new().when_held(&lock).then(Step::add("mutex/work", 1))).await;
+                if write.is_ok_and(|write| write.is_then) && lock.token() < newest {
+                    self.fail(format!("a write under token {} succeeds after the grant of {newest}", lock.token()));
+                }
+            }
+            self.state().open.remove(&lock.token());
+            if let Some(lock) = Arc::into_inner(lock).filter(|_| rng.chance(0.7)) {
+                let _ = lock.unlock().await;
+            }
+        }
+    }
+
+    /// `before` was the newest token when the program asked.
+    fn judge_grant(&self, lock: &Arc<Lock>, asked: Duration, before: u64) {
+        let (mut state, token) = (self.state(), lock.token());
+        self.world.record().count("locks granted", 1);
+        state.newest = state.newest.max(token);
+        if state.open.insert(token, (lock.clone(), asked)).is_some() || token <= before {
+            self.fail(format!("token {token} is granted after {before}, or twice"));
+        }
+        for (older, (lock, asked)) in state.open.range(..state.newest) {
+            if lock.is_held() && self.clocks.gain(*asked, self.world.now()).is_zero() {
+                self.fail(format!("the holder of token {older} still holds it after the grant of {}", state.newest));
+            }
+        }
+    }
+
+    /// An observer of the election hears of no time without a leader twice, and only of values that programs have.
+    async fn observe(&self) {
+        let client = self.client(0);
+        loop {
+            self.world.sleep(BACK_OFF.1).await;
+            let Ok(mut leaders) = client.observe(KEY).await else { continue };
+            let mut was_vacant = false;
+            while let Ok(leader) = leaders.changed().await {
+                if leader.as_ref().map_or(was_vacant, |value| !value.is_empty() && !value.starts_with(b"program ")) {
+                    self.fail(format!("an observer hears of the leader {leader:?}"));
+                }
+                was_vacant = leader.is_none();
+            }
+        }
+    }
+
+    fn fail(&self, why: String) {
+        if !has_lost_writes(&self.world) {
+            self.world.record().violation(Invariant::Linearizable, self.world.now(), format!("{KEY}: {why}"));
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
+    }
+}

@@ -1,0 +1,48 @@
+//! The recipes of a correct program: the Rust client's lock and election, and a counter whose retries get its value.
+
+mod counter;
+mod holders;
+
+use futures_util::future::join;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    family::{Family, Workload},
+    phases::Phases,
+};
+use crate::{knobs::Knobs, plan::Plan, world::World};
+
+/// The knobs of locks.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Locks {
+    /// Whether programs compete for a lock of the Rust client, and a client sends each addition to a counter twice.
+    pub takes_locks: bool,
+}
+
+impl Workload for Locks {
+    const FAMILIES: &[Family] = &[Family {
+        name: "locks",
+        weight: 4,
+        knobs: |knobs, _| knobs.set(Locks { takes_locks: !knobs.old_builds }),
+        faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
+        sources: &["client/lock", "shard/replays", "shard/retries", "store/lifetimes"],
+    }];
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        let is_early = self.takes_locks && knobs.old_builds;
+        if is_early { Err("takes-locks: older builds have no transactions".into()) } else { Ok(()) }
+    }
+
+    async fn simulate(self, world: World, plan: Plan, _: Phases) {
+        if self.takes_locks {
+            let both = join(holders::compete(world.clone(), plan.clone()), counter::count(world.clone(), plan));
+            world.watcher().spawn(both).await.expect("clients do not die");
+        }
+    }
+}
+
+/// Whether a recovery from a lost majority may have undone writes.
+fn has_lost_writes(world: &World) -> bool {
+    world.record().observer.recovered() > 0
+}
