@@ -103,10 +103,19 @@ async fn a_holder_with_late_answers_gives_up_before_its_successor() {
     first.lost().await;
 }
 
+/// A `ctl lock` that does not outlive a failed test.
+struct Holder(Child);
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
 /// `ctl lock` with a script, which runs in `folder`.
-fn hold(node: &Node, folder: &Folder, ttl: &str, script: &str) -> Child {
+fn hold(node: &Node, folder: &Folder, ttl: &str, script: &str) -> Holder {
     let arguments = ["ctl", "--node", &node.plan.address(), "lock", "job", "--ttl", ttl, "--", "sh", "-c", script];
-    Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).current_dir(&folder.0).spawn().unwrap()
+    Holder(Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).current_dir(&folder.0).spawn().unwrap())
 }
 
 /// The line that a script writes into the file `name`.
@@ -120,15 +129,15 @@ fn line_in(folder: &Folder, name: &str) -> String {
 fn ctl_holds_the_lock_as_long_as_its_command_runs() {
     let folder = Folder::new();
     let node = single(&folder, "");
-    let mut first = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_HOLDER > holder; sleep 600");
+    let mut first = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_HOLDER > holder; exec sleep 600");
     assert!(node.reads("job", &line_in(&folder, "holder")));
     for wait in ["0", "100ms"] {
         let (code, out, error) = ctl(&node, &["lock", "job", "--wait", wait, "--", "echo", "ran"]);
         assert!(code == 1 && out.is_empty() && error.contains("another program holds"), "{code} {out} {error}");
     }
     let mut second = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_TOKEN > token; exit 42");
-    signal("TERM", first.id());
-    assert_eq!([wait(&mut first).code(), wait(&mut second).code()], [Some(143), Some(42)]);
+    signal("-TERM", first.0.id());
+    assert_eq!([wait(&mut first.0).code(), wait(&mut second.0).code()], [Some(143), Some(42)]);
     assert!(line_in(&folder, "token").parse::<u64>().is_ok() && node.has_nothing_at("job"));
     assert_eq!(ctl(&node, &["lock", "job", "--", "/no/such/program"]).0, 127);
     assert!(node.has_nothing_at("job"));
@@ -139,10 +148,10 @@ fn ctl_ends_all_processes_of_its_command_when_the_lock_is_lost() {
     let folder = Folder::new();
     let node = single(&folder, "");
     // The grandchild loses its parent at once, and ignores SIGTERM.
-    let mut holder = hold(&node, &folder, "6s", "(trap '' TERM; sleep 600 & echo $! > pid); sleep 600");
+    let mut holder = hold(&node, &folder, "6s", "(trap '' TERM; sleep 100 & echo $! > pid); sleep 100");
     let orphan = format!("/proc/{}", line_in(&folder, "pid"));
     assert!(Path::new(&orphan).exists());
     drop(node);
-    assert_eq!(wait(&mut holder).code(), Some(7));
+    assert_eq!(wait(&mut holder.0).code(), Some(7));
     assert!(!Path::new(&orphan).exists());
 }

@@ -118,7 +118,11 @@ fn a_hundred_restarts_beside_busy_cores_give_no_error() {
             line.send(&put(number));
             let answer = line.answer();
             pooled.take_if(|_| answer.status == 0 || answer.head.contains("connection: close"));
-            let text = if answer.status == 200 { String::new() } else { format!("{} after {:?}", answer.body, sent.elapsed()) };
+            let text = if answer.status == 200 {
+                String::new()
+            } else {
+                format!("{} after {:?}", answer.body, sent.elapsed())
+            };
             *answers.lock().unwrap().entry((answer.status, text)).or_default() += 1;
             thread::sleep(Duration::from_millis(10));
         }

@@ -34,7 +34,7 @@ impl Replay {
     }
 }
 
-/// What the shard of a key is to remember of a transaction. The first two variants have the bytes of an `Option`, which
+/// The memory of a transaction that a shard is to keep. The first two variants have the bytes of an `Option`, which
 /// released commands and rows have in this place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remember {

@@ -111,7 +111,7 @@ async fn run<E: Env>(env: &E, lock: &Lock, options: &Locked, stop: impl Future<O
         code = tree.exit_code(env, POLL) => End::Command(code),
         never = pass_signals_on => never,
     };
-    // What the command has left running would go on without the lock.
+    // Processes that the command has left running would go on without the lock.
     tree.end(env, options.ttl / GRACE_PART, POLL).await;
     end
 }

@@ -1,11 +1,11 @@
-//! A command with all processes that descend from it. They stay in this program's process group, so that they can use its
-//! terminal.
+//! A command with all processes that descend from it. They stay in this program's process group, so that they can
+//! use its terminal.
 
 use std::{ffi::OsString, fs, io, process::Command, time::Duration};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, wait};
 
-use crate::env::Env;
+use crate::env::{Env, real::tie_to_this_process};
 
 /// The only children of this program.
 pub(super) struct ProcessTree {
@@ -17,7 +17,7 @@ pub(super) struct ProcessTree {
 impl ProcessTree {
     pub fn start(command: &[OsString], variables: [(&str, &str); 2]) -> io::Result<ProcessTree> {
         let mut root = Command::new(&command[0]);
-        tie(root.args(&command[1..]).envs(variables))?;
+        tie_to_this_process(root.args(&command[1..]).envs(variables))?;
         Ok(ProcessTree { root: root.spawn()?.id(), code: None })
     }
 
@@ -73,26 +73,6 @@ impl ProcessTree {
             }
         }
     }
-}
-
-/// Keeps the descendants of `root` within reach, and lets `root` die with this program.
-#[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "only the child can ask to be killed with its parent")]
-fn tie(root: &mut Command) -> io::Result<()> {
-    use std::os::unix::process::CommandExt;
-
-    use rustix::process::{set_child_subreaper, set_parent_process_death_signal};
-
-    // A process whose parent exits then becomes a child of this program.
-    set_child_subreaper(Some(getpid()))?;
-    // SAFETY: the closure makes one system call, and neither allocates nor locks.
-    unsafe { root.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn tie(_: &mut Command) -> io::Result<()> {
-    Err(io::Error::other("only on Linux can the processes of a command be ended with its lock"))
 }
 
 /// The places of two fields of `/proc/PID/stat`, after the name of the program.

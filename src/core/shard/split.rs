@@ -137,13 +137,13 @@ mod tests {
         let epoch = machine.shard.epoch;
         assert!(
             matches!(
-                machine.split(epoch, ShardId(3), &[], Sums::default(), false, SessionTable::default()),
+                machine.split(epoch, ShardId(3), &[], Sums::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
             "another job's"
         );
         assert!(matches!(
-            machine.split(epoch, ShardId(2), &[], Sums::default(), false, SessionTable::default()),
+            machine.split(epoch, ShardId(2), &[], Sums::default(), false, Default::default()),
             Ok(Reply::Changed(_))
         ));
         let [Event::Split { left, right }] = &machine.events[..] else { panic!() };
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!((left.epoch.version, right.epoch.version), (5, 5));
         assert!(
             matches!(
-                machine.split(epoch, ShardId(2), &[], Sums::default(), false, SessionTable::default()),
+                machine.split(epoch, ShardId(2), &[], Sums::default(), false, Default::default()),
                 Ok(Reply::StaleEpoch(_))
             ),
             "it is done once"

@@ -34,8 +34,8 @@ const RETRIES: Duration = Duration::from_secs(30);
 /// The pause of a waiter that has no watch, and after a renewal that was refused for good.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A lock that this program holds. It is renewed until it is lost, unlocked or dropped. A dropped lock is released in the
-/// background, or by its TTL if the program ends first.
+/// A lock that this program holds. It is renewed until it is lost, unlocked or dropped. A dropped lock is released in
+/// the background, or by its TTL if the program ends first.
 ///
 /// A program that was paused may act on a lock that it has lost. So guard writes with [`Txn::when_held`], and send the
 /// [fencing token](Self::token) to other systems.
@@ -83,8 +83,8 @@ impl Lock {
         !self.lost.is_raised() && (self.is_in_time)()
     }
 
-    /// Resolves when it is lost: nine tenths of the TTL have passed since the first try of its last renewal, or a renewal
-    /// has found the key deleted or changed.
+    /// Resolves when it is lost: nine tenths of the TTL have passed since the first try of its last renewal, or a
+    /// renewal has found the key deleted or changed.
     pub async fn lost(&self) {
         self.lost.raised().await;
     }
@@ -112,8 +112,8 @@ impl Txn {
 }
 
 impl<E: Env> Client<E> {
-    /// Takes the lock in `key`, and waits on a watch while another program holds it. Waiters have no order. If the holder
-    /// dies, the lock is free after `ttl`, which must outlast a failover: ten seconds are a good choice.
+    /// Takes the lock in `key`, and waits on a watch while another program holds it. Waiters have no order. If the
+    /// holder dies, the lock is free after `ttl`, which must outlast a failover: ten seconds are a good choice.
     ///
     /// Its requests are [retried](Self::with_retries), for 30 seconds unless the client has another period. Drop the
     /// future to stop waiting.

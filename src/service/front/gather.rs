@@ -119,7 +119,7 @@ impl<E: Env> Front<E> {
                     own.revision = seen.remove(before.len()).revision;
                     return Ok(Ok((Taken { own, deadline, _memory: memory }, seen)));
                 }
-                // Each written shard remembers a session, but only the first has the results. In order, that one answers.
+                // All written shards remember a session, and the first has the results. So ask them in order.
                 Err(Stop::Answer(TxnAnswer::Remembered(_)))
                     if !waits && id.is_some_and(|(_, id)| !id.is_kept_in_row()) =>
                 {

@@ -154,8 +154,8 @@ impl<E: Env> Router<E> {
 }
 
 impl State {
-    /// Whether one of this node's voters knows a leader; `None` if the node has no voter. A learner never campaigns, and
-    /// so keeps the name of a silent leader.
+    /// Whether one of this node's voters knows a leader; `None` if the node has no voter. A learner never campaigns,
+    /// and so keeps the name of a silent leader.
     fn hears_a_leader(&self) -> Option<bool> {
         let voting = self.local.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
         voting.map(|route| route.leader.is_some()).max()

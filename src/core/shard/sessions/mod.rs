@@ -103,8 +103,8 @@ impl Sessions {
         Ok(entries)
     }
 
-    /// Remembers the hash and the result of a write that is executed at `time`. Gives the hash of the write that no retry
-    /// can ask for any more.
+    /// Remembers the hash and the result of a write that is executed at `time`. Gives the hash of the write that no
+    /// retry can ask for any more.
     pub fn record(
         &mut self,
         shard: ShardId,

@@ -38,9 +38,10 @@ use tokio::{
 
 pub use disk::{RealDisk, RealFile};
 use links::Links;
-pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub use os::tie_to_this_process;
+pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 pub use signals::{exit_on_signal_as_init, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;

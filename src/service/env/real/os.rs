@@ -8,12 +8,19 @@ pub use portable::*;
 
 #[cfg(target_os = "linux")]
 mod linux {
-    use std::{fs::File, io::IoSliceMut, os::fd::BorrowedFd, time::Duration};
+    use std::{
+        fs::File,
+        io::IoSliceMut,
+        os::{fd::BorrowedFd, unix::process::CommandExt},
+        process::Command,
+        time::Duration,
+    };
 
     use rustix::{
         fs::{Advice, FallocateFlags, IFlags, fadvise, fallocate, fstatfs, ioctl_getflags, ioctl_setflags},
         io::{ReadWriteFlags, Result, preadv2},
         net::sockopt::set_tcp_user_timeout,
+        process::{Signal, getpid, set_child_subreaper},
     };
 
     const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
@@ -45,6 +52,16 @@ mod linux {
         ioctl_setflags(file, IFlags::NOCOW)
     }
 
+    /// Lets `command` be killed when the thread that starts it ends, and makes its orphans children of this process.
+    #[allow(unsafe_code, reason = "only the child can ask to be killed with its parent")]
+    pub fn tie_to_this_process(command: &mut Command) -> std::io::Result<()> {
+        set_child_subreaper(Some(getpid()))?;
+        let tie = || Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?);
+        // SAFETY: the closure makes one system call, and neither allocates nor locks.
+        unsafe { command.pre_exec(tie) };
+        Ok(())
+    }
+
     /// Breaks a connection whose sent bytes stay unacknowledged for this time.
     pub fn limit_unacknowledged(socket: BorrowedFd<'_>, time: Duration) -> Result<()> {
         set_tcp_user_timeout(socket, time.as_millis() as u32)
@@ -67,6 +84,11 @@ mod portable {
     use std::{fs::File, os::fd::BorrowedFd, time::Duration};
 
     use rustix::io::{Errno, Result};
+
+    /// This has no substitute.
+    pub fn tie_to_this_process(_: &mut std::process::Command) -> std::io::Result<()> {
+        Err(std::io::Error::other("only on Linux can all processes of a command be ended"))
+    }
 
     /// The caller guesses by the times of its reads instead.
     pub fn read_cached(_: &File, _offset: u64, _out: &mut [u8]) -> Result<usize> {
