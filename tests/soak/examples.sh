@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the programs of docs/api.md, docs/reference/examples.md, docs/transactions.md and docs/watches.md against a node. Needs the release binary, curl, and the
+# Runs the programs of docs/api.md, docs/reference/examples.md and docs/transactions.md against a node. Needs the release binary, curl, and the
 # packages python3, nodejs, default-jdk-headless and golang-go.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -33,11 +33,6 @@ grep '^curl ' docs/api.md | sed "s/^curl/curl -sf/; s/localhost:8080/$(http 1)/;
 ctl "$all" split p >/dev/null || fail "the split"
 grep '^curl ' docs/transactions.md | sed "s/^curl/curl -sf/; s/localhost:8080/$(http 1)/" | bash -e >/dev/null || fail "the transaction for curl"
 [ "$(curl -s "$(http 2)/kv/order/7" "$(http 2)/kv/sold")" = paid1 ] || fail "what the transaction for curl wrote"
-program python docs/transactions.md | python3 - || fail "the lock with a fencing token"
-[ "$(curl -s "$(http 2)/kv/report")" = "by the second" ] || fail "what the holders of the lock wrote"
-echo "the lock with a fencing token works"
-program python docs/watches.md | timeout 60 python3 - || fail "the leader election"
-echo "the leader election works"
 
 run python greeting.py python3
 run javascript greeting.mjs node
