@@ -5,7 +5,7 @@ use std::{ffi::OsString, fs, io, process::Command, time::Duration};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, wait};
 
-use crate::env::{Env, real::tie_to_this_process};
+use crate::env::{Env, real::os::tie_to_this_process};
 
 /// The only children of this program.
 pub(super) struct ProcessTree {

@@ -40,7 +40,6 @@ pub use disk::{RealDisk, RealFile};
 use links::Links;
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use os::tie_to_this_process;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 pub use signals::{exit_on_signal_as_init, stop_signal};
 pub use stream::RealStream;

@@ -147,6 +147,7 @@ mod tests {
             set_no_copy_on_write,
             limit_unacknowledged,
             terminate_with_parent,
+            tie_to_this_process,
             refuse_huge_pages
         );
         let calls = include_str!("os.rs").lines().filter(|line| line.starts_with("    pub fn ")).count();
