@@ -253,6 +253,22 @@ pub enum Request {
     Top,
 }
 
+impl Request {
+    /// Whether its caller cannot simply repeat it.
+    pub fn is_write(&self) -> bool {
+        match self {
+            Request::Data(data) => !data.op.is_read(),
+            Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
+            Request::Forward(forward) => match &forward.request {
+                Forwarded::Data(data) => !data.op.is_read(),
+                Forwarded::Prophet(request) => request.changes_cluster(),
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+}
+
 impl From<Forwarded> for Request {
     fn from(request: Forwarded) -> Request {
         match request {

@@ -32,7 +32,7 @@ pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
 pub use names::Names;
 pub use network::{
     Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Sender,
-    SharedIdentity, Via,
+    SentWrites, SharedIdentity, Via,
 };
 
 pub use signal::{Raise, Signal};

@@ -1,6 +1,7 @@
 //! Envelopes between nodes, and what the network reports about them.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -226,6 +227,22 @@ pub struct LinkFailure {
     pub lasted: Duration,
 }
 
+/// The writes that have left over one connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SentWrites {
+    /// The last ones.
+    pub last: BTreeSet<CallId>,
+    /// No earlier one has a higher number.
+    pub earlier_max: CallId,
+}
+
+impl SentWrites {
+    /// Whether the write `call` may be one of them.
+    pub fn may_have(&self, call: CallId) -> bool {
+        call <= self.earlier_max || self.last.contains(&call)
+    }
+}
+
 /// A report of the network to the node.
 #[derive(Debug)]
 pub enum NetworkEvent {
@@ -255,6 +272,8 @@ pub enum NetworkEvent {
         channel: Channel,
         /// The address that was dialled.
         address: String,
+        /// The writes among those envelopes. Any other write is still queued, or gets an event of its own.
+        writes: SentWrites,
     },
     /// After a dialled connection broke, no new one could be opened: the peer's process has probably ended. A network
     /// may know nothing of this.

@@ -75,9 +75,9 @@ impl<E: Env> Dispatcher<E> {
             NetworkEvent::PeerUp { channel, address, peer } => {
                 self.parts.peers.up(self.parts.env.now(), channel, address, peer.node);
             }
-            NetworkEvent::PeerLost { channel, address } => {
+            NetworkEvent::PeerLost { channel, address, writes } => {
                 self.parts.peers.lost(channel, &address);
-                self.parts.rpc.lost(channel, &address);
+                self.parts.rpc.lost(channel, &address, &writes);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {

@@ -51,7 +51,7 @@ impl<E: Env> Outside<E> {
                     NetworkEvent::Message { via, body: Body::Response { call, response }, .. } => {
                         calls.answered(&via, call, response);
                     }
-                    NetworkEvent::PeerLost { channel, address } => calls.lost(channel, &address),
+                    NetworkEvent::PeerLost { channel, address, writes } => calls.lost(channel, &address, &writes),
                     NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => calls.dropped(call),
                     _ => {}
                 }

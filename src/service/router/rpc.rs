@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    env::{Channel, Env, LinkFailure, Network, Restricted, Via},
+    env::{Channel, Env, LinkFailure, Network, Restricted, SentWrites, Via},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -39,9 +39,23 @@ pub struct LocalCall {
 
 type Answer = oneshot::Sender<Result<Response, CallError>>;
 
+/// A call without an answer.
+struct Open {
+    channel: Channel,
+    address: String,
+    is_write: bool,
+    answer: Answer,
+}
+
+impl Open {
+    fn goes_to(&self, channel: Channel, address: &str) -> bool {
+        self.channel == channel && self.address == address
+    }
+}
+
 #[derive(Default)]
 struct Pending {
-    calls: BTreeMap<CallId, (Channel, String, Answer)>,
+    calls: BTreeMap<CallId, Open>,
 }
 
 /// Makes calls. Cheap to clone.
@@ -137,7 +151,8 @@ impl<E: Env> Rpc<E> {
         }
         let call = CallId(self.next.fetch_add(1, Ordering::Relaxed));
         let (answer, answered) = oneshot::channel();
-        self.lock().calls.insert(call, (channel, address.to_owned(), answer));
+        let open = Open { channel, address: address.to_owned(), is_write: request.is_write(), answer };
+        self.lock().calls.insert(call, open);
         let waiting = Waiting { rpc: self, channel, address, call };
         self.network.send(channel, address, Body::Request { call, request });
         match select(answered, end).await {
@@ -163,13 +178,13 @@ impl<E: Env> Rpc<E> {
 
     /// The number of calls on `channel` that wait for an answer.
     pub fn pending(&self, channel: Channel) -> usize {
-        self.lock().calls.values().filter(|(on, ..)| *on == channel).count()
+        self.lock().calls.values().filter(|open| open.channel == channel).count()
     }
 
     /// An answer arrived. It counts only over the connection of its request, because others can guess the call.
     pub fn answered(&self, via: &Via, call: CallId, response: Response) {
         let Via::Dialled { channel, address } = via else { return };
-        let was_asked = self.lock().calls.get(&call).is_some_and(|(on, at, _)| (on, at) == (channel, address));
+        let was_asked = self.lock().calls.get(&call).is_some_and(|open| open.goes_to(*channel, address));
         if was_asked {
             self.finish(call, Ok(response));
         }
@@ -180,10 +195,14 @@ impl<E: Env> Rpc<E> {
         self.finish(call, Err(CallError::NotSent));
     }
 
-    /// A connection broke, so the answers to its calls will not come.
-    pub fn lost(&self, channel: Channel, address: &str) {
+    /// A connection broke, so the answers to its calls will not come. A write that it has not carried was made while
+    /// that event was on its way, and must not end with an unknown outcome.
+    pub fn lost(&self, channel: Channel, address: &str, writes: &SentWrites) {
         for call in self.calls_to(channel, address) {
-            self.finish(call, Err(CallError::Lost));
+            let is_write = self.lock().calls.get(&call).is_some_and(|open| open.is_write);
+            if !is_write || writes.may_have(call) {
+                self.finish(call, Err(CallError::Lost));
+            }
         }
     }
 
@@ -201,12 +220,12 @@ impl<E: Env> Rpc<E> {
 
     fn calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
         let pending = self.lock();
-        pending.calls.iter().filter(|(_, (c, a, _))| *c == channel && a == address).map(|(call, _)| *call).collect()
+        pending.calls.iter().filter(|(_, open)| open.goes_to(channel, address)).map(|(call, _)| *call).collect()
     }
 
     fn finish(&self, call: CallId, result: Result<Response, CallError>) {
         let found = self.lock().calls.remove(&call);
-        if let Some((_, _, answer)) = found {
+        if let Some(Open { answer, .. }) = found {
             // The caller may have stopped waiting.
             let _ = answer.send(result);
         }
@@ -219,12 +238,13 @@ impl<E: Env> Rpc<E> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::join;
+    use futures_util::future::{join, join3};
 
     use super::*;
     use crate::{
         env::{Identity, NetworkLimits, NetworkSetup, SharedIdentity, real::RealEnv},
-        types::{FolderVersion, Incarnation, NodeToken},
+        types::{Epoch, FolderVersion, Incarnation, NodeToken, ShardId},
+        wire::{DataRequest, Op},
     };
 
     async fn rpc() -> Rpc<RealEnv> {
@@ -240,6 +260,20 @@ mod tests {
         let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
         let (network, _) = env.network(setup).await.unwrap();
         Rpc::new(env, Restricted::new(network), "own:1".into(), mpsc::channel(1).0)
+    }
+
+    /// The second write has found the queue closed, and the report of that comes after the end of the connection.
+    #[tokio::test]
+    async fn a_broken_connection_leaves_only_its_own_writes_unknown() {
+        let (rpc, channel, timeout) = (rpc().await, Channel::Client, Duration::from_secs(10));
+        let request =
+            DataRequest { shard: ShardId(1), epoch: Epoch::FIRST, timeout, op: Op::set("k".into(), "v".into()) };
+        let write = || rpc.call(channel, "127.0.0.1:1", Request::Data(request.clone()), timeout);
+        let events = async {
+            rpc.lost(channel, "127.0.0.1:1", &SentWrites { last: [CallId(1)].into(), ..SentWrites::default() });
+            rpc.dropped(CallId(2));
+        };
+        assert_eq!(join3(write(), write(), events).await, (Err(CallError::Lost), Err(CallError::NotSent), ()));
     }
 
     /// An answer of Prophet or of another store can end a node.

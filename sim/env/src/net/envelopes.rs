@@ -71,7 +71,7 @@ impl Fabric {
         let inbox = self.inboxes.get_mut(&number)?;
         let arrival = match event {
             NetworkEvent::Message { channel, sender, via, body } => Arrival { channel, sender, via, body },
-            NetworkEvent::PeerLost { channel, ref address } => {
+            NetworkEvent::PeerLost { channel, ref address, .. } => {
                 inbox.lost_at.insert(Via::Dialled { channel, address: address.clone() }, now);
                 return Some(event);
             }

@@ -9,6 +9,7 @@ use std::{
 use super::{
     Shared,
     connection::{Connection, End},
+    goodbye::Writes,
     lock,
     outbox::Outbox,
 };
@@ -53,7 +54,7 @@ async fn serve<E: Env>(slot: Slot<E>, listen: Arc<Listen>, stream: E::Stream, fr
     let end = match Connection::accepted(shared, stream, &listen.channels).await {
         Ok(connection) => {
             shared.report_contact(connection.peer()).await;
-            connection.run(shared, &Via::Accepted(slot.number), &slot.outbox).await
+            connection.run(shared, &Via::Accepted(slot.number), &slot.outbox, &Writes::default()).await
         }
         Err(end) => end,
     };

@@ -123,14 +123,14 @@ impl<E: Env> Connection<E> {
     }
 
     /// Moves envelopes in both directions until one side ends or refuses. Neither direction waits for the other.
-    pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox) -> End {
+    pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox, writes: &Writes) -> End {
         let Self { mut reader, mut writer, mut link, peer } = self;
-        let (writes, channel) = (Writes::default(), writer.hello.channel);
+        let channel = writer.hello.channel;
         let end = {
-            let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, &writes));
+            let mut reading = pin!(read(shared, &mut reader, &mut link, via, channel, writes));
             let leaving = async {
                 if matches!(via, Via::Accepted(_)) && channel.has_writes() {
-                    leave(shared, &writes, outbox).await;
+                    leave(shared, writes, outbox).await;
                 }
                 pending().await
             };
@@ -139,7 +139,7 @@ impl<E: Env> Connection<E> {
                 end = leaving => end,
                 // The writer comes before the reader: it pauses when the socket is full, while a busy reader could use
                 // all of the task's time. If it fails, the other side may have sent the reason.
-                end = writer.run(shared, peer, outbox, &writes) => {
+                end = writer.run(shared, peer, outbox, writes) => {
                     within(&shared.env, FAREWELL_MAX, reading).await.unwrap_or(end)
                 }
                 end = &mut reading => end,

@@ -5,7 +5,9 @@ use std::{sync::Arc, time::Duration};
 use super::{
     CONNECT_MAX, Shared,
     connection::{Connection, End},
-    dropped, lock,
+    dropped,
+    goodbye::Writes,
+    lock,
     outbox::Outbox,
 };
 use crate::{
@@ -117,10 +119,11 @@ impl<E: Env> Peer<E> {
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
         self.shared.report_contact(peer).await;
         let via = Via::Dialled { channel, address: address.clone() };
-        let end = connection.run(&self.shared, &via, &self.outbox).await;
+        let writes = Writes::default();
+        let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
         let has_broken = !self.outbox.is_hung_up();
         self.fail(end).await;
-        self.shared.report(NetworkEvent::PeerLost { channel, address }).await;
+        self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent() }).await;
         has_broken
     }
 

@@ -11,8 +11,9 @@ use std::{
 
 use super::lock;
 use crate::{
+    env::SentWrites,
     types::CallId,
-    wire::{Body, Forwarded, Request},
+    wire::{Body, Request},
 };
 
 /// Writes that each end remembers. An earlier one keeps its unknown outcome.
@@ -28,6 +29,8 @@ pub(super) struct Writes(Mutex<State>);
 struct State {
     /// The last ones that this side has sent, each with the number of its envelope.
     sent: VecDeque<(u64, CallId)>,
+    /// The highest call that has left `sent`.
+    earlier_max: CallId,
     /// Those that this side has taken, and not answered.
     unanswered: BTreeSet<CallId>,
     last_taken: u64,
@@ -37,17 +40,7 @@ struct State {
 /// The call of a request that a caller cannot simply repeat.
 fn write_in(body: &Body) -> Option<CallId> {
     let Body::Request { call, request } = body else { return None };
-    let is_write = match request {
-        Request::Data(data) => !data.op.is_read(),
-        Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
-        Request::Forward(forward) => match &forward.request {
-            Forwarded::Data(data) => !data.op.is_read(),
-            Forwarded::Prophet(request) => request.changes_cluster(),
-            _ => false,
-        },
-        _ => false,
-    };
-    is_write.then_some(*call)
+    request.is_write().then_some(*call)
 }
 
 impl Writes {
@@ -56,9 +49,11 @@ impl Writes {
         if let Body::Response { call, .. } = body {
             lock(&self.0).unanswered.remove(call);
         } else if let Some(call) = write_in(body) {
-            let sent = &mut lock(&self.0).sent;
-            if sent.len() == WRITES_MAX {
-                sent.pop_front();
+            let State { sent, earlier_max, .. } = &mut *lock(&self.0);
+            if sent.len() == WRITES_MAX
+                && let Some((_, oldest)) = sent.pop_front()
+            {
+                *earlier_max = oldest.max(*earlier_max);
             }
             sent.push_back((seq, call));
         }
@@ -92,6 +87,12 @@ impl Writes {
     pub fn goodbye(&self) -> Option<String> {
         let state = lock(&self.0);
         state.is_closed.then(|| format!("{WORDS}{}", state.last_taken))
+    }
+
+    /// The writes that this side has sent.
+    pub fn sent(&self) -> SentWrites {
+        let state = lock(&self.0);
+        SentWrites { last: state.sent.iter().map(|(_, call)| *call).collect(), earlier_max: state.earlier_max }
     }
 
     /// The calls that the other side has not taken, if its `refusal` is a goodbye.

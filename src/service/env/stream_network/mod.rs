@@ -13,8 +13,8 @@
 //! Invariants:
 //! - `send` and `reply` never wait, so no caller can be part of a deadlock;
 //! - a dropped envelope was not written, not even in part;
-//! - after `PeerLost` no event of that connection follows. It comes after all `Dropped` of the connection, and before
-//!   the next one is dialled;
+//! - after `PeerLost` no event of that connection follows. It comes after the `Dropped` of all that the connection
+//!   had queued, and before the next one is dialled. An envelope that finds the queue closed may be reported later;
 //! - the reader of a connection waits while the node has too many events, and so does the peer's writer behind it.
 //!   Writers never wait for readers of the same node, so two nodes cannot block each other;
 //! - all tasks end when the last handle or the receiver of events is dropped.
