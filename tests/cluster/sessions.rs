@@ -78,6 +78,20 @@ fn a_retry_gets_short_results_after_a_restart_and_is_told_of_long_ones() {
 }
 
 #[test]
+fn a_session_that_goes_on_displaces_no_results() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("long", &"v".repeat(15_000)));
+    let read = r#"{"then":[{"op":"get","key":"long"},{"op":"add","key":"count","by":1}]}"#;
+    let first = ask(&node, "POST /txn", "slow 1", read);
+    for number in (2..100).step_by(2) {
+        assert_eq!(ask(&node, "POST /txn", &format!("busy {number}"), read).0, 200);
+        assert_eq!(ask(&node, "PUT /kv/other", &format!("busy {}", number + 1), "v").0, 200);
+    }
+    assert!(ask(&node, "POST /txn", "slow 1", read) == first);
+}
+
+#[test]
 fn a_client_with_retries_writes_one_key_at_any_rate() {
     let folder = Folder::new();
     let node = with_two_shards(&folder);

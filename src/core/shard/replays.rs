@@ -121,18 +121,26 @@ impl Replays {
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
     }
 
-    /// Keeps the results of `id`. They replace those of the write with the hash `acknowledged`.
+    /// Drops the results of the write with this `hash`, which the write `by` has acknowledged.
+    pub fn forget(
+        &mut self,
+        shard: ShardId,
+        hash: [u8; 16],
+        by: WriteId,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        if self.bytes == 0 { Ok(()) } else { self.put(shard, &name(hash, user_of(by)), None, batch) }
+    }
+
+    /// Keeps the results of `id`.
     pub fn record(
         &mut self,
         shard: ShardId,
-        (id, replay): (WriteId, Replay),
-        acknowledged: Option<[u8; 16]>,
+        id: WriteId,
+        replay: Replay,
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        if let Some(hash) = acknowledged {
-            self.put(shard, &name(hash, user_of(id)), None, batch)?;
-        }
         self.put(shard, &name(id.bytes(), user_of(id)), Some(Entry { time, replay }), batch)?;
         if self.bytes > BYTES_MAX.get() || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
             self.prune(shard, time, batch)?;
@@ -273,9 +281,9 @@ mod tests {
         let (engine, mut replays) = (engine(), Replays::default());
         let batch = &mut Batch::new(engine.view());
         let id = |number: u64| Program::default().id(&number.to_be_bytes());
-        replays.record(SHARD, (id(0), replay(1)), None, 1, batch).unwrap();
+        replays.record(SHARD, id(0), replay(1), 1, batch).unwrap();
         for time in 1..1000 {
-            replays.record(SHARD, (id(time), replay(16_000)), None, time, batch).unwrap();
+            replays.record(SHARD, id(time), replay(16_000), time, batch).unwrap();
             assert!(replays.bytes <= BYTES_MAX.get());
         }
         let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
@@ -288,10 +296,11 @@ mod tests {
         let (engine, mut replays) = (engine(), Replays::default());
         let batch = &mut Batch::new(engine.view());
         let id = |user, number| WriteId::in_session(Sequence::new(user, b"session", number), &());
-        replays.record(SHARD, (id("ann", 1), replay(1)), None, 1, batch).unwrap();
+        replays.record(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
         assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
-        replays.record(SHARD, (id("bob", 1), replay(2)), None, 1, batch).unwrap();
-        replays.record(SHARD, (id("ann", 2), replay(3)), Some(id("ann", 1).bytes()), 1, batch).unwrap();
+        replays.record(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();
+        replays.forget(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
+        replays.record(SHARD, id("ann", 2), replay(3), 1, batch).unwrap();
         let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| replays.find(SHARD, id(user, at), 1, batch));
         assert_eq!(found.map(Result::unwrap), [None, Some(replay(2)), Some(replay(3))]);
     }

@@ -50,7 +50,10 @@ impl KvMachine {
             acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.time, batch)?;
         }
         let replay = if planted(Bug::ForgetResults) { None } else { replay };
-        replay.map_or(Ok(()), |replay| self.replays.record(shard, (id, replay), acknowledged, self.time, batch))
+        if let Some(hash) = acknowledged {
+            self.replays.forget(shard, hash, id, batch)?;
+        }
+        replay.map_or(Ok(()), |replay| self.replays.record(shard, id, replay, self.time, batch))
     }
 
     /// Whether a client session has ever written to these keys, or a transaction has left its results.
