@@ -76,8 +76,14 @@ impl Connections {
 }
 
 impl Listed {
-    /// Its line in `CLIENT LIST` and `CLIENT INFO`.
-    pub fn line(&self, id: u64, now: Instant) -> String {
+    /// `CLIENT INFO`. redis-py 5 raises an error unless it has the counts of subscriptions and buffers, which a node
+    /// does not keep.
+    pub fn info(&self, id: u64, now: Instant) -> Reply {
+        let uncounted = "sub=0 psub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0";
+        Reply::text(format!("{} {uncounted}\n", self.line(id, now).trim_end()))
+    }
+
+    fn line(&self, id: u64, now: Instant) -> String {
         let Listed { protocol, commands, .. } = self;
         let (age, idle) = (now.since(self.began).as_secs(), now.since(self.active).as_secs());
         let command = self.command.filter(|name| *name != Name::Unknown);

@@ -269,7 +269,7 @@ impl<E: Env> Session<E> {
             }
             Name::Client if word_of(&args[0]) == "INFO" => {
                 self.publish(&batch.front, 0);
-                Reply::text(lock(&self.listed).line(self.id, batch.front.env.now()))
+                lock(&self.listed).info(self.id, batch.front.env.now())
             }
             Name::Slowlog => {
                 batch.front.caller.demand(Role::Admin)?;
