@@ -20,7 +20,7 @@ use matrixkv::{
     planted::plant_from_environment,
 };
 
-use crate::support::{Folder, Node, ctl, signal, single, wait, within};
+use crate::support::{Folder, Node, PATIENCE, ctl, signal, single, wait, within};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -95,7 +95,7 @@ async fn a_holder_with_late_answers_gives_up_before_its_successor() {
     plant_from_environment().unwrap();
     let (folder, is_cut) = (Folder::new(), Arc::<AtomicBool>::default());
     let node = single(&folder, "");
-    let distant = Client::new([slow_relay(&node, Duration::from_millis(900), is_cut.clone())]);
+    let distant = Client::new([slow_relay(&node, Duration::from_millis(700), is_cut.clone())]);
     let first = distant.lock("lock", Duration::from_secs(3)).await.unwrap();
     is_cut.store(true, Relaxed);
     let second = Client::new([node.plan.address()]).lock("lock", LONG).await.unwrap();
@@ -112,10 +112,11 @@ impl Drop for Holder {
     }
 }
 
-/// `ctl lock` with a script, which runs in `folder`.
+/// `ctl lock` with a script, which runs in `folder`. It cannot write its messages.
 fn hold(node: &Node, folder: &Folder, ttl: &str, script: &str) -> Holder {
     let arguments = ["ctl", "--node", &node.plan.address(), "lock", "job", "--ttl", ttl, "--", "sh", "-c", script];
-    Holder(Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).current_dir(&folder.0).spawn().unwrap())
+    let (mut ctl, full) = (Command::new(env!("CARGO_BIN_EXE_matrixkv")), fs::File::create("/dev/full").unwrap());
+    Holder(ctl.args(arguments).current_dir(&folder.0).stderr(full).spawn().unwrap())
 }
 
 /// The line that a script writes into the file `name`.
@@ -129,15 +130,16 @@ fn line_in(folder: &Folder, name: &str) -> String {
 fn ctl_holds_the_lock_as_long_as_its_command_runs() {
     let folder = Folder::new();
     let node = single(&folder, "");
-    let mut first = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_HOLDER > holder; exec sleep 600");
+    let mut first =
+        hold(&node, &folder, "1h", "trap 'exit 5' HUP; echo $MATRIXKV_LOCK_HOLDER > holder; sleep 100 & wait");
     assert!(node.reads("job", &line_in(&folder, "holder")));
     for wait in ["0", "100ms"] {
         let (code, out, error) = ctl(&node, &["lock", "job", "--wait", wait, "--", "echo", "ran"]);
         assert!(code == 1 && out.is_empty() && error.contains("another program holds"), "{code} {out} {error}");
     }
     let mut second = hold(&node, &folder, "1h", "echo $MATRIXKV_LOCK_TOKEN > token; exit 42");
-    signal("-TERM", first.0.id());
-    assert_eq!([wait(&mut first.0).code(), wait(&mut second.0).code()], [Some(143), Some(42)]);
+    signal("-HUP", first.0.id());
+    assert_eq!([wait(&mut first.0).code(), wait(&mut second.0).code()], [Some(5), Some(42)]);
     assert!(line_in(&folder, "token").parse::<u64>().is_ok() && node.has_nothing_at("job"));
     assert_eq!(ctl(&node, &["lock", "job", "--", "/no/such/program"]).0, 127);
     assert!(node.has_nothing_at("job"));
@@ -154,4 +156,30 @@ fn ctl_ends_all_processes_of_its_command_when_the_lock_is_lost() {
     drop(node);
     assert_eq!(wait(&mut holder.0).code(), Some(7));
     assert!(!Path::new(&orphan).exists());
+}
+
+#[test]
+fn ctl_spares_the_children_that_it_had_before_its_command() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let script = format!("cat fifo > copy & exec \"$0\" ctl --node {} lock job -- true", node.plan.address());
+    assert!(Command::new("mkfifo").arg(folder.0.join("fifo")).status().unwrap().success());
+    let mut shell = Command::new("sh");
+    assert!(
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_matrixkv")]).current_dir(&folder.0).status().unwrap().success()
+    );
+    // With a reader of its own, this waits for no other.
+    let mut fifo = fs::File::options().read(true).write(true).open(folder.0.join("fifo")).unwrap();
+    fifo.write_all(b"alive\n").unwrap();
+    assert_eq!(line_in(&folder, "copy"), "alive");
+}
+
+#[tokio::test]
+async fn a_release_leaves_a_silent_node_before_the_ttl_is_over() {
+    let (folder, is_cut) = (Folder::new(), Arc::<AtomicBool>::default());
+    let node = single(&folder, "");
+    let nodes = [slow_relay(&node, Duration::ZERO, is_cut.clone()), node.plan.address()];
+    let lock = Client::new(nodes).with_timeout(LONG).lock("lock", Duration::from_secs(10)).await.unwrap();
+    is_cut.store(true, Relaxed);
+    assert_eq!(tokio::time::timeout(PATIENCE, lock.unlock()).await, Ok(Ok(true)));
 }

@@ -1,22 +1,30 @@
 //! `ctl lock`: runs a command while it holds a lock.
 
-use std::{ffi::OsString, pin::pin, time::Duration};
+use std::{
+    ffi::OsString,
+    io::{ErrorKind, Write, stderr},
+    time::Duration,
+};
 
 use clap::Args;
+use futures_util::{Stream, StreamExt};
 use rustix::process::Signal;
 
-use super::{End, failed, process_tree::ProcessTree};
+use super::{
+    End, accepted, failed,
+    process_tree::{ProcessTree, catch_signals},
+};
 use crate::{
     cli::values,
-    client::{Client, Lock},
-    env::{Env, real::stop_signal, within},
+    client::{Client, Lock, http::RequestError},
+    env::{Env, within},
     text::printable,
 };
 
 /// The client gives a lock up a tenth of its TTL early. The command has half of that time to exit after SIGTERM.
 const GRACE_PART: u32 = 20;
-/// The interval at which the command is checked.
-const POLL: Duration = Duration::from_millis(10);
+/// The time for a node to show that its address is right.
+const REACH_MAX: Duration = Duration::from_secs(2);
 
 /// The options of `lock`.
 #[derive(Debug, Args)]
@@ -42,31 +50,38 @@ fn ttl(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -> End {
     // Retries would hide a wrong address for long.
-    if let Err(failure) = client.get(&options.name).await {
-        return failed(&failure);
+    let reached = client.clone().with_timeout(REACH_MAX).request("GET", "/health", None, &[]).await;
+    if let Err(RequestError::NotSent(_)) = reached {
+        return accepted(reached).err().unwrap_or(End::Unreachable);
     }
-    let mut stop = pin!(stop_signal());
+    let mut signals = catch_signals();
     let taken = tokio::select! {
         biased;
-        signal = &mut stop => return End::Command(128 + signal.as_raw() as u8),
+        Some(signal) = signals.next() => return End::Command(128 + signal.as_raw() as u8),
         taken = take(env, client, &options) => taken,
     };
     let lock = match taken {
         Ok(lock) => lock,
         Err(end) => return end,
     };
-    let end = run(env, &lock, &options, stop).await;
-    // The key expires by then.
-    let patience = if end == End::Lost { options.ttl / GRACE_PART } else { options.ttl };
-    match within(env, patience, lock.unlock()).await {
-        _ if end == End::Lost => end,
-        Some(Ok(true)) => end,
-        Some(Ok(false)) => lost(&options),
-        Some(Err(_)) | None => {
-            eprintln!("matrixkv: warning: the lock could not be released, so it stays until its TTL is over");
-            end
-        }
+    let end = run(env, &lock, &options, &mut signals).await;
+    let (was_held, ended, grace) = (lock.is_held(), env.now(), options.ttl / GRACE_PART);
+    let released = tokio::select! {
+        biased;
+        // The key expires by then.
+        released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
+        Some(_) = signals.next() => None,
+    };
+    // So soon the key cannot have expired. A client has deleted it, perhaps while the command ran.
+    let was_taken_away = released == Some(Ok(false)) && env.now().since(ended) < grace;
+    if !was_held || was_taken_away {
+        report(format!("the lock {} was lost while the command ran", printable(&options.name)));
+        return End::Lost;
     }
+    if !matches!(released, Some(Ok(_))) {
+        report("warning: the lock could not be released, so it stays until its TTL is over".into());
+    }
+    end
 }
 
 async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. }: &Locked) -> Result<Lock, End> {
@@ -86,37 +101,48 @@ async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. 
 }
 
 /// Returns when the command and all its descendants have ended.
-async fn run<E: Env>(env: &E, lock: &Lock, options: &Locked, stop: impl Future<Output = Signal>) -> End {
+async fn run<E: Env>(
+    env: &E,
+    lock: &Lock,
+    options: &Locked,
+    signals: &mut (impl Stream<Item = Signal> + Unpin),
+) -> End {
     let (token, holder) = (lock.token().to_string(), String::from_utf8_lossy(lock.holder()));
     let variables = [("MATRIXKV_LOCK_TOKEN", &token[..]), ("MATRIXKV_LOCK_HOLDER", &holder)];
-    let mut tree = match ProcessTree::start(&options.command, variables) {
+    let tree = match ProcessTree::start(&options.command, variables) {
         Ok(tree) => tree,
         Err(error) => {
-            eprintln!("matrixkv: {}: {error}", printable(&options.command[0].to_string_lossy()));
+            report(format!("{}: {error}", printable(&options.command[0].to_string_lossy())));
             // As a shell has it.
-            return End::Command(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
+            return End::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
         }
     };
-    let pass_signals_on = async {
-        let mut signal = stop.await;
-        loop {
-            let next = stop_signal();
-            ProcessTree::pass_on(signal);
-            signal = next.await;
+    let end = loop {
+        tokio::select! {
+            biased;
+            () = lock.lost() => break End::Lost,
+            code = tree.exit_code(env) => break End::Command(code),
+            Some(signal) = signals.next() => tree.pass_on(signal),
         }
-    };
-    let end = tokio::select! {
-        biased;
-        () = lock.lost() => lost(options),
-        code = tree.exit_code(env, POLL) => End::Command(code),
-        never = pass_signals_on => never,
     };
     // Processes that the command has left running would go on without the lock.
-    tree.end(env, options.ttl / GRACE_PART, POLL).await;
+    let grace = options.ttl / GRACE_PART;
+    let is_over = async {
+        within(env, options.ttl, lock.lost()).await;
+        env.sleep(grace).await;
+    };
+    tokio::select! {
+        biased;
+        () = tree.end(env, Signal::TERM) => return end,
+        () = is_over => {}
+    }
+    if within(env, options.ttl, tree.end(env, Signal::KILL)).await.is_none() {
+        report("warning: a process of the command cannot be killed".into());
+    }
     end
 }
 
-fn lost(options: &Locked) -> End {
-    eprintln!("matrixkv: the lock {} was lost while the command ran", printable(&options.name));
-    End::Lost
+/// A full or closed standard error must not end this program, which looks after the command.
+fn report(message: String) {
+    let _ = writeln!(stderr(), "matrixkv: {message}");
 }

@@ -1,100 +1,119 @@
 //! A command with all processes that descend from it. They stay in this program's process group, so that they can
 //! use its terminal.
 
-use std::{ffi::OsString, fs, io, process::Command, time::Duration};
+use std::{collections::BTreeSet, ffi::OsString, fs, io, process::Command, time::Duration};
 
+use futures_util::{
+    Stream, StreamExt,
+    stream::{self, select_all},
+};
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, wait};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::env::{Env, real::os::tie_to_this_process};
+use crate::env::{
+    Env,
+    real::{os::tie_to_this_process, stop_signal},
+};
 
-/// The only children of this program.
+/// The interval at which the processes are checked.
+const POLL: Duration = Duration::from_millis(10);
+
+/// The places of three fields of `/proc/PID/stat`, after the name of the program.
+const PARENT: usize = 1;
+const GROUP: usize = 2;
+const FOREGROUND_GROUP: usize = 5;
+
+/// The processes of a command.
 pub(super) struct ProcessTree {
-    root: u32,
-    /// The exit code of the command, as a shell reports it.
-    code: Option<u8>,
+    root: Pid,
+    /// Children that this program had before, such as those of a shell that it has replaced.
+    others: BTreeSet<i32>,
+}
+
+/// The usual signals that would end this program, from now on. One that is ignored stays so, also for the command.
+pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    if getpid().is_init() {
+        // This ends the handlers with which PID 1 exits.
+        drop(stop_signal());
+    }
+    let all = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+    select_all(all.into_iter().filter(|one| ignored.unwrap_or(0) >> (one.as_raw() - 1) & 1 == 0).map(|one| {
+        let mut caught = signal(SignalKind::from_raw(one.as_raw())).expect("these can be caught");
+        stream::poll_fn(move |context| caught.poll_recv(context)).map(move |()| one)
+    }))
 }
 
 impl ProcessTree {
     pub fn start(command: &[OsString], variables: [(&str, &str); 2]) -> io::Result<ProcessTree> {
+        let others = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
         let mut root = Command::new(&command[0]);
         tie_to_this_process(root.args(&command[1..]).envs(variables))?;
-        Ok(ProcessTree { root: root.spawn()?.id(), code: None })
+        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), others })
     }
 
-    /// Gives all of them a signal that this program has got.
-    pub fn pass_on(signal: Signal) {
-        // A terminal has sent Ctrl-C to the whole group, and many programs take a second one for an emergency.
-        let is_in_foreground = stat_field(getpid(), FOREGROUND_GROUP) == Some(getpgrp().as_raw_pid());
-        if signal != Signal::INT || !is_in_foreground {
-            signal_all(signal);
+    /// Gives the command a signal that this program has got. It must not be called after [`Self::exit_code`].
+    pub fn pass_on(&self, signal: Signal) {
+        // A terminal sends these to the whole group, and many programs take a second Ctrl-C for an emergency.
+        let own = Some(getpgrp().as_raw_pid());
+        let has_it = stat_field(getpid(), FOREGROUND_GROUP) == own && stat_field(self.root, GROUP) == own;
+        if !(has_it && matches!(signal, Signal::INT | Signal::QUIT)) {
+            let _ = kill_process(self.root, signal);
         }
     }
 
-    /// Waits for the command itself.
-    pub async fn exit_code<E: Env>(&mut self, env: &E, poll: Duration) -> u8 {
+    /// Waits for the command itself, and gives its exit code as a shell reports it.
+    pub async fn exit_code<E: Env>(&self, env: &E) -> u8 {
         loop {
-            self.reap();
-            if let Some(code) = self.code {
-                return code;
-            }
-            env.sleep(poll).await;
-        }
-    }
-
-    /// Sends SIGTERM to those that are left, and SIGKILL after `grace`.
-    pub async fn end<E: Env>(mut self, env: &E, grace: Duration, poll: Duration) {
-        let deadline = env.now() + grace;
-        if self.reap() {
-            signal_all(Signal::TERM);
-        }
-        while self.reap() {
-            // A process of another user takes no signal, and one in a hanging system call does not exit.
-            if env.now() >= deadline + grace {
-                return eprintln!("matrixkv: warning: a process of the command cannot be killed");
-            }
-            if env.now() >= deadline {
-                signal_all(Signal::KILL);
-            }
-            env.sleep(poll).await;
-        }
-    }
-
-    /// Whether a child is left.
-    fn reap(&mut self) -> bool {
-        loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid.as_raw_pid() as u32 == self.root => {
-                    let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
-                    self.code = code.map(|code| code as u8);
+            while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+                if pid == self.root {
+                    return status.exit_status().unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0))
+                        as u8;
                 }
-                Ok(Some(_)) => {}
-                Ok(None) => return true,
-                Err(_) => return false,
             }
+            env.sleep(POLL).await;
+        }
+    }
+
+    /// Sends `signal` to each process once, and waits until none is left. A process of another user takes no signal.
+    pub async fn end<E: Env>(&self, env: &E, signal: Signal) {
+        let mut signalled = BTreeSet::new();
+        loop {
+            while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+            let left = descendants(&self.others);
+            if left.is_empty() {
+                return;
+            }
+            // Processes that begin after SIGTERM belong to the cleanup.
+            if signalled.is_empty() || signal == Signal::KILL {
+                for pid in left.into_iter().filter(|pid| signalled.insert(pid.as_raw_pid())) {
+                    let _ = kill_process(pid, signal);
+                }
+            }
+            env.sleep(POLL).await;
         }
     }
 }
-
-/// The places of two fields of `/proc/PID/stat`, after the name of the program.
-const PARENT: usize = 1;
-const FOREGROUND_GROUP: usize = 5;
 
 fn stat_field(pid: Pid, place: usize) -> Option<i32> {
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(place)?.parse().ok()
 }
 
-/// Signals each descendant of this program, parents first: a shell must not begin its next command.
-fn signal_all(signal: Signal) {
+/// The descendants of this program, without `others` and theirs. Parents come first, so that a shell gets its signal
+/// before it can begin its next command.
+fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let pids = pids.filter(|pid| !others.contains(&pid.as_raw_pid()));
     let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, PARENT)?))).collect();
-    let mut found = vec![getpid()];
-    while let Some(parent) = found.pop() {
+    let (mut found, mut open) = (Vec::new(), vec![getpid()]);
+    while let Some(parent) = open.pop() {
         for (child, _) in parents.iter().filter(|(_, of)| *of == parent.as_raw_pid()) {
-            // It may have exited meanwhile.
-            let _ = kill_process(*child, signal);
             found.push(*child);
+            open.push(*child);
         }
     }
+    found
 }

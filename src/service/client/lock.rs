@@ -27,8 +27,9 @@ use crate::{
 const RENEWAL_PART: u32 = 3;
 /// A holder gives up this part of the TTL early, since the clock of a node may run faster than its own.
 const MARGIN_PART: u32 = 10;
-/// A renewal waits for one node for this part of the TTL, so that another node can be asked in time.
+/// A request waits for one node for this part of the TTL, so that another node can be asked in time.
 const TIMEOUT_PART: u32 = 5;
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The period of retries for a client that has none.
 const RETRIES: Duration = Duration::from_secs(30);
 /// The pause of a waiter that has no watch, and after a renewal that was refused for good.
@@ -123,12 +124,12 @@ impl<E: Env> Client<E> {
 
     /// As [`Self::lock`], without waiting. `None` if another program holds it.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        self.in_session().attempt_lock(key.as_ref(), None, ttl).await
+        self.for_lock(ttl).attempt_lock(key.as_ref(), None, ttl).await
     }
 
     /// A `label` follows the holder's name in the value, after a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
-        let (client, mut watch) = (self.in_session(), None);
+        let (client, mut watch) = (self.for_lock(ttl), None);
         loop {
             if let Some(lock) = client.attempt_lock(key, label, ttl).await? {
                 return Ok(lock);
@@ -146,8 +147,9 @@ impl<E: Env> Client<E> {
         }
     }
 
-    fn in_session(&self) -> Client<E> {
-        if self.retries.is_some() { self.clone() } else { self.clone().with_retries(RETRIES) }
+    fn for_lock(&self, ttl: Duration) -> Client<E> {
+        let client = self.clone().with_timeout(self.nodes.timeout.min(TIMEOUT_MIN.max(ttl / TIMEOUT_PART)));
+        if self.retries.is_some() { client } else { client.with_retries(RETRIES) }
     }
 
     /// The attempt runs in a task, which releases the lock if this future was dropped meanwhile.
@@ -160,7 +162,12 @@ impl<E: Env> Client<E> {
         let claim = Claim { client: self.clone(), key: Bytes::copy_from_slice(key), holder: holder.into(), ttl, until };
         let (grant, granted) = oneshot::channel();
         self.nodes.env.spawn("lock", claim.run(grant));
-        granted.await.unwrap_or_else(|_| Err(runtime_is_gone()))
+        match granted.await.unwrap_or_else(|_| Err(runtime_is_gone()))? {
+            Some(lock) if !lock.is_held() => {
+                Err(Failure::NotNow("the answers take longer than the TTL of the lock".into()))
+            }
+            lock => Ok(lock),
+        }
     }
 }
 
@@ -224,7 +231,7 @@ impl<E: Env> Claim<E> {
         self.count_from(sent);
         if token.is_some() && self.now().since(sent) > self.ttl / RENEWAL_PART {
             probe!("a lock is granted so late that it is renewed first");
-            return Ok(if self.renew(&self.client).await? { token } else { None });
+            return Ok(if self.renew().await? { token } else { None });
         }
         Ok(token)
     }
@@ -232,12 +239,11 @@ impl<E: Env> Claim<E> {
     /// Renews the lock until it is lost.
     async fn keep(&self) {
         let env = &self.client.nodes.env;
-        let client = self.client.clone().with_timeout(self.client.nodes.timeout.min(self.ttl / TIMEOUT_PART));
         let left_at_renewal = self.ttl - self.ttl / MARGIN_PART - self.ttl / RENEWAL_PART;
         loop {
             env.sleep(self.left().saturating_sub(left_at_renewal)).await;
             let left = self.left();
-            let renewed = if left.is_zero() { None } else { within(env, left, self.renew(&client)).await };
+            let renewed = if left.is_zero() { None } else { within(env, left, self.renew()).await };
             match renewed {
                 Some(Ok(true)) => {}
                 Some(Ok(false)) | None => return,
@@ -247,9 +253,9 @@ impl<E: Env> Claim<E> {
     }
 
     /// Whether the key still had this holder.
-    async fn renew(&self, client: &Client<E>) -> Result<bool, Failure> {
+    async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
-        let is_held = client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
+        let is_held = self.client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
         if is_held {
             self.count_from(sent);
         }

@@ -25,7 +25,7 @@ use crate::{
 
 const KEY: &str = "mutex/lock";
 const PROGRAMS: usize = 3;
-const TTLS: [Duration; 2] = [Duration::from_millis(900), Duration::from_secs(2)];
+const TTLS: [Duration; 2] = [Duration::from_millis(900), Duration::from_secs(3)];
 const RETRIES: Duration = Duration::from_secs(5);
 
 /// The knowledge that the programs share.
