@@ -72,15 +72,15 @@ impl TestEnv {
     pub(super) fn end_run(&self) {
         self.shared.end.notify_one();
     }
+
+    pub(super) fn note(&self, text: &str) {
+        self.shared.transcript.note(self.machine, self.shared.world.now(), text);
+    }
 }
 
 impl SimulatedNetwork for TestEnv {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn SimulatedStream>>> {
         Box::pin(async move { Ok(Box::new(Env::connect(self, address).await?) as Box<dyn SimulatedStream>) })
-    }
-
-    pub(super) fn note(&self, text: &str) {
-        self.shared.transcript.note(self.machine, self.shared.world.now(), text);
     }
 }
 
