@@ -1,10 +1,10 @@
 //! The tokio runtime of a simulated machine, on which a user's `tokio::spawn`, `sleep` and `timeout` work unchanged.
 //!
-//! It is tokio's own single-threaded runtime with timers and without I/O. Its clock is `std::time::Instant`, which madsim
-//! replaces. madsim's tasks drive it in turns that never block, so it stands still while its machine is paused.
+//! It is tokio's own single-threaded runtime with timers and without I/O. Its clock is `std::time::Instant`, which
+//! madsim replaces. madsim's tasks drive it in turns that never block, so it stands still while its machine is paused.
 //!
-//! madsim-tokio is not used. It has no `JoinSet`, leaves `select!` and `watch` unseeded, and does not reach libraries that
-//! depend on tokio. It also takes effect in every build with `--cfg madsim`, including the user's release build.
+//! madsim-tokio is not used. It has no `JoinSet`, leaves `select!` and `watch` unseeded, and does not reach libraries
+//! that depend on tokio. It also takes effect in every build with `--cfg madsim`, including the user's release build.
 
 #![allow(unexpected_cfgs, reason = "only a user's build sets `tokio_unstable`")]
 
@@ -25,8 +25,8 @@ use tokio::{
 use super::env::TestEnv;
 use crate::env::pause;
 
-/// The time between two turns, which is the resolution of tokio's timers. tokio tells nobody when its next timer is due,
-/// or that a task was woken from outside.
+/// The time between two turns, which is the resolution of tokio's timers. tokio has no way to report when its next
+/// timer is due, or that a task was woken from outside.
 const TICK: Duration = Duration::from_millis(1);
 
 /// The runtime of one incarnation of a machine. Only madsim's tasks own it, so a crash drops it with all its tasks.

@@ -1,4 +1,5 @@
-//! Code that is written for plain tokio, with a client from `Client::new`. `tests/soak/own-program.sh` runs a whole service.
+//! Code that is written for plain tokio, with a client from `Client::new`. `tests/soak/own-program.sh` runs a
+//! whole service.
 
 #![allow(unexpected_cfgs, reason = "the guide sets `tokio_unstable`, and this workspace does not")]
 
@@ -99,7 +100,7 @@ fn tasks_pause_and_crash_with_their_machine() {
 }
 
 #[test]
-fn the_panic_of_a_task_that_nobody_awaits_ends_the_run() {
+fn the_panic_of_a_detached_task_ends_the_run() {
     let run = calm().try_run(|_| async {
         tokio::spawn(async { panic!("on purpose") });
         pending().await
