@@ -12,14 +12,14 @@ own_crate() {
     local app=$1
     local dependencies='bytes = "1"\ntokio = { version = "1", features = ["full"] }'
     mkdir -p "$app/"{.cargo,src,tests/programs}
-    # In a folder that was kept, the lock file would name an earlier commit.
-    rm -f "$app/Cargo.lock"
     printf '[package]\nname = "app"\nedition = "2024"\n\n' >"$app/Cargo.toml"
     guide_block 1 | sed "s|URL|file://$PWD|; s|^\[dependencies\]|&\n$dependencies|" >>"$app/Cargo.toml"
     guide_block 2 >"$app/.cargo/config.toml"
     cp tests/soak/worker-pool/service.rs "$app/src/lib.rs"
     cp tests/soak/worker-pool/test.rs "$app/tests/pool.rs"
     cp sim/tests/programs/*.rs "$app/tests/programs"
-    # These two need the checkout.
+    # These need the checkout.
     sed -i '/^mod \(api\|report\|command\);/d' "$app/tests/programs/main.rs"
+    # In a folder that was kept, the lock file may name an earlier commit. The other crates stay, and so does their build.
+    [ ! -e "$app/Cargo.lock" ] || (cd "$app" && cargo update matrixkv)
 }
