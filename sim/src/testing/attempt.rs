@@ -86,10 +86,10 @@ async fn drive(shared: Arc<Shared>, program: Program, plan: &Plan, time_limit: D
 fn explain(violation: &mut Violation) {
     let has = |words: &str| violation.message.contains(words);
     let remedy = if has("Tokio 1.x") {
-        "tokio's timers, tasks and sockets do not exist in a simulation: take the client from `sim.client()`, and use \
-         `sim.sleep`, `sim.machine`, or `sleep` and `spawn` of `sim.env()`"
+        "tokio's sockets do not exist in a simulation: give `Client::new` the addresses of `sim.nodes()`, and replace \
+         other servers with fakes"
     } else if has("failed to spawn thread") || has("/sys/thread/") {
-        "a thread is not deterministic: use `sim.machine`, or `spawn` of `sim.env()`"
+        "a thread is not deterministic: use `sim.machine` or `tokio::spawn`, and no `spawn_blocking` or `tokio::fs`"
     } else if has("loops without waiting") {
         "simulated time passes only while all tasks wait: put `sim.sleep` into the loop, and hold no lock across `await`"
     } else {

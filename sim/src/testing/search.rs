@@ -84,7 +84,9 @@ impl Search<'_> {
         Err(format!(
             "the test is not deterministic: seed {} ran twice, and differently, so no failure could be replayed. Keep \
              all state inside the closure, since statics and captured values are shared by all runs. Use no real \
-             files, sockets or threads, and take random numbers from `sim.random`.{failed}",
+             files, sockets or threads, and take random numbers from `sim.random`. tokio's `select!` and `watch` \
+             follow the seed only with `--cfg tokio_unstable`; without that flag, begin each `select!` with \
+             `biased;`.{failed}",
             case.knobs.seed
         ))
     }
