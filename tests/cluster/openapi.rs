@@ -185,6 +185,8 @@ fn optional_fields_and_errors_fit_their_schemas() {
     let signed = json!({ "command": "put", "name": "a", "role": "admin", "token-sha256": "+a".repeat(32) });
     let once = "idempotency-key: 1\r\n";
     let unmet = br#"{"if":[{"key":"none","exists":true}],"then":[{"op":"delete","key":"none"}]}"#;
+    let long =
+        json!({ "then": [{ "op": "set", "key": "z", "value": "v".repeat(17_000) }, { "op": "get", "key": "z" }] });
     let name = &described.node.plan.host;
     for (method, target, head, body, status, part) in [
         ("PUT", "/kv/%FE?ttl=1h", "", &b"\xff"[..], 200, ""),
@@ -198,7 +200,10 @@ fn optional_fields_and_errors_fit_their_schemas() {
         ("GET", "/scan?consistent=true&limit=1", "", b"", 200, "next"),
         ("POST", "/txn", "", br#"{"then":[{"op":"get","key":"raw"}]}"#, 200, "ttl"),
         ("POST", "/txn", once, unmet, 200, "[]"),
-        ("POST", "/txn", once, unmet, 200, "null"),
+        ("POST", "/txn", once, long.to_string().as_bytes(), 200, "vvv"),
+        ("POST", "/txn", once, long.to_string().as_bytes(), 200, "results-missing"),
+        ("POST", "/txn", "client-session: a 2\r\n", unmet, 200, "[]"),
+        ("POST", "/txn", "client-session: a 1\r\n", unmet, 409, "next-number"),
         ("POST", "/txn", "", b"[]", 400, "JSON object"),
         ("GET", "/shards?local=true", "", b"", 200, "replica-id"),
         ("GET", &format!("/status?can-stop={name}"), "", b"", 200, "obstacles"),

@@ -315,7 +315,7 @@ fn ctl_sends_a_file_or_its_input() {
     fs::write(&file, saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     let out = done(&node, &["txn", path, "--idempotency-key", "7c1f"]);
     assert!(out.starts_with("the transaction is done\nadd a: version ") && out.contains(", value 5\n"), "{out}");
-    assert!(done(&node, &["txn", path, "--idempotency-key", "7c1f"]).contains("an earlier request"));
+    assert_eq!(done(&node, &["txn", path, "--idempotency-key", "7c1f"]), out);
     let (code, out, _) = ctl(&node, &["txn", path]);
     assert!(code == 1 && out.starts_with("a condition does not hold") && out.ends_with("value \\x1b[2J\n"), "{out}");
 

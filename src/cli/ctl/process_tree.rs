@@ -30,7 +30,7 @@ pub(super) struct ProcessTree {
     others: BTreeSet<i32>,
 }
 
-/// The usual signals that would end this program, from now on. One that is ignored stays so, also for the command.
+/// The usual signals that would end this program, from now on. An ignored one stays so, also for the command.
 pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
