@@ -61,7 +61,7 @@ impl Workload for Damage {
         },
         Family {
             name: "full disks",
-            weight: 2,
+            weight: 3,
             knobs: fill_disks,
             faults: &["disk-full", "full-start", "disk-stall", "add-replica", "isolate", "kill"],
             sources: &["disk_space", "engine/shrink", "engine/slack", "engine/extents", "engine/flush"],
@@ -102,10 +102,10 @@ fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.set(Keys { cold_every: 2, ..knobs.get() });
 }
 
-/// In half of the seeds a small journal is flushed while exports and snapshots pin old rows, which the disk then needs.
+/// A small journal is flushed while exports and snapshots pin old rows, which the disk then needs.
 fn fill_disks(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.value_bytes_max = pick(rng, &[200, 4000]);
-    if rng.chance(0.5) && !knobs.old_builds {
+    if !knobs.old_builds {
         knobs.journal_bytes_max = 8 << 10;
         knobs.thresholds.insert("pinned-bytes".into(), 0);
     }
