@@ -38,9 +38,9 @@ use tokio::{
 
 pub use disk::{RealDisk, RealFile};
 use links::Links;
+pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 pub use signals::{exit_on_signal_as_init, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;
