@@ -108,7 +108,7 @@ tables:
     bash tests/bench/record.sh failover "just tables"
     bash tests/bench/record.sh prophet "just tables"
 
-# What clients notice of a slow node, a frozen leader and greedy scans, beside etcd; needs etcd and strace
+# What clients notice of a slow node, a frozen leader and greedy scans, beside etcd; needs strace
 slow-nodes:
     cargo build --release
     bash tests/bench/record.sh slow-nodes "just slow-nodes" etcd

@@ -39,7 +39,7 @@ function typical(cluster, test, column, form,    round, numbers) {
     return sprintf(form, median(numbers, round - 1))
 }
 function summarize(    row, at, number, cluster, test, parts, round, wrong) {
-    row = "| %-11s | %-9s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n"
+    row = "| %-11s | %-15s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n"
     printf "\n" row, "case", "store", "test", "a second", "p50 ms", "p99 ms", "wrong", "CPU µs", "written"
     printf row, "---", "---", "---", "---:", "---:", "---:", "---:", "---:", "---:"
     for (at = 1; at <= cluster_count; at++) for (number = 1; number <= test_count; number++) {
@@ -64,18 +64,22 @@ function compare_one(ours, other) {
     if (ours == other || !(ours in rounds) || !(other in rounds)) return
     printf RATIOS, ours, other, ratio(ours, other, "set"), ratio(ours, other, "get"), ratio(ours, other, "mixed"), ratio(ours, other, "scan")
 }
-# MatrixKV over each other store of a case, and each case over the one before it in size.
+# MatrixKV over each store of a case that is asked in the same way, and over etcd at its fastest. Then each case over the one before it
+# in size.
 function compare(    at, parts) {
-    RATIOS = "| %-20s | %-17s | %5s | %5s | %5s | %5s |\n"
+    RATIOS = "| %-23s | %-21s | %5s | %5s | %5s | %5s |\n"
     printf RATIOS, "requests a second of", "over those of", "set", "get", "mixed", "scan"
     printf RATIOS, "---", "---", "---:", "---:", "---:", "---:"
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")
+        if (parts[2] == "matrixkv-shared") continue
         compare_one(parts[1] " matrixkv", clusters[at])
+        if (parts[2] ~ /-shared$/) compare_one(parts[1] " matrixkv-shared", clusters[at])
     }
     # etcd has no shards, and the same keys in the case "small".
-    compare_one("shards matrixkv", "small etcd")
     compare_one("shards matrixkv", "small etcd-grpc")
+    compare_one("shards matrixkv", "small etcd-shared")
+    compare_one("shards matrixkv-shared", "small etcd-shared")
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")
         if (parts[1] != "slow") compare_one(clusters[at], (parts[1] == "ten-million" ? "million " : "small ") parts[2])
@@ -83,16 +87,16 @@ function compare(    at, parts) {
 }
 # Each transaction of MatrixKV over its plain set with as many connections, and over the same transaction of etcd.
 function compare_transactions(    row, ours, at, test, plain) {
-    row = "| %-9s | %12s | %12s | %14s | %19s |\n"
+    row = "| %-9s | %12s | %12s | %19s | %21s |\n"
     ours = "txn matrixkv"
-    printf row, "test", "CPU over set", "p50 over set", "rate over etcd", "rate over etcd-grpc"
+    printf row, "test", "CPU over set", "p50 over set", "rate over etcd-grpc", "rate over etcd-shared"
     printf row, "---", "---:", "---:", "---:", "---:"
     for (at = 1; at <= test_count; at++) {
         test = tests[at]
         if (test !~ /^txn/) continue
         plain = test == "txn-hot" ? "" : test ~ /-1$/ ? "set-1" : "set"
         printf row, test, quotient(ours, test, ours, plain, CPU), quotient(ours, test, ours, plain, P50),
-            ratio(ours, "txn etcd", test), ratio(ours, "txn etcd-grpc", test)
+            ratio(ours, "txn etcd-grpc", test), ratio(ours, "txn etcd-shared", test)
     }
     if (cluster_count > txn_count) print ""
 }

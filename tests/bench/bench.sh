@@ -5,13 +5,15 @@
 #   ROUNDS=N      how often each test runs (default 3)
 #   LASTS=N       seconds of each measurement (default 20); a quarter of it for skewed keys, and for few connections outside "txn"
 #   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
-#   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
+#   STORES=...    some of "matrixkv etcd-grpc", with a connection for each caller, "matrixkv-shared etcd-shared", whose callers share
+#                 connections (these four are the default), and "etcd", its JSON gateway. `NAME=PATH` is another binary of MatrixKV
+#   ETCD=FOLDER   the etcd to compare with, instead of the newest one of Debian unstable
 #   TESTS=...     some of the tests that `tests_of` names
 #   WRITE=bench   puts the medians into docs/reference/benchmarks.md, and a plot into docs/reference/bench.svg
 #   WRITE=txn     puts those of CASES=txn into that page's section on transactions
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="etcd-server libnghttp2-dev python3"
+packages="libnghttp2-dev python3"
 binary=${MATRIXKV:-target/release/matrixkv}
 rounds=${ROUNDS:-3} lasts=${LASTS:-20}
 # The command as the page shows it.
@@ -31,10 +33,12 @@ keys_of() {
         *) fail "there is no case \"$1\"" ;;
     esac
 }
-# tests_of CASE STORE. A test has 256 connections, unless its name has another number.
+# tests_of CASE STORE. A test has 256 callers, unless its name has another number.
 tests_of() {
     case $1/$2 in
         shards/etcd* | ten-million/etcd*) ;;
+        txn/matrixkv-shared | slow/matrixkv-shared) echo set ;;
+        */matrixkv-shared) echo set get mixed skewed-set skewed-get skewed-mixed ;;
         txn/*) echo set txn-one txn-two set-1 txn-one-1 txn-two-1 txn-hot ;;
         slow/*) echo set set-1 get-beside-6 get-beside-256 ;;
         small/*) echo set get mixed scan skewed-set skewed-get skewed-mixed set-1 get-1 ;;
@@ -42,10 +46,11 @@ tests_of() {
     esac
 }
 has_test() { [[ " $(tests_of "$1" "$2") " == *" $3 "* ]]; }
-# Makes the variables name the cluster of this case and store. Both ways to ask etcd share one.
+# Makes the variables name the cluster of this case and store. All ways to ask a store share one.
 choose() {
     case=$1 store=${2%%=*} keys=$(keys_of "$1")
     cluster=$1.${store%-grpc}
+    cluster=${cluster%-shared}
 }
 
 # CPU of all nodes in hundredths of a second, and the bytes that they have written to the disk.
@@ -100,13 +105,15 @@ sizes() {
 
 for tool in cc curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
 read -ra cases <<<"${CASES:-small shards million slow}"
-read -ra stores <<<"${STORES:-matrixkv etcd etcd-grpc}"
+read -ra stores <<<"${STORES:-matrixkv etcd-grpc matrixkv-shared etcd-shared}"
 [[ " ${cases[*]} " != *" slow "* ]] || cc -O2 -pthread -o "$work/slow" tests/bench/slow.c || fail "slow.c needs Linux 5.19"
 build_client matrixkv http
+build_client matrixkv-shared resp
 peers=()
 if [[ " ${stores[*]}" == *" etcd"* ]]; then
     peers=(etcd)
-    command -v etcd >/dev/null && build_client etcd http -DETCD=1 && build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install $packages"
+    use_etcd
+    build_client etcd http -DETCD=1 && build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install $packages"
 fi
 for one in "${cases[@]}"; do
     for named in "${stores[@]}"; do
@@ -119,8 +126,19 @@ for one in "${cases[@]}"; do
     done
 done
 
+tuned=
+for one in "${cases[@]}"; do
+    for named in "${stores[@]}"; do
+        choose "$one" "$named"
+        [[ $store == *-shared && -n $(tests_of "$case" "$store") ]] || continue
+        await_calm
+        tune
+        tuned+="${tuned:+, }$case $store ${fastest[$cluster set]} / ${fastest[$cluster get]}"
+    done
+done
+
 table=$work/table
-row() { printf '| %-11s | %-9s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
+row() { printf '| %-11s | %-15s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
 row case store test "a second" "p50 ms" "p99 ms" wrong "CPU µs" written
 for _ in $(seq "$rounds"); do
     for test in ${TESTS:-$(tests_of small matrixkv) get-beside-6 get-beside-256 txn-one txn-two txn-one-1 txn-two-1 txn-hot}; do
@@ -140,6 +158,7 @@ echo
     bash tests/bench/conditions.sh "$command" "$rounds" ${peers[@]+"${peers[@]}"}
     echo
     awk -f tests/bench/bench.awk "$table"
+    [ -z "$tuned" ] || printf '\nShared connections, for sets / for gets: %s.\n' "$tuned"
 } | tee "$work/medians"
 if [ "${WRITE:-}" = bench ]; then
     awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/reference/bench.svg

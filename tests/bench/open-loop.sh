@@ -11,12 +11,14 @@ binary=${MATRIXKV:-target/release/matrixkv} lasts=${LASTS:-600}
 case=small keys=20000
 
 build_client matrixkv http
-build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install etcd-server libnghttp2-dev"
+build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install libnghttp2-dev"
+use_etcd
 declare -A half_of
-for store in matrixkv etcd-grpc; do
+for store in matrixkv etcd-shared; do
     cluster=$store
     start "$binary"
     load
+    [ "$store" = matrixkv ] || tune
     await_calm
     half_of[$store]=$(ask mixed 256 20 | awk '{ printf "%d", $2 / 2 }')
 done
@@ -24,7 +26,7 @@ done
 {
     echo "| store | at half the capacity of | a second | p50 ms | p99 ms | p99.9 ms | maximum ms | longest stall ms | wrong |"
     echo "|---|---|---:|---:|---:|---:|---:|---:|---:|"
-    for run in etcd-grpc/etcd-grpc matrixkv/etcd-grpc matrixkv/matrixkv; do
+    for run in etcd-shared/etcd-shared matrixkv/etcd-shared matrixkv/matrixkv; do
         store=${run%/*} cluster=${run%/*}
         await_calm
         RATE=${half_of[${run#*/}]} ask mixed 256 "$lasts" | awk -v store="$store" -v pace="${run#*/}" '

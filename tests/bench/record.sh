@@ -15,6 +15,7 @@ script=tests/bench/$name.sh
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 
+[[ " $* " != *" etcd "* ]] || PATH=${ETCD:-$(bash tests/bench/newest-etcd.sh)}:$PATH
 conditions=$(bash tests/bench/conditions.sh "$command" "$rounds" "$@")
 for round in $(seq "$rounds"); do
     FIGURES=$work/$round bash "$script"

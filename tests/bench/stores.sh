@@ -1,7 +1,7 @@
 # Sourced by bench.sh, scale.sh, open-loop.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
 
 work=$(mktemp -d) cluster= nodes=3
-declare -A pids_of=() port_of=()
+declare -A pids_of=() port_of=() fastest=()
 stop_all() {
     read -ra all <<<"${pids_of[*]}"
     for pid in "${all[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
@@ -14,6 +14,8 @@ say() { :; }
 . tests/support/within.sh
 
 MEMORY_MAX_MB=512
+# The Redis port of a node is so much above its HTTP port.
+REDIS=6
 base=$((20000 + RANDOM % 20 * 500))
 at() { echo "127.0.0.1:$((port_of[$cluster] + 10 * $1 + $2))"; }
 
@@ -42,6 +44,8 @@ addr-client = "$(at $n 2)"
 dir-data = "$work/$cluster/node$n"
 [limits]
 $([[ $case != *million && $case != watches ]] || echo "memory-max = \"${MEMORY_MAX_MB}MB\"")
+[redis]
+addr = "$(at $n $REDIS)"
 [prophet]
 name = "node$n"
 prophet-node = $([ $n -lt 3 ] && echo true || echo false)
@@ -78,22 +82,44 @@ start_etcd() {
 # Writes each key once. MatrixKV then gets as many random writes, so that its figures include the collection of garbage.
 load() {
     if [[ $store == etcd* ]]; then
-        store=etcd-grpc ask load 256 3600 >/dev/null
+        CONNECTIONS=3 store=etcd-grpc ask load 256 3600 >/dev/null
         return
     fi
     [ "$case" != txn ] || "$program" ctl --node "$(at 0 0)" split "$(printf 'bench-%09d' $((keys / 2)))" >/dev/null || fail "the split"
-    ask load 256 3600 >/dev/null
-    ask age 256 3600 >/dev/null
+    store=matrixkv ask load 256 3600 >/dev/null
+    store=matrixkv ask age 256 3600 >/dev/null
     [[ $case == small || $case == slow ]] && return
     within 300 "the shards are split" "$program" ctl --node "$(at 0 0)" settled --calm 5 --wait 0
     echo "$(curl -s "http://$(at 0 0)/shards" | grep -o '"shard-id":' | wc -l) shards" >&2
 }
 
-# ask OP CONNECTIONS SECONDS: prints the number of requests, how many a second, p50 and p99 in ms, and how many went wrong.
+# ask OP CALLERS SECONDS: prints the number of requests, how many a second, p50 and p99 in ms, and how many went wrong. The callers of
+# a store whose name ends in "-shared" share the connections that `tune` has found.
 ask() {
-    local client=matrixkv port=${port_of[$cluster]}
-    [[ $store != etcd* ]] || client=$store
-    "$work/ask-$client" "$work/$cluster/floors" "$1" "$keys" "$2" "$3" $(seq "$port" 10 $((port + 10 * nodes - 1)))
+    local client=matrixkv port=${port_of[$cluster]} connections=${CONNECTIONS:-} kind=set
+    case $store in
+        etcd) client=etcd ;;
+        etcd-*) client=etcd-grpc ;;
+        *-shared) client=matrixkv-shared port=$((port + REDIS)) ;;
+    esac
+    [[ $1 != *get && $1 != scan ]] || kind=get
+    [[ $store != *-shared || -n $connections || $2 -lt 32 ]] || connections=${fastest[$cluster $kind]}
+    CONNECTIONS=$connections "$work/ask-$client" "$work/$cluster/floors" "$1" "$keys" "$2" "$3" $(seq "$port" 10 $((port + 10 * nodes - 1)))
+}
+# Finds the number of shared connections at which sets are fastest, and that for gets. One connection goes to the leader alone.
+tune() {
+    local kind count
+    for kind in set get; do
+        fastest[$cluster $kind]=$(for count in 1 3 6 12 24; do
+            echo "$count $(CONNECTIONS=$count ask $kind 256 2)"
+        done | sort -k 3nr | awk 'NR == 1 { print $1 }')
+    done
+}
+# Puts the newest etcd into PATH, unless ETCD names the folder of another one.
+use_etcd() {
+    local folder
+    folder=${ETCD:-$(bash tests/bench/newest-etcd.sh)} || fail "no etcd was found; name its folder in ETCD"
+    PATH=$folder:$PATH
 }
 # Waits until the nodes of all clusters together use under a fifth of a core, for ten seconds at most. After a test a
 # cluster still flushes, and its shards send heartbeats until they are quiet. That would slow down the next one.

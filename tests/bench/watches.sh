@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Watches, on three nodes of MatrixKV beside three of etcd: the time from a write to its event, with one watcher and with many, and the
 # memory of a node with idle watchers. It fails if a watcher misses an event, or if that node exceeds its `memory-max`. Needs the
-# release binary, curl, and the packages etcd-server and libnghttp2-dev.
+# release binary, curl, and the package libnghttp2-dev.
 #   LASTS=N      seconds of each measurement (default 8)
 #   WATCHERS=N   the many watchers (default 1000)
 #   IDLE=N       the idle watchers (default 10000)
@@ -20,7 +20,7 @@ port() { at "$1" 0 | cut -d : -f 2; }
 
 ulimit -n "$(ulimit -Hn)"
 [ "$(ulimit -n)" -gt $((idle + 1000)) ] || fail "$idle watchers need more open files than $(ulimit -n)"
-command -v etcd >/dev/null || fail "apt-get install etcd-server"
+use_etcd
 cc -O2 -o "$work/watchers" tests/bench/watchers.c -lnghttp2 || fail "apt-get install libnghttp2-dev"
 for one in matrixkv etcd; do
     choose "$one"
@@ -31,7 +31,7 @@ done
 measure() {
     local name=$1 count=$2 one node ports found
     shift 2
-    for one in matrixkv etcd etcd-grpc; do
+    for one in matrixkv etcd-grpc; do
         choose "$one"
         ports=()
         for node in "$@"; do ports+=("$(port "$node")"); done

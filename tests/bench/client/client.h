@@ -1,4 +1,4 @@
-/* Between the load of main.c and a protocol: http.c or grpc.c. */
+/* Between the load of main.c and a protocol: http.c, grpc.c or resp.c. */
 #define _GNU_SOURCE
 #include <err.h>
 #include <stdio.h>
@@ -13,27 +13,41 @@
 enum { KEY_BYTES = 15, HEAD_BYTES = 24, VALUE_BYTES = 1000, VALUES = 997 };
 extern char values[VALUES][VALUE_BYTES + 1];
 
-/* A connection, with its one request under way. */
+typedef struct Caller Caller;
+
+/* A connection. Several callers may share it, if its protocol allows that. */
 typedef struct {
     int socket;
+    /* The caller that has used it last. */
+    Caller *last;
+    void *state;
+} Connection;
+
+/* A caller, with its one request under way. */
+struct Caller {
+    Connection *connection;
     /* A read wants `rows` keys from `key` on. A transaction demands that `key` exists, and gives it and `second` half a value each. */
     enum { SET, READ, TXN } kind;
     long key, second, rows;
     /* The stamp of a set. A set replaces all values with a stamp below `floor`, and a get must find none of those. */
     long stamp, floor;
     double began;
-    void *session;
+    void *state;
     size_t answer_bytes;
     char answer[1 << 18];
-} Connection;
+};
 
 typedef enum { UNFINISHED, RIGHT, WRONG } Answer;
 
 /* The stamp in this head of a row that `c` has read, or -1 if the head is of another key, or outdated. */
-long stamp_of(const Connection *c, long key, const char *head);
+long stamp_of(const Caller *c, long key, const char *head);
+/* The request of `c` has ended. This may send its next one. */
+void take_answer(Caller *c, Answer answer);
 
 /* Called once, when `values` is filled. */
 void prepare(void);
-void send_request(Connection *c);
-/* Reads what has arrived. */
-Answer receive(Connection *c);
+/* The request leaves at the next `flush`, at the latest. */
+void send_request(Caller *c);
+void flush(Connection *connection);
+/* Reads what has arrived, and calls `take_answer` for each whole answer. */
+void receive(Connection *connection);

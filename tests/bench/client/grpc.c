@@ -4,17 +4,16 @@
 #include <arpa/inet.h>
 #include <nghttp2/nghttp2.h>
 
+/* The stream of a caller. */
 typedef struct {
-    nghttp2_session *http2;
     char request[1100];
     size_t request_bytes;
     int is_ok;
-    Answer answer;
-} Session;
+} Stream;
 
 static nghttp2_session_callbacks *callbacks;
 
-static Session *session_of(Connection *c) { return c->session; }
+static Stream *stream_of(Caller *c) { return c->state; }
 
 /* Writes a key as the field with this tag of a protobuf message. */
 static char *put_key(char *at, int tag, long n) { return at + sprintf(at, "%c%c" KEY_FORMAT, tag, KEY_BYTES, n); }
@@ -32,7 +31,7 @@ static char *put_txn(char *at, long n, long second, long stamp) {
 
 static ssize_t body(nghttp2_session *session, int32_t id, uint8_t *out, size_t room, uint32_t *flags, nghttp2_data_source *source,
                     void *user) {
-    Session *s = session_of(user);
+    Stream *s = source->ptr;
     size_t bytes = s->request_bytes < room ? s->request_bytes : room;
     memcpy(out, s->request, bytes);
     memmove(s->request, s->request + bytes, s->request_bytes -= bytes);
@@ -41,7 +40,7 @@ static ssize_t body(nghttp2_session *session, int32_t id, uint8_t *out, size_t r
 }
 
 static int on_data(nghttp2_session *session, uint8_t flags, int32_t id, const uint8_t *data, size_t bytes, void *user) {
-    Connection *c = user;
+    Caller *c = nghttp2_session_get_stream_user_data(session, id);
     if (c->answer_bytes + bytes > sizeof c->answer) errx(1, "an answer is too long");
     memcpy(c->answer + c->answer_bytes, data, bytes);
     c->answer_bytes += bytes;
@@ -50,12 +49,13 @@ static int on_data(nghttp2_session *session, uint8_t flags, int32_t id, const ui
 
 static int on_header(nghttp2_session *session, const nghttp2_frame *frame, const uint8_t *name, size_t name_bytes,
                      const uint8_t *value, size_t value_bytes, uint8_t flags, void *user) {
-    if (!strcmp((char *)name, "grpc-status")) session_of(user)->is_ok = !strcmp((char *)value, "0");
+    Caller *c = nghttp2_session_get_stream_user_data(session, frame->hd.stream_id);
+    if (!strcmp((char *)name, "grpc-status")) stream_of(c)->is_ok = !strcmp((char *)value, "0");
     return 0;
 }
 
 /* Whether the answer has the key and the value of each row, in order, and no more. */
-static int has_rows(Connection *c) {
+static int has_rows(Caller *c) {
     char *at = c->answer, *end = c->answer + c->answer_bytes;
     for (int row = 0; row < c->rows; row++, at += VALUE_BYTES) {
         char key[2 * KEY_BYTES];
@@ -68,14 +68,14 @@ static int has_rows(Connection *c) {
 }
 
 /* Whether a TxnResponse has `succeeded` behind its header. */
-static int has_succeeded(Connection *c) {
+static int has_succeeded(Caller *c) {
     size_t at = 7 + (uint8_t)c->answer[6];
     return c->answer_bytes >= at + 2 && !memcmp(c->answer + at, "\x10\x01", 2);
 }
 
 static int on_close(nghttp2_session *session, int32_t id, uint32_t error, void *user) {
-    Connection *c = user;
-    session_of(c)->answer = error || !session_of(c)->is_ok || !has_rows(c) || (c->kind == TXN && !has_succeeded(c)) ? WRONG : RIGHT;
+    Caller *c = nghttp2_session_get_stream_user_data(session, id);
+    take_answer(c, error || !stream_of(c)->is_ok || !has_rows(c) || (c->kind == TXN && !has_succeeded(c)) ? WRONG : RIGHT);
     return 0;
 }
 
@@ -87,26 +87,31 @@ void prepare(void) {
 }
 
 /* One write for all frames, as a client of gRPC would make. */
-static void send_frames(Connection *c) {
-    static uint8_t frames[1 << 16];
+void flush(Connection *connection) {
+    static uint8_t frames[1 << 22];
     const uint8_t *frame;
     ssize_t bytes, all = 0;
-    for (; (bytes = nghttp2_session_mem_send(session_of(c)->http2, &frame)) > 0; all += bytes) memcpy(frames + all, frame, bytes);
-    if (all && write(c->socket, frames, all) != all) err(1, "write");
+    if (!connection->state) return;
+    for (; (bytes = nghttp2_session_mem_send(connection->state, &frame)) > 0; all += bytes) {
+        if (all + bytes > sizeof frames) errx(1, "too many callers share a connection");
+        memcpy(frames + all, frame, bytes);
+    }
+    if (all && write(connection->socket, frames, all) != all) err(1, "write");
 }
 
-static Session *open_session(Connection *c) {
-    Session *s = c->session = calloc(1, sizeof *s);
-    nghttp2_session_client_new(&s->http2, callbacks, c);
-    nghttp2_submit_settings(s->http2, 0, &(nghttp2_settings_entry){NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE, 1 << 20}, 1);
-    nghttp2_session_set_local_window_size(s->http2, 0, 0, 1 << 24);
-    return s;
+static nghttp2_session *session_of(Connection *connection) {
+    if (connection->state) return connection->state;
+    nghttp2_session *session;
+    nghttp2_session_client_new(&session, callbacks, NULL);
+    nghttp2_submit_settings(session, 0, &(nghttp2_settings_entry){NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE, 1 << 20}, 1);
+    nghttp2_session_set_local_window_size(session, 0, 0, 1 << 26);
+    return connection->state = session;
 }
 
 #define HEADER(name, value) {(uint8_t *)name, (uint8_t *)value, strlen(name), strlen(value), 0}
 
-void send_request(Connection *c) {
-    Session *s = c->session ? c->session : open_session(c);
+void send_request(Caller *c) {
+    Stream *s = c->state ? c->state : (c->state = calloc(1, sizeof *s));
     /* A TxnRequest, a PutRequest or a RangeRequest, behind gRPC's five bytes. */
     char *end = c->kind == TXN ? put_txn(s->request + 5, c->key, c->second, c->stamp) : put_key(s->request + 5, 0x0a, c->key);
     if (c->rows > 1) end = put_key(end, 0x12, c->key + c->rows);
@@ -119,17 +124,12 @@ void send_request(Connection *c) {
     nghttp2_nv headers[] = {HEADER(":method", "POST"), HEADER(":scheme", "http"), HEADER(":authority", "bench"),
                             HEADER(":path", path),     HEADER("te", "trailers"),  HEADER("content-type", "application/grpc")};
     s->is_ok = 0;
-    nghttp2_submit_request(s->http2, NULL, headers, 6, &(nghttp2_data_provider){.read_callback = body}, NULL);
-    send_frames(c);
+    nghttp2_data_provider provider = {.source.ptr = s, .read_callback = body};
+    nghttp2_submit_request(session_of(c->connection), NULL, headers, 6, &provider, c);
 }
 
-Answer receive(Connection *c) {
-    static uint8_t input[1 << 17];
-    Session *s = c->session;
-    ssize_t bytes = read(c->socket, input, sizeof input);
-    s->answer = UNFINISHED;
-    if (bytes <= 0 || nghttp2_session_mem_recv(s->http2, input, bytes) < 0) errx(1, "a connection has ended");
-    /* Otherwise they leave with the next request. */
-    if (s->answer == UNFINISHED) send_frames(c);
-    return s->answer;
+void receive(Connection *connection) {
+    static uint8_t input[1 << 20];
+    ssize_t bytes = read(connection->socket, input, sizeof input);
+    if (bytes <= 0 || nghttp2_session_mem_recv(session_of(connection), input, bytes) < 0) errx(1, "a connection has ended");
 }

@@ -51,7 +51,7 @@ void prepare(void) {
     "{\"compare\":[{\"key\":\"%s\",\"result\":\"GREATER\",\"version\":\"0\"}]," \
     "\"success\":[{\"request_put\":{" PAIR "}},{\"request_put\":{" PAIR "}}]}"
 
-void send_request(Connection *c) {
+void send_request(Caller *c) {
     char query[128], body[3 * VALUE_BYTES], request[4 * VALUE_BYTES];
     const char *path = query;
     Key key, other;
@@ -77,7 +77,8 @@ void send_request(Connection *c) {
     }
     bytes = bytes ? sprintf(request, "POST %s HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%s", path, bytes, body)
                   : sprintf(request, "GET %s HTTP/1.1\r\nHost: bench\r\n\r\n", path);
-    if (write(c->socket, request, bytes) != bytes) err(1, "write");
+    c->connection->last = c;
+    if (write(c->connection->socket, request, bytes) != bytes) err(1, "write");
 }
 
 /* The body of the answer, once all of it has come. */
@@ -103,7 +104,7 @@ static char *behind(char *json, const char *start, const char *wanted) {
     return !strncmp(json, wanted, bytes) && json[bytes] == '"' ? json + bytes : NULL;
 }
 
-static int has_rows(Connection *c, char *json) {
+static int has_rows(Caller *c, char *json) {
     Key key;
     for (long n = c->key; n < c->key + c->rows; n++) {
         char head[HEAD_BYTES], *value = behind(json, "\"key\":\"", key_of(key, n));
@@ -116,8 +117,8 @@ static int has_rows(Connection *c, char *json) {
     return !strstr(json, "\"value\":\"");
 }
 
-Answer receive(Connection *c) {
-    ssize_t bytes = read(c->socket, c->answer + c->answer_bytes, sizeof c->answer - 1 - c->answer_bytes);
+static Answer read_answer(Caller *c) {
+    ssize_t bytes = read(c->connection->socket, c->answer + c->answer_bytes, sizeof c->answer - 1 - c->answer_bytes);
     if (bytes <= 0) errx(1, "a connection has ended, or an answer is too long");
     c->answer[c->answer_bytes += bytes] = 0;
     char *body = body_of(c->answer, c->answer + c->answer_bytes);
@@ -125,4 +126,12 @@ Answer receive(Connection *c) {
     if (strncmp(c->answer, "HTTP/1.1 200 ", 13)) return WRONG;
     if (c->kind == TXN) return strstr(body, ETCD ? "\"succeeded\":true" : "\"branch\":\"then\"") ? RIGHT : WRONG;
     return c->kind == SET || has_rows(c, body) ? RIGHT : WRONG;
+}
+
+void flush(Connection *connection) {}
+
+void receive(Connection *connection) {
+    if (!connection->last) errx(1, "a connection has ended");
+    Answer answer = read_answer(connection->last);
+    if (answer != UNFINISHED) take_answer(connection->last, answer);
 }

@@ -1,9 +1,10 @@
 /* The client of bench.sh. It shares the cores with the stores, so it must take little of them.
- *   client FLOORS OP KEYS CONNECTIONS SECONDS PORT...
+ *   client FLOORS OP KEYS CALLERS SECONDS PORT...
  * OP is set, get, mixed (half and half) or scan. With `skewed-` before it, half of the requests go to a thousandth of the keys.
  * `load` writes each key once, and `age` writes as many random keys. The second key of txn-one is in the same half of the keys
  * as the first, and that of txn-two in the other half. txn-hot is as txn-two, and its first key is always 0.
  * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost.
+ * Each caller has a connection of its own. With CONNECTIONS=N in the environment they share so many, which HTTP cannot.
  * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
  * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. An open
  * loop adds p99.9, the maximum, and the longest time without an answer. */
@@ -27,8 +28,8 @@ static double began, end, open_rate, last_answer, longest_stall;
 static long *floors, last_stamp;
 /* The sets of each key that are under way, and the stamp of the first one since there was none. Those may happen in any order. */
 static struct { long count, since; } *overlaps;
-/* The connections of an open loop that have no request. */
-static Connection **idle;
+/* The callers of an open loop that have no request. */
+static Caller **idle;
 static long idle_count;
 static int is_skewed;
 static float took[ANSWERS_MAX];
@@ -54,13 +55,13 @@ static long number_at(const char *digits, int count) {
     return number;
 }
 
-long stamp_of(const Connection *c, long key, const char *head) {
+long stamp_of(const Caller *c, long key, const char *head) {
     long stamp = number_at(head + 8, HEAD_BYTES - 8);
     /* No test writes beside scans. */
     return number_at(head, 8) == key && stamp >= (c->rows == 1 ? c->floor : floors[key]) ? stamp : -1;
 }
 
-static void ask(Connection *c, double due) {
+static void ask(Caller *c, double due) {
     double x = drand48(), square = x * x, fourth = square * square;
     long drawn = (long)((is_skewed ? fourth * fourth * square : x) * keys) * PRIME % keys, half = keys / 2;
     c->rows = is("scan") ? SCAN_ROWS : is("get") || (is("mixed") && sent % 2);
@@ -75,9 +76,13 @@ static void ask(Connection *c, double due) {
     send_request(c);
 }
 
-static void take_answer(Connection *c) {
-    Answer answer = receive(c);
-    if (answer == UNFINISHED) return;
+/* Sends the first request of a caller that has been idle. */
+static void wake(Caller *c, double due) {
+    ask(c, due);
+    flush(c->connection);
+}
+
+void take_answer(Caller *c, Answer answer) {
     c->answer_bytes = 0;
     wrong += answer == WRONG;
     if (wrong > keys && is("load")) errx(1, "the store refuses the load");
@@ -99,9 +104,9 @@ static void take_answer(Connection *c) {
 /* The requests of an open loop that are due by `time`. */
 static long due_by(double time) { return ((time < end ? time : end) - began) * open_rate; }
 
-/* The connections take turns, since a node closes an idle one. */
-static Connection *take_idle(void) {
-    Connection *c = idle[0];
+/* The callers take turns, since a node closes an idle connection. */
+static Caller *take_idle(void) {
+    Caller *c = idle[0];
     memmove(idle, idle + 1, --idle_count * sizeof *idle);
     return c;
 }
@@ -114,44 +119,48 @@ static long *map_floors(const char *path) {
     return mapped;
 }
 
-static Connection *open_connection(const char *port, int poll) {
-    Connection *c = calloc(1, sizeof *c);
+static void open_connection(Connection *c, const char *port, int poll) {
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(atoi(port)), .sin_addr = {htonl(INADDR_LOOPBACK)}};
     c->socket = socket(AF_INET, SOCK_STREAM, 0);
     if (connect(c->socket, (struct sockaddr *)&address, sizeof address)) err(1, "port %s", port);
     setsockopt(c->socket, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     epoll_ctl(poll, EPOLL_CTL_ADD, c->socket, &(struct epoll_event){EPOLLIN, {.ptr = c}});
-    return c;
 }
 
 static int ascending(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
 
 int main(int count, char **arguments) {
-    if (count < 7) errx(2, "usage: client FLOORS OP KEYS CONNECTIONS SECONDS PORT...");
+    if (count < 7) errx(2, "usage: client FLOORS OP KEYS CALLERS SECONDS PORT...");
     is_skewed = !strncmp(arguments[2], "skewed-", 7);
     op = arguments[2] + 7 * is_skewed;
     keys = atol(arguments[3]);
-    int connections = atoi(arguments[4]), poll = epoll_create1(0);
+    int callers = atoi(arguments[4]), poll = epoll_create1(0);
+    int connection_count = getenv("CONNECTIONS") && *getenv("CONNECTIONS") ? atoi(getenv("CONNECTIONS")) : callers;
+    Connection *connections = calloc(connection_count, sizeof *connections);
     open_rate = getenv("RATE") ? atof(getenv("RATE")) : 0;
     floors = map_floors(arguments[1]);
     overlaps = calloc(keys, sizeof *overlaps);
-    idle = calloc(connections, sizeof *idle);
+    idle = calloc(callers, sizeof *idle);
     srand48(time(NULL) ^ getpid());
     for (int n = 0; n < VALUES; n++)
         for (int at = 0; at < VALUE_BYTES; at += 8) sprintf(values[n] + at, "%08d", n * PRIME);
     prepare();
-    while (idle_count < connections) {
-        Connection *c = open_connection(arguments[6 + idle_count % (count - 6)], poll);
-        idle[idle_count++] = c;
+    for (int n = 0; n < connection_count; n++) open_connection(connections + n, arguments[6 + n % (count - 6)], poll);
+    for (; idle_count < callers; idle_count++) {
+        idle[idle_count] = calloc(1, sizeof(Caller));
+        idle[idle_count]->connection = connections + idle_count % connection_count;
     }
     last_answer = began = now();
     end = began + atof(arguments[5]);
-    while (!open_rate && idle_count) ask(take_idle(), now());
+    while (!open_rate && idle_count) wake(take_idle(), now());
     while ((answered < sent || sent < due_by(end)) && now() < end + PATIENCE) {
-        while (idle_count && sent < due_by(now())) ask(take_idle(), began + (sent + 1) / open_rate);
+        while (idle_count && sent < due_by(now())) wake(take_idle(), began + (sent + 1) / open_rate);
         struct epoll_event events[EVENTS_MAX];
         int ready = epoll_wait(poll, events, EVENTS_MAX, open_rate ? 1 : 100);
-        for (int n = 0; n < ready; n++) take_answer(events[n].data.ptr);
+        for (int n = 0; n < ready; n++) {
+            receive(events[n].data.ptr);
+            flush(events[n].data.ptr);
+        }
     }
     if (answered == 0) errx(1, "no answer has come");
     double rate = right_in_time / ((now() < end ? now() : end) - began);

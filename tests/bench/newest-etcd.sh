@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Prints a folder that has the newest etcd of Debian unstable, since the stable releases are years behind. It is unpacked into
+# target/etcd at the first call. The machine's own lists of sources stay as they are.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+folder=$PWD/target/etcd
+if [ ! -x "$folder/usr/bin/etcd" ]; then
+    mkdir -p "$folder/lists/partial" && cd "$folder"
+    # shellcheck disable=SC2016 # apt fills in the field.
+    apt-get indextargets --format 'deb $(REPO_URI) sid main' 'Label: Debian' | sort -u >sources.list
+    options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
+    { apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server && dpkg -x etcd-server_*.deb .; } >&2
+fi
+"$folder/usr/bin/etcd" --version >/dev/null
+echo "$folder/usr/bin"
