@@ -4,21 +4,23 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 awk -F ' *[|] *' '
     NF == 8 { sets[$2, $3] = $4; gets[$2, $3] = $5 }
-    NF == 11 && $3 == "matrixkv" { rate[$2, $4] = $5; median[$2, $4] = $6 }
+    NF == 11 { rate[$2 " " $3, $4] = $5 }
     $2 ~ /^failover, median/ { failover = $3 }
     $2 ~ /^failover, maximum/ { longest = $3 }
-    function row(name, one, peer,    ours, etcd, grpc) {
-        if (!((one, "set") in rate)) return
-        ours = one " matrixkv"; etcd = peer " etcd"; grpc = peer " etcd-grpc"
-        printf "| %s | %d", name, rate[one, "set"]
-        printf " (%.1f, %.1f)", sets[ours, grpc], sets[ours, etcd]
-        printf " | %d", rate[one, "get"]
-        printf " (%.1f, %.1f)", gets[ours, grpc], gets[ours, etcd]
-        print " |"
+    # Only etcd with shared connections is a fair peer.
+    function figure(ours, test, ratio) { return rate[ours, test] (ratio == "" ? "" : sprintf(" (%.1f times etcd)", ratio)) }
+    function row(name, one, peer,    ours, etcd, way) {
+        for (way = 0; way < 2; way++) {
+            ours = one (way ? " matrixkv-shared" : " matrixkv"); etcd = peer " etcd-shared"
+            if (!((ours, "set") in rate)) continue
+            printf "| %s, %s", name, way ? "Redis pipelines" : "HTTP"
+            printf " | %s | %s |\n", figure(ours, "set", sets[ours, etcd]), figure(ours, "get", gets[ours, etcd])
+        }
     }
     END {
-        print "| requests per second (ratio to etcd over gRPC, over HTTP) | writes | linearizable reads |\n|---|---|---|"
-        row("1,000,000 keys, sharded", "million", "million")
+        print "| requests per second | writes | linearizable reads |\n|---|---|---|"
+        row("20,000 keys", "small", "small")
         row("20,000 keys in 1,000 shards", "shards", "small")
+        row("1,000,000 keys", "million", "million")
         printf "\nFailover, from `kill -9` of a leader to the next write: median %s, maximum %s.\n", failover, longest
     }' docs/reference/benchmarks.md | bash tests/bench/insert.sh figures README.md
