@@ -56,6 +56,9 @@ impl ClusterVersion {
     /// Shards keep the results of transactions for their retries: `wire::Replay`.
     pub const REPLAYS: ClusterVersion = ClusterVersion(14);
 
+    /// Requests for whole data sets: many rows in one write, and scans without values.
+    pub const BULK: ClusterVersion = ClusterVersion(14);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REPLAYS;
 }
