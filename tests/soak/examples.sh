@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the programs of docs/api.md, docs/reference/examples.md and docs/transactions.md against a node. Needs the release binary, curl, and the
+# Runs the programs of docs/api.md, docs/reference/http-clients.md and docs/transactions.md against a node. Needs the release binary, curl, and the
 # packages python3, nodejs, default-jdk-headless and golang-go.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -16,7 +16,7 @@ program() {
 run() {
     local language=$1 file=$work/$2
     shift 2
-    program "$language" docs/reference/examples.md >"$file"
+    program "$language" docs/reference/http-clients.md >"$file"
     [ "$("$@" "$file")" = 200 ] || fail "the program in $language"
     [ "$(curl -s "$(http 2)/kv/greeting")" = "hello again" ] || fail "what the program in $language wrote"
     curl -s -X DELETE "$(http 2)/kv/greeting" >/dev/null

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Uses a node through nginx, with its defaults and with the configuration of docs/reference/proxies.md. In a real browser the console
+# Uses a node through nginx, with its defaults and with the configuration of docs/reference/http-clients.md. In a real browser the console
 # is live and writes, a page of another site does not write, and an EventSource on 130 shards misses no change over refusals and
 # restarts. Needs a built `matrixkv`, curl and jq. Status 77 where there is no `nginx` or `chromedriver`.
 #   SHARDS=N   the shards of the watch (default 130)
@@ -31,7 +31,7 @@ http {
     $(printf '%s_temp_path temp;\n' client_body proxy fastcgi uwsgi scgi)
     server { listen 127.0.0.1:$plain; location / { proxy_pass http://$(http 0); } }
     server { listen 127.0.0.1:$other_site; default_type text/html; return 200 "another site"; }
-    $(sed -n '/^upstream/,/^`/p' docs/reference/proxies.md |
+    $(sed -n '/^upstream/,/^`/p' docs/reference/http-clients.md |
         sed "\$d; /node[12]:8080/d; s/node0:8080/$(http 0)/; s/listen 80;/listen 127.0.0.1:$advised;/")
 }
 END
