@@ -95,7 +95,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     assert!(node.writes("k", "v"));
     let shard = ShardId(asked(&node, "/shards")["shards"][0]["shard-id"].as_u64().unwrap());
     let range = KeyRange { start: b"z".to_vec(), end: b"a".to_vec() };
-    let op = Op::Scan { range, rows_max: 10, bytes_max: 1000 };
+    let op = Op::scan(range, 10, 1000);
     let reversed = Request::Data(DataRequest { shard, epoch: Epoch::FIRST, timeout: Duration::from_secs(1), op });
     let mut client = Stranger::knock(&format!("{}:20002", node.plan.host), Channel::Client, ClusterId::NONE);
     let answer = client.ask(1, reversed);

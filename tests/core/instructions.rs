@@ -137,7 +137,7 @@ fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (O
             let range = KeyRange { start: vec![client], end: vec![client + 1] };
             let own = rows.iter().filter(|(key, _)| range.contains(key));
             let rows = own.map(|(key, value)| (key.clone(), value.clone())).collect();
-            (Op::Scan { range, rows_max: u32::MAX, bytes_max: u32::MAX }, Answer::Rows { rows, next: None })
+            (Op::scan(range, u32::MAX, u32::MAX), Answer::Rows { rows, next: None })
         }
     }
 }

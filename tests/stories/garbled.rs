@@ -95,7 +95,7 @@ fn requests(cluster: &mut Cluster) -> Vec<Body> {
     let held = HeldView { store: StoreId(1), incarnation: Incarnation(1), number: 1 };
     let export =
         |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1, wants_lifetimes: false };
-    let scan = |range, rows_max, bytes_max| Op::Scan { range, rows_max, bytes_max };
+    let scan = Op::scan;
     let ops = ["a", "x"].into_iter().flat_map(|key| {
         [
             Op::get(key.into()),

@@ -24,6 +24,8 @@ pub enum Op {
         rows_max: u32,
         /// Bytes of keys and values at the most, about. A longer first row is returned all the same.
         bytes_max: u32,
+        /// The part of each row that the page has.
+        detail: ScanDetail,
     },
     /// Read all rows of a shard from a key on, page by page, as of the moment of the first page.
     Export {
@@ -47,7 +49,24 @@ pub enum Op {
     Range(Box<RangeOp>),
 }
 
+/// The part of each row that a scan returns. All but the first need [`crate::types::ClusterVersion::BULK`], and read
+/// no values, so their pages have as many rows as the limit of bytes has room for keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanDetail {
+    /// Keys and values.
+    Values,
+    /// [`Answer::Rows`] with empty values.
+    Keys,
+    /// [`Answer::Counted`].
+    Count,
+}
+
 impl Op {
+    /// A scan of keys and values.
+    pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
+        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values }
+    }
+
     /// A read of the value alone.
     pub fn get(key: Bytes) -> Op {
         Op::Read(Read { key, detail: ReadDetail::Value })
@@ -205,12 +224,33 @@ pub enum Answer {
         /// The start of the next page; `None` at the end of the range.
         next: Option<Bytes>,
     },
+    /// Of a scan that only counts.
+    Counted {
+        /// The number of keys in the page.
+        keys: u64,
+        /// The start of the next page; `None` at the end of the range.
+        next: Option<Bytes>,
+    },
     /// Of an export.
     Exported(Exported),
     /// Of a request of a transaction.
     Txn(TxnAnswer),
     /// Of a request for a range.
     Range(RangeAnswer),
+}
+
+impl Answer {
+    /// A page of keys and values, as a scan with this `detail` would have returned its rows.
+    #[must_use]
+    pub fn reduced_to(self, detail: ScanDetail) -> Answer {
+        match (self, detail) {
+            (Answer::Rows { rows, next }, ScanDetail::Keys) => {
+                Answer::Rows { rows: rows.into_iter().map(|(key, _)| (key, Value::new())).collect(), next }
+            }
+            (Answer::Rows { rows, next }, ScanDetail::Count) => Answer::Counted { keys: rows.len() as u64, next },
+            (answer, _) => answer,
+        }
+    }
 }
 
 /// The reason why a request did not happen. The router learns routes from it.

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, RangeAnswer, RangeOp, Read, ReadDetail,
-    Refusal, Sequence, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
+    Refusal, ScanDetail, Sequence, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange};
 
@@ -159,6 +159,8 @@ enum OpForm<'a> {
     ExportTimed(Key<'a>, Option<HeldView>, u32),
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
+    ScanKeys(Cow<'a, KeyRange>, u32, u32),
+    Count(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
@@ -178,6 +180,7 @@ impl Op {
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
             OpForm::Range(_) => ClusterVersion::RANGES,
+            OpForm::ScanKeys(..) | OpForm::Count(..) => ClusterVersion::BULK,
         }
     }
 }
@@ -196,7 +199,14 @@ impl OpForm<'_> {
                 Form::Update(form) => OpForm::Update(form),
                 Form::Once(form) => OpForm::Once(form),
             },
-            Op::Scan { range, rows_max, bytes_max } => OpForm::Scan(Borrowed(range), *rows_max, *bytes_max),
+            Op::Scan { range, rows_max, bytes_max, detail } => {
+                let form = match detail {
+                    ScanDetail::Values => OpForm::Scan,
+                    ScanDetail::Keys => OpForm::ScanKeys,
+                    ScanDetail::Count => OpForm::Count,
+                };
+                form(Borrowed(range), *rows_max, *bytes_max)
+            }
             Op::Export { from, view, bytes_max, wants_lifetimes } => {
                 let form = if *wants_lifetimes { OpForm::ExportTimed } else { OpForm::Export };
                 form(Borrowed(from), *view, *bytes_max)
@@ -215,6 +225,12 @@ impl OpForm<'_> {
             bytes_max,
             wants_lifetimes,
         };
+        let scan = |range: Cow<KeyRange>, rows_max, bytes_max, detail| Op::Scan {
+            range: range.into_owned(),
+            rows_max,
+            bytes_max,
+            detail,
+        };
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
             OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
@@ -224,7 +240,9 @@ impl OpForm<'_> {
             OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
             OpForm::Update(form) => Op::Write(Form::Update(form).into_write()),
             OpForm::Once(form) => Op::Write(Form::Once(form).into_write()),
-            OpForm::Scan(range, rows_max, bytes_max) => Op::Scan { range: range.into_owned(), rows_max, bytes_max },
+            OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
+            OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
+            OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned() },
@@ -269,6 +287,7 @@ enum ReplyForm<'a> {
     ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnAnswer>),
     Range(Cow<'a, RangeAnswer>),
+    Counted(u64, Cow<'a, Option<Bytes>>),
 }
 
 impl ReplyForm<'_> {
@@ -281,6 +300,7 @@ impl ReplyForm<'_> {
                 WriteDetail::Number | WriteDetail::OldValue => ReplyForm::Updated(*judged, Borrowed(old), *number),
             },
             DataReply::Done(Answer::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
+            DataReply::Done(Answer::Counted { keys, next }) => ReplyForm::Counted(*keys, Borrowed(next)),
             DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes })) => {
                 let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
                 match lifetimes {
@@ -331,6 +351,7 @@ impl ReplyForm<'_> {
                 Answer::Written(Written { judged, number, old: old.into_owned(), detail })
             }
             ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
+            ReplyForm::Counted(keys, next) => Answer::Counted { keys, next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None),
             ReplyForm::ExportedTimed(page, lifetimes) => exported(page, Some(lifetimes.into_owned())),
             ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
@@ -385,11 +406,12 @@ mod tests {
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once =
             Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
-        let requests: [(Op, &[u8], u16); 17] = [
+        let requests: [(Op, &[u8], u16); 18] = [
             (read(ReadDetail::Value), b"\x00\x01k", 1),
             (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
             (Op::delete("k".into()), b"\x02\x01k", 1),
-            (Op::Scan { range, rows_max: 8, bytes_max: 9 }, b"\x03\x01a\x01z\x08\x09", 1),
+            (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09", 1),
+            (Op::Scan { range, rows_max: 8, bytes_max: 9, detail: ScanDetail::Keys }, b"\x0e\x01a\x01z\x08\x09", 14),
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
             (Op::Split { key: "k".into() }, b"\x05\x01k", 1),
             (read(ReadDetail::Version), b"\x06\x01k", 2),

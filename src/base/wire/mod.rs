@@ -43,7 +43,7 @@ pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes}
 pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
-pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
+pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal, ScanDetail};
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};

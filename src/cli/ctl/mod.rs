@@ -188,7 +188,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             }
         }
         CtlCommand::Scan { start, end, limit } => {
-            on_keys(KeyCommand::Scan(Scan { start, end, prefix: None, limit, all: false, consistent: false })).await
+            on_keys(KeyCommand::Scan(Scan { start, end, limit, ..Scan::default() })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::Merge { key, wait } => wait.asker(env, nodes).merge(&key).await,

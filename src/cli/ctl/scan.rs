@@ -23,7 +23,7 @@ use crate::{
 pub(super) const PAGE_ROWS: u64 = 10_000;
 
 /// The options of `scan`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct Scan {
     /// The first key; from the beginning if it is empty
     #[arg(default_value = "")]
@@ -43,6 +43,12 @@ pub struct Scan {
     /// Show one moment across all shards, and no part of a transaction alone
     #[arg(long)]
     pub(super) consistent: bool,
+    /// Print the keys alone, one in a line
+    #[arg(long)]
+    pub(super) keys_only: bool,
+    /// Print only the number of all keys in the range
+    #[arg(long, conflicts_with_all = ["limit", "keys_only"])]
+    pub(super) count_only: bool,
 }
 
 /// The rest of a range, which is read page by page.
@@ -52,13 +58,14 @@ pub(super) struct Pages {
     end: String,
     prefix: String,
     is_consistent: bool,
+    is_keys_only: bool,
     /// The cut that has the later pages of a consistent scan.
     cut: Option<String>,
 }
 
 impl Pages {
     fn new(next: Option<Bytes>, end: String, prefix: &str) -> Pages {
-        Pages { next, end, prefix: prefix.to_owned(), is_consistent: false, cut: None }
+        Pages { next, end, prefix: prefix.to_owned(), is_consistent: false, is_keys_only: false, cut: None }
     }
 
     /// The keys from `start` on that begin with `prefix`.
@@ -78,8 +85,8 @@ impl Pages {
         self.next.is_none()
     }
 
-    /// The rows of the next page, and the node's answer with those alone. An error is printed.
-    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
+    /// The node's answer for the next page, whose request has these further `parameters`. An error is printed.
+    async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
         let start = self.next.take().unwrap_or_default();
         let encoded = |bytes: &[u8]| percent_encode(bytes, NON_ALPHANUMERIC).to_string();
         // Older builds know `start` alone.
@@ -92,12 +99,19 @@ impl Pages {
             None if self.is_consistent => "&consistent=true".into(),
             None => String::new(),
         };
-        let path = format!("/scan?{start}&end={}&limit={limit}{moment}", encoded(self.end.as_bytes()));
-        let mut body = accepted(client.request("GET", &path, None, &[]).await)?.body;
+        let path = format!("/scan?{start}&end={}&{parameters}{moment}", encoded(self.end.as_bytes()));
+        let body = accepted(client.request("GET", &path, None, &[]).await)?.body;
         if self.is_consistent && self.cut.is_none() {
             self.cut = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| refused(&why))?.cut;
         }
-        let mut page = page(&body).ok_or_else(|| refused("the answer is no page of a scan"))?;
+        Ok(body)
+    }
+
+    /// The rows of the next page, and the node's answer with those alone. An error is printed.
+    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
+        let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
+        let mut body = self.ask(client, &format!("limit={limit}{keys_only}")).await?;
+        let mut page = parse_page(&body)?;
         let within = KeyRange::of_prefix(self.prefix.as_bytes());
         let rows = page.rows.partition_point(|(key, _)| within.contains(key));
         if rows < page.rows.len() || page.next.as_ref().is_some_and(|next| !within.contains(next)) {
@@ -109,12 +123,36 @@ impl Pages {
         Ok((page, body))
     }
 
+    /// The number of keys in all further pages. An error is printed.
+    async fn count<E: Env>(&mut self, client: &Client<E>) -> Result<u64, End> {
+        // Keys that are no text may lie between the prefix and its `end`. Only the keys themselves tell them apart.
+        let is_end_exact =
+            self.prefix.is_empty() || KeyRange::of_prefix(self.prefix.as_bytes()).end == self.end.as_bytes();
+        self.is_keys_only = true;
+        let mut keys = 0;
+        while !self.is_done() {
+            if is_end_exact {
+                let body = self.ask(client, "count-only=true").await?;
+                let counted = decode::<Scanned>(&body).map_err(|why| refused(&why))?.count;
+                keys += counted.ok_or_else(|| refused("the answer has no count"))?;
+                self.next = parse_page(&body)?.next;
+            } else {
+                keys += self.read(client, PAGE_ROWS).await?.0.rows.len() as u64;
+            }
+        }
+        Ok(keys)
+    }
+
     /// Releases the cut of a consistent scan. If that fails, the cut expires by itself.
     async fn release<E: Env>(&self, client: &Client<E>) {
         if let Some(cut) = &self.cut {
             let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
         }
     }
+}
+
+fn parse_page(body: &[u8]) -> Result<Page, End> {
+    page(body).ok_or_else(|| refused("the answer is no page of a scan"))
 }
 
 /// The first text behind all that begin with `prefix`; empty if there is none. `/scan` takes only text for its end, so
@@ -132,13 +170,25 @@ fn last_page(body: &[u8], rows: usize) -> Result<Bytes, String> {
     Ok(serde_json::json!(Scanned { next: None, next_base64: None, cut: None, ..page }).to_string().into())
 }
 
-pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, limit, all, consistent }: Scan) -> End {
+pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
+    let Scan { start, end, prefix, limit, all, consistent, keys_only, count_only } = scan;
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage("--prefix needs a value"),
         Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
         None => Pages::between(&start, &end),
     };
     pages.is_consistent = consistent;
+    pages.is_keys_only = keys_only;
+    if count_only {
+        let counted = pages.count(client).await;
+        pages.release(client).await;
+        match counted {
+            Ok(count) if out::is_json() => out::print_line!("{}", serde_json::json!({ "count": count, "error": "" })),
+            Ok(count) => out::print_line!("{count}"),
+            Err(end) => return end,
+        }
+        return End::Done;
+    }
     let mut left = if all { u64::MAX } else { limit };
     while left > 0 && !pages.is_done() {
         let (page, body) = match pages.read(client, left.min(PAGE_ROWS)).await {
@@ -148,6 +198,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, 
         left = left.saturating_sub(page.rows.len() as u64);
         let printed = match out::is_json() {
             true => out::try_print(String::from_utf8_lossy(&body)),
+            false if keys_only => out::try_bytes(keys_text(&page.rows).as_bytes()),
             false => out::try_bytes(rows_text(&page.rows).as_bytes()),
         };
         if let Err(error) = printed {
@@ -177,6 +228,11 @@ fn rows_text(rows: &[(Bytes, Bytes)]) -> String {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", out::escape(key), out::escape(value)));
         format!("{FIRST_LINE}\n{}{END_OF_ESCAPES}\n", lines.collect::<String>())
     })
+}
+
+/// A key in each line, with escapes only if it has control characters or is no text.
+fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
+    rows.iter().map(|(key, _)| out::plain(key).map_or_else(|| out::escape(key), String::from) + "\n").collect()
 }
 
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {

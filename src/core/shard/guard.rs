@@ -12,14 +12,14 @@ use std::cell::OnceCell;
 
 use bytes::Bytes;
 
-use super::{Content, Hold, KvMachine, Row};
+use super::{Content, Head, Hold, KvMachine, Row};
 use crate::{
     engine::{EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, ShardId},
-    wire::{Holder, Seen, TxnId, decode},
+    wire::{Holder, ScanDetail, Seen, TxnId, decode},
 };
 
 /// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
@@ -121,6 +121,35 @@ impl<'a> ShardView<'a> {
         &self,
         range: &KeyRange,
         bytes_max: usize,
+        take: impl FnMut(&Bytes, Guarded) -> bool,
+    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+        self.scan_for(ScanDetail::Values, range, bytes_max, take)
+    }
+
+    /// As [`Self::scan`]. Unless `detail` has values, these are not read, and are empty in the rows.
+    pub(crate) fn scan_for(
+        &self,
+        detail: ScanDetail,
+        range: &KeyRange,
+        bytes_max: usize,
+        take: impl FnMut(&Bytes, Guarded) -> bool,
+    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+        if detail == ScanDetail::Values {
+            let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
+            let rows = |end: &[u8]| Ok(self.view.scan(Table::Data, &range.start, end)?.map(|row| row.and_then(decode)));
+            return self.scan_rows(range, bytes_max, rows, take);
+        }
+        let without_value = |(key, head): (_, Head)| (key, head.row, head.bytes);
+        let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
+        self.scan_rows(range, bytes_max, rows, take)
+    }
+
+    /// `rows_before` gives key, row and stored length of the rows from `range.start` up to an end.
+    fn scan_rows<I: Iterator<Item = Result<(Vec<u8>, Row, usize), EngineError>>>(
+        &self,
+        range: &KeyRange,
+        bytes_max: usize,
+        rows_before: impl FnOnce(&[u8]) -> Result<I, EngineError>,
         mut take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         if planted(Bug::PanicOverScan) {
@@ -132,8 +161,8 @@ impl<'a> ShardView<'a> {
         let end = if ends_here { &range.end } else { &own.end };
         let shard_end = Bytes::from(own.end.clone());
         let (mut last, mut bytes) = (None, 0);
-        for row in self.view.scan(Table::Data, &range.start, end)? {
-            let (key, stored) = match row {
+        for row in rows_before(end)? {
+            let (key, row, stored_bytes) = match row {
                 // The page may be full without that row.
                 Err(EngineError::DamagedValue(key)) if last.is_some() => return Ok(Ok((Some(key), shard_end))),
                 row => row?,
@@ -141,10 +170,10 @@ impl<'a> ShardView<'a> {
             let key = Bytes::from(key);
             let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
-            let guarded = Guarded::new(Some(machine), &key, Row::decode(&stored)?);
+            let guarded = Guarded::new(Some(machine), &key, row);
             let row = &guarded.row;
             // Rows of missing keys count, so that a page ends among many of them.
-            let length = key.len() + row.content.as_ref().map_or(stored.len(), |content| content.value.len());
+            let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.writes.is_empty();
             // A client's key may happen to have the name of an anchor.
             let is_private = row.content.is_none() && row.is_anchor(&key);

@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
-    wire::{Holder, RangeAnswer, Seen},
+    wire::{Answer, Holder, RangeAnswer, ScanDetail, Seen},
 };
 
 /// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
@@ -94,12 +94,16 @@ pub(crate) fn scan(
     range: &KeyRange,
     limits: (usize, usize),
     since: Since,
-) -> Result<Result<Page, Unread>, EngineError> {
-    Ok(current_page(shard, range, limits, since, |content| content.value)?.map(|page| {
-        if planted(Bug::EndAtEmptyPage) {
-            return Page { next: page.next.filter(|next| !page.rows.is_empty() || *next != page.end), ..page };
+    detail: ScanDetail,
+) -> Result<Result<Answer, Unread>, EngineError> {
+    let page = current_page(shard, range, limits, since, detail, |content| content.value)?;
+    Ok(page.map(|Page { rows, next, end }| {
+        let next =
+            if planted(Bug::EndAtEmptyPage) { next.filter(|next| !rows.is_empty() || *next != end) } else { next };
+        match detail {
+            ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
+            ScanDetail::Count => Answer::Counted { keys: rows.len() as u64, next },
         }
-        page
     }))
 }
 
@@ -124,7 +128,7 @@ pub(crate) fn list(
         let end = &machine.shard().range.end;
         return Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into()))));
     }
-    let page = current_page(shard, range, limits, since, |content| content.found(time, true))?;
+    let page = current_page(shard, range, limits, since, ScanDetail::Values, |content| content.found(time, true))?;
     Ok(page.map(|page| listed(page.rows, page.next)))
 }
 
@@ -133,10 +137,11 @@ fn current_page<T>(
     range: &KeyRange,
     (rows_max, bytes_max): (usize, usize),
     since: Since,
+    detail: ScanDetail,
     shown: impl Fn(Content) -> T,
 ) -> Result<Result<Page<T>, Unread>, EngineError> {
     let (mut rows, mut obstacle, mut has_passed) = (Vec::new(), None, false);
-    let scanned = shard.scan(range, bytes_max, |key, row| {
+    let scanned = shard.scan_for(detail, range, bytes_max, |key, row| {
         if has_passed || rows.len() >= rows_max {
             return false;
         }
@@ -159,7 +164,7 @@ fn current_page<T>(
     let Ok((next, end)) = scanned else { return Ok(Err(Unread::NotOwned)) };
     Ok(match obstacle {
         Some(Current::Locked(holder)) => Err(Unread::Held(Box::new(Blocked(range.start.clone().into(), holder)))),
-        Some(_) => Err(expired_keys(shard, range, bytes_max, since)?),
+        Some(_) => Err(expired_keys(shard, range, bytes_max, since, detail)?),
         // The value under a later hold is older than the view. A page without a `next` would pass for one moment,
         // although it lacks the keys that were removed after that transaction.
         None => Ok(Page { rows, next: next.or_else(|| has_passed.then(|| behind_start(range))), end }),
@@ -167,9 +172,15 @@ fn current_page<T>(
 }
 
 /// The expired keys among the first rows of `range`.
-fn expired_keys(shard: &ShardView, range: &KeyRange, bytes_max: usize, since: Since) -> Result<Unread, EngineError> {
+fn expired_keys(
+    shard: &ShardView,
+    range: &KeyRange,
+    bytes_max: usize,
+    since: Since,
+    detail: ScanDetail,
+) -> Result<Unread, EngineError> {
     let (mut keys, mut rows) = (Vec::new(), 0);
-    let scanned = shard.scan(range, bytes_max, |key, row| {
+    let scanned = shard.scan_for(detail, range, bytes_max, |key, row| {
         if let Current::Expired(expiry) = row.current(since) {
             keys.push((key.clone(), expiry));
         }

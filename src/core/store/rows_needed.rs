@@ -8,7 +8,7 @@ use crate::{
     engine::{EngineError, Table, View},
     shard::{Command, Head, needs_old_value},
     types::KeyRange,
-    wire::{Op, RaftMessage, RangeOp, TxnOp, Write, decode},
+    wire::{Op, RaftMessage, RangeOp, ScanDetail, TxnOp, Write, decode},
 };
 
 /// Bytes of a scan that are read before.
@@ -23,7 +23,7 @@ pub fn has_values_cached(view: &View, input: &Input) -> bool {
         Op::Write(write) if !needs_old_value(write) => true,
         Op::Read(_) | Op::Write(_) => view.is_value_cached(Table::Data, request.op.key()),
         Op::Txn(op) => op.keys().all(|key| view.is_value_cached(Table::Data, key)),
-        Op::Scan { .. } => false,
+        Op::Scan { detail, .. } => *detail != ScanDetail::Values,
         Op::Range(op) => !matches!(**op, RangeOp::List { rows_max: 1.., .. }),
         Op::Export { .. } | Op::Split { .. } => true,
     }
@@ -41,8 +41,12 @@ pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
             Op::Read(read) => view.prefetch(Table::Data, &read.key).map(drop),
             Op::Write(write) => read_old_row(view, write),
             Op::Txn(op) => read_keys(view, op),
-            Op::Scan { range, rows_max, bytes_max } if range.end.is_empty() || range.start < range.end => {
-                read_range(view, range, *rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize))
+            Op::Scan { range, rows_max, bytes_max, detail } if range.end.is_empty() || range.start < range.end => {
+                let (rows_max, bytes_max) = (*rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize));
+                match detail {
+                    ScanDetail::Values => read_range(view, range, rows_max, bytes_max),
+                    ScanDetail::Keys | ScanDetail::Count => read_heads(view, range, rows_max, bytes_max),
+                }
             }
             Op::Range(op) => match &**op {
                 RangeOp::List { range, rows_max, bytes_max } if range.contains(&range.start) => {
@@ -70,6 +74,15 @@ pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
 pub fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
     for length in view.prefetch_range(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
         let Some(left) = bytes.checked_sub(length?) else { break };
+        bytes = left;
+    }
+    Ok(())
+}
+
+/// As [`read_range`], without values.
+fn read_heads(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
+    for row in view.scan_glimpses(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
+        let Some(left) = bytes.checked_sub(row?.0.len()) else { break };
         bytes = left;
     }
     Ok(())

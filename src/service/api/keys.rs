@@ -74,6 +74,9 @@ pub struct Scanned<R = Row> {
     /// The `cut` with which the next page shows the same moment. Only pages of a cut that have a next one name it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<String>,
+    /// With `count-only`: the number of keys before `next`. There are no rows then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
     /// Empty.
     pub error: String,
 }
@@ -95,7 +98,8 @@ pub struct Cut {
 pub struct Row {
     /// The key. Bytes that are not UTF-8 are shown as replacement characters.
     pub key: String,
-    /// The value, likewise.
+    /// The value, likewise. It is left out with `keys-only`.
+    #[serde(default)]
     pub value: String,
     /// The key in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -81,7 +81,7 @@ impl<E: Env> Front<E> {
         let parts = self.caller.readable(range.clone())?;
         let scan = async {
             if let [only] = &parts[..] {
-                let op = Op::Scan { range: only.clone(), rows_max: rows_max as u32, bytes_max: bytes_max as u32 };
+                let op = Op::scan(only.clone(), rows_max as u32, bytes_max as u32);
                 if let whole @ Answer::Rows { next: None, .. } = self.router.execute(op).await? {
                     return Ok((whole, None));
                 }

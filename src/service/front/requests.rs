@@ -29,7 +29,7 @@ use crate::{
     probe::probe,
     router::{Answer, Router},
     types::{KeyRange, brief},
-    wire::{Found, Op, Read, Write, Written},
+    wire::{Found, Op, Read, ScanDetail, Write, Written},
 };
 
 /// Takes the requests of one caller.
@@ -199,20 +199,32 @@ impl<E: Env> Front<E> {
 
     /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
     pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+        self.scan_for(ScanDetail::Values, range, rows_max, bytes_max).await
+    }
+
+    /// As [`Self::scan`], with keys alone or only their count if `detail` says so.
+    pub(crate) async fn scan_for(
+        &self,
+        detail: ScanDetail,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Answer, Failure> {
         let mut parts = self.caller.readable(range)?.into_iter();
         probe!(
             matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
             "a scan is limited to the prefixes of its user"
         );
-        let Some(first) = parts.next() else { return Ok(Answer::Rows { rows: Vec::new(), next: None }) };
+        let Some(first) = parts.next() else {
+            return Ok(Answer::Rows { rows: Vec::new(), next: None }.reduced_to(detail));
+        };
         let subject = Subject(first.start.clone().into(), 0);
-        let scan = self.router.scan_for(self.origin(), first, rows_max, bytes_max);
-        match self.measured_on("scan", subject, answer_bytes, scan).await? {
-            Answer::Rows { rows, next: None } => {
-                Ok(Answer::Rows { rows, next: parts.next().map(|part| part.start.into()) })
-            }
-            answer => Ok(answer),
+        let scan = self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail);
+        let mut page = self.measured_on("scan", subject, answer_bytes, scan).await?;
+        if let Answer::Rows { next: next @ None, .. } | Answer::Counted { next: next @ None, .. } = &mut page {
+            *next = parts.next().map(|part| part.start.into());
         }
+        Ok(page)
     }
 
     /// Deletes the keys of `range`, if the caller may write them all.

@@ -18,6 +18,7 @@ use super::{
     ranges, recovery,
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
+    scan,
     serve::Handler,
     settings, top, txn, upgrade, users, verify,
 };
@@ -156,7 +157,7 @@ impl OnKey {
 fn other_paths<E: Env>(front: Front<E>) -> App {
     let plain = routes! {
         "HTTP serves", Front<E>,
-        "/scan": GET operate::scan::<E>;
+        "/scan": GET scan::scan::<E>;
         "/cuts": POST cuts::begin::<E>, DELETE cuts::end::<E>;
         "/export": GET export::export::<E>, POST export::export_from_body::<E>;
         "/export/metadata": GET export::metadata::<E>;

@@ -27,6 +27,7 @@ mod recovery;
 mod request;
 mod routing;
 pub mod rows;
+mod scan;
 mod serve;
 mod settings;
 mod timer;

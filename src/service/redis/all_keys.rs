@@ -16,12 +16,14 @@ use crate::{
     router::Answer,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{Op, Read, ReadDetail},
+    wire::{Op, Read, ReadDetail, ScanDetail},
 };
 
 /// Rows and bytes of a page.
 const ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// `DBSIZE` counts the keys of so many pages in one scan, since a count needs no memory.
+const COUNT_PAGES: usize = 10;
 /// Memory of a key beside its bytes, about.
 const KEY_BYTES: usize = 64;
 /// Bytes of the keys that `KEYS` finds at most.
@@ -39,18 +41,24 @@ pub(super) async fn page<E: Env>(
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Failure> {
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-    match front.scan(range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await? {
+    match front.scan_for(ScanDetail::Keys, range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await? {
         Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
-        _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
+        _ => Err(unexpected()),
     }
+}
+
+fn unexpected() -> Failure {
+    Failure::NotNow("a scan got a reply of an unexpected type".into())
 }
 
 /// `DBSIZE`.
 pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
-        let (keys, more) = page(front, start, ROWS.get()).await?;
-        (count, next) = (count + keys.len() as i64, more);
+        let range = KeyRange { start: start.to_vec(), end: Vec::new() };
+        let counted = front.scan_for(ScanDetail::Count, range, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
+        let Answer::Counted { keys, next: more } = counted else { return Err(unexpected()) };
+        (count, next) = (count + keys as i64, more);
     }
     Ok(Reply::Number(count))
 }

@@ -24,6 +24,7 @@ mod rejoin;
 mod rotation;
 mod routes;
 mod rpc;
+mod scans;
 mod silence;
 mod slow;
 mod successor;
@@ -40,7 +41,6 @@ use std::{
 pub use address_book::AddressBook;
 use admission::Admission;
 pub(crate) use admission::Origin;
-use bytes::Bytes;
 pub use cluster::ClusterStatus;
 use cursors::Cursors;
 pub(crate) use cursors::ScanPosition;
@@ -59,6 +59,7 @@ pub(crate) use rejoin::{Rejoin, Rejoined};
 use rotation::Rotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
+pub(crate) use scans::join_pages;
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};
@@ -72,9 +73,7 @@ use crate::{
     env::{Backoff, Channel, Env},
     planted::{Bug, planted},
     probe::probe,
-    types::{
-        ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
-    },
+    types::{ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId},
     wire::{DataReply, DataRequest, Forwarded, Op, ProphetReply, ProphetRequest, RangeAnswer, Refusal, Response},
 };
 
@@ -380,29 +379,6 @@ impl<E: Env> Router<E> {
         }
     }
 
-    /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
-    /// bytes. Each shard's part is linearizable.
-    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
-        self.scan_for(Origin::default(), range, rows_max, bytes_max).await
-    }
-
-    /// As [`Self::scan`], taking turns with other origins.
-    pub(crate) async fn scan_for(
-        &self,
-        origin: Origin,
-        range: KeyRange,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Result<Answer, Failure> {
-        let page = |range, rows_max, bytes_max| {
-            self.execute_for(origin, Op::Scan { range, rows_max, bytes_max }).map(|answer| match answer? {
-                Answer::Rows { rows, next } => Ok((rows, next)),
-                _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
-            })
-        };
-        join_pages(vec![range], rows_max, bytes_max, page).await
-    }
-
     /// Sends a request to Prophet's leader.
     pub async fn ask_prophet_for(&self, request: ProphetRequest) -> Result<ProphetReply, Failure> {
         // Settings and operators pass: the cluster may need them to become replicated.
@@ -606,39 +582,6 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// The first rows of ascending ranges, from as many pages as it takes: at most `rows_max` rows and about `bytes_max`
-/// bytes. `page` reads a range within such limits, and gives its rows and the key at which the next page begins.
-pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Failure>>>(
-    ranges: Vec<KeyRange>,
-    rows_max: usize,
-    bytes_max: usize,
-    page: impl Fn(KeyRange, u32, u32) -> F,
-) -> Result<Answer, Failure> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for KeyRange { start, end } in ranges {
-        let mut next = Some(Bytes::from(start));
-        while let Some(start) = next {
-            if rows.len() >= rows_max || bytes >= bytes_max {
-                return Ok(Answer::Rows { rows, next: Some(start) });
-            }
-            let part = KeyRange { start: start.into(), end: end.clone() };
-            let part = if planted(Bug::ScanPastEnd) {
-                KeyRange { end: if rows.is_empty() { part.end } else { Vec::new() }, ..part }
-            } else {
-                part
-            };
-            // With a few bytes left a page would hardly get past the rows of deleted keys.
-            let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
-            let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;
-            bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            rows.extend(more);
-            // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
-            next = after.filter(|after| end.is_empty() || **after < *end);
-        }
-    }
-    Ok(Answer::Rows { rows, next: None })
-}
-
 /// The step after a write that may have happened.
 fn unsure(op: &Op, why: String) -> Next {
     if planted(Bug::RetryUnknown) {
@@ -653,17 +596,4 @@ fn unsure(op: &Op, why: String) -> Next {
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no holder panics")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_full_page_does_not_go_on_at_the_end_of_its_range() {
-        let page =
-            |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
-        let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], 1, 100, page).now_or_never();
-        assert!(matches!(joined, Some(Ok(Answer::Rows { next: None, .. }))), "{joined:?}");
-    }
 }

@@ -92,7 +92,7 @@ impl<E: Env> Router<E> {
             Err(failure) => return Err(failure),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
-        let page = self.execute(Op::Scan { range, rows_max: 1, bytes_max: 1 }).await?;
+        let page = self.execute(Op::scan(range, 1, 1)).await?;
         // Only the present owner of the key answers a scan, so the cache has its route now.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
         let is_empty = matches!(page, Answer::Rows { rows, .. } if rows.is_empty());

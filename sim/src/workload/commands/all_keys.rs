@@ -1,10 +1,17 @@
 //! The Redis commands on all keys. They show no single moment, so they are judged when the clients have stopped:
-//! `KEYS`, `SCAN` and `DBSIZE` agree with a scan over HTTP, and `FLUSHDB` leaves none of these keys.
+//! `KEYS`, `SCAN`, `DBSIZE` and scans without values agree with a full scan, and `FLUSHDB` leaves none of these keys.
 
 use std::{collections::BTreeSet, time::Duration};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use matrixkv::{client::Client as Program, env::within, types::Rng};
+use matrixkv::{
+    api::keys::Scanned,
+    client::{Client as Program, http::reason, page},
+    env::within,
+    types::Rng,
+};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::{
     check::Invariant,
@@ -67,11 +74,18 @@ async fn judge<G: Cluster>(
     if matches!(size, Reply::Error(_)) {
         return Err(size.to_string());
     }
+    let rows = before.len() / 3 + 1;
+    let (keys_only, counted) =
+        (pages(client, node, "keys-only", rows).await?, pages(client, node, "count-only", rows).await?);
     // Lifetimes end, and the clients of other checks write.
     if scan(client, node).await? == before {
         client.cluster.record().count("lists of all keys", 1);
         if !alternating.iter().eq(&before) {
             return Ok(Some(format!("a SCAN that alternates with node{other_node} has other keys than /scan")));
+        }
+        if keys_only != (before.clone(), 0) || counted != (Vec::new(), before.len() as u64) {
+            let (all, listed, counted) = (before.len(), keys_only.0.len(), counted.1);
+            return Ok(Some(format!("/scan has {all} keys, with keys-only {listed}, and with count-only {counted}")));
         }
         if listed != before || size != Reply::Number(before.len().to_string()) {
             let odd = before.iter().chain(&listed).find(|key| !before.contains(key) || !listed.contains(key));
@@ -116,4 +130,26 @@ async fn scan<G: Cluster>(client: &Client<G>, node: usize) -> Result<Vec<Bytes>,
         next = page.next;
     }
     Ok(keys)
+}
+
+/// The keys and the sum of the counts in all pages of a scan with this `flag`. A row with a value is left out.
+async fn pages<G: Cluster>(
+    client: &Client<G>,
+    node: usize,
+    flag: &str,
+    rows: usize,
+) -> Result<(Vec<Bytes>, u64), String> {
+    let program = Program::with_env(client.env.clone(), [client.cluster.client_address(node)]);
+    let (mut keys, mut count, mut next) = (Vec::new(), 0, Some(Bytes::new()));
+    while let Some(start) = next {
+        let start = BASE64_STANDARD.encode(start);
+        let start = percent_encode(start.as_bytes(), NON_ALPHANUMERIC);
+        let path = format!("/scan?start-base64={start}&limit={rows}&{flag}=true");
+        let answer = program.request("GET", &path, None, &[]).await.map_err(|error| error.to_string())?;
+        let page = page(&answer.body).ok_or_else(|| reason(answer.status, &answer.body))?;
+        keys.extend(page.rows.into_iter().filter(|(_, value)| value.is_empty()).map(|(key, _)| key));
+        count += serde_json::from_slice::<Scanned>(&answer.body).ok().and_then(|page| page.count).unwrap_or(0);
+        next = page.next;
+    }
+    Ok((keys, count))
 }

@@ -51,7 +51,7 @@ impl Cuts {
 fn scans(mut start: Vec<u8>, page: &CutPage) -> Vec<(Op, Answer)> {
     let (mut scans, mut rows) = (Vec::new(), Vec::new());
     let mut finish = |range: KeyRange, rows| {
-        scans.push((Op::Scan { range, rows_max: u32::MAX, bytes_max: u32::MAX }, Answer::Rows { rows, next: None }));
+        scans.push((Op::scan(range, u32::MAX, u32::MAX), Answer::Rows { rows, next: None }));
     };
     for CutRow { key, content, writer } in &page.rows {
         if writer.is_some() {

@@ -141,7 +141,7 @@ impl Cluster {
             "scan" => {
                 let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end };
-                Op::Scan { range, rows_max: words.number(3) as u32, bytes_max: u32::MAX }
+                Op::scan(range, words.number(3) as u32, u32::MAX)
             }
             "export" => {
                 let store = StoreId(words.number(1));

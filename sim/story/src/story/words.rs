@@ -111,6 +111,7 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Done(Answer::Written(result)) => written(result),
         DataReply::Done(Answer::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
         DataReply::Done(Answer::Rows { rows, .. }) => format!("read {} rows", rows.len()),
+        DataReply::Done(Answer::Counted { keys, .. }) => format!("counted {keys} keys"),
         DataReply::Done(Answer::Exported(Exported { rows, next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(

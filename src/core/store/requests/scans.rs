@@ -11,7 +11,7 @@ use super::{
 use crate::{
     engine::EngineError,
     probe::probe,
-    shard::{self, Page, ShardView, Since},
+    shard::{self, ShardView, Since},
     store::{DetachedScan, Send, Store, Ticket, contained::contained},
     threshold::{Threshold, threshold},
     types::Fact,
@@ -32,12 +32,14 @@ impl DetachedScan {
 
     /// The page. `None` if the scan has to return as [`Input::Rescan`](crate::store::Input::Rescan).
     pub fn read(&self) -> Option<Answer> {
-        let Op::Scan { range, rows_max, bytes_max } = &self.request.op else { unreachable!("only scans are detached") };
+        let Op::Scan { range, rows_max, bytes_max, detail } = &self.request.op else {
+            unreachable!("only scans are detached")
+        };
         let limits = page_limits(*rows_max, *bytes_max);
         let (rows, since) =
             (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
-        match contained(|| shard::scan(&rows, range, limits, since)) {
-            Ok(Ok(Ok(Page { rows, next, .. }))) => Some(Answer::Rows { rows, next }),
+        match contained(|| shard::scan(&rows, range, limits, since, *detail)) {
+            Ok(Ok(Ok(page))) => Some(page),
             // The store meets the same again, and knows what to do about it.
             _ => None,
         }

@@ -141,7 +141,14 @@ fn text_keys(api: &mut Description) {
         .optional("query", "start", text(), "The first key.")
         .optional("query", "start-base64", text(), "The first key, in base64.")
         .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
-        .optional("query", "limit", count(10_000, 100), "The most rows in the page.")
+        .optional(
+            "query",
+            "limit",
+            count(10_000, 100),
+            "The most rows in the page. `count-only` takes up to 1,000,000, its default.",
+        )
+        .optional("query", "keys-only", flag(), "Leaves the values out. Outside a cut no store reads them.")
+        .optional("query", "count-only", flag(), "Gives only `count`, the number of keys before `next`.")
         .optional("query", "consistent", flag(), "Shows one moment of all shards.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .answers::<Scanned>(200, "A page.");

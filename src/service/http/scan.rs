@@ -1,0 +1,179 @@
+//! `GET /scan`: a page of rows, of keys alone, or their count.
+
+use axum::{
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+
+use super::{
+    answers::{exact, json, plain_error, refused},
+    authorized::Authorized,
+    escaped::{Escaped, Form},
+    parse::{self, ApiError},
+};
+use crate::{
+    api::keys::Scanned,
+    client::Failure,
+    env::Env,
+    front::{Front, Full},
+    router::Answer,
+    threshold::{Threshold, threshold},
+    types::KeyRange,
+    wire::{CutId, ScanDetail},
+};
+
+/// Rows in a page of a scan by default.
+const SCAN_ROWS: usize = 100;
+/// Rows in a page of a scan at most.
+const SCAN_ROWS_MAX: usize = 10_000;
+/// Bytes of keys and values in a page of a scan, about.
+const SCAN_BYTES_MAX: Threshold<usize> = threshold!("scan-page-bytes", 1 << 20);
+/// Keys that one request counts by default and at most, so that it ends within a client's timeout.
+const COUNT_KEYS_MAX: usize = 1_000_000;
+
+/// The start of the next page as text. If `next` is not UTF-8, the first possible key after the `last` one will do.
+fn next_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
+    let after_last = || String::from_utf8([last?, &[0]].concat()).ok();
+    String::from_utf8(next).ok().or_else(after_last)
+}
+
+fn page<E: Env>(
+    front: &Front<E>,
+    rows: &[(Bytes, Bytes)],
+    next: Option<Bytes>,
+    cut: Option<CutId>,
+    detail: ScanDetail,
+) -> Result<Response, Full> {
+    const START: &str = r#"{"rows":["#;
+    let mut json = Escaped::new(front);
+    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
+    json.raw(START);
+    for (place, (key, value)) in rows.iter().enumerate() {
+        json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
+        if detail == ScanDetail::Values {
+            json.field(r#","value""#, Form::Text, value)?;
+        }
+        json.exact_field(r#","key-base64""#, key)?;
+        json.exact_field(r#","value-base64""#, value)?;
+        json.raw("}");
+    }
+    json.rest_of(START, &without_rows(next, rows.last().map(|(key, _)| &key[..]), cut));
+    json.finish()
+}
+
+/// The fields of a page that say where the scan goes on, after the `last` key of that page.
+fn without_rows(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<CutId>) -> Scanned {
+    let cut = cut.filter(|_| next.is_some()).map(|cut| cut.to_string());
+    let next_base64 = next.as_deref().and_then(exact);
+    let next = next.and_then(|next| next_text(next.into(), last));
+    Scanned { rows: Vec::new(), next, next_base64, cut, count: None, error: String::new() }
+}
+
+/// The parameters of a scan.
+struct Scan {
+    range: KeyRange,
+    rows_max: usize,
+    moment: Moment,
+    detail: ScanDetail,
+}
+
+/// The moment that a scan shows.
+#[derive(Clone, Copy)]
+enum Moment {
+    /// Each shard shows one of its own.
+    PerShard,
+    /// All shards show one that lies within the request.
+    New,
+    Of(CutId),
+}
+
+/// `GET /scan?start=&end=&limit=&consistent=&cut=&keys-only=&count-only=`, or `start-base64=`.
+pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+    let Scan { range, rows_max, moment, detail } = match parameters(&uri, front.limits.key_bytes_max) {
+        Ok(asked) => asked,
+        Err(error) => return plain_error(&error),
+    };
+    let bytes_max = SCAN_BYTES_MAX.get();
+    // The pages of a cut always have values, so these wait in memory even for a count.
+    let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
+    let scanned = match moment {
+        Moment::PerShard => front.scan_for(detail, range, rows_max, bytes_max).await.map(|rows| (rows, None)),
+        Moment::New => front.scan_consistent(range, cut_rows_max, bytes_max).await,
+        Moment::Of(cut) => front.scan_in(cut, range, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut))),
+    };
+    match scanned.map(|(page, cut)| (page.reduced_to(detail), cut)) {
+        Ok((Answer::Rows { rows, next }, cut)) => {
+            page(&front, &rows, next, cut, detail).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+        }
+        Ok((Answer::Counted { keys, next }, cut)) => {
+            json(StatusCode::OK, &Scanned { count: Some(keys), ..without_rows(next, None, cut) })
+        }
+        Ok(_) => refused(&Failure::NotNow("a scan got a reply of an unexpected type".into())),
+        Err(failure) => refused(&failure),
+    }
+}
+
+fn flag(name: &str, value: &str) -> Result<bool, ApiError> {
+    value.parse().map_err(|_| ApiError::bad("", format!("{name}={value}: true or false are valid")))
+}
+
+fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
+    let mut range = KeyRange::all();
+    let mut limit = None;
+    let (mut is_keys_only, mut is_count_only) = (false, false);
+    let mut is_consistent = None;
+    let mut cut = None;
+    for (name, value) in parse::parameters(uri)? {
+        match name.as_str() {
+            "start" => range.start = value.into_bytes(),
+            "start-base64" => {
+                let start = BASE64_STANDARD.decode(&value);
+                let start = start.map_err(|error| ApiError::bad("", format!("start-base64={value}: {error}")))?;
+                // `start` comes first in the map. A client may send both forms of `next`, see `next_text`.
+                let is_next = range.start.ends_with(&[0]) && range.start < start;
+                if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
+                    return Err(ApiError::bad("", "start and start-base64 name different keys"));
+                }
+                range.start = range.start.max(start);
+            }
+            "end" => range.end = value.into_bytes(),
+            "consistent" => is_consistent = Some(flag(&name, &value)?),
+            "cut" => cut = Some(parse::cut(&value)?),
+            "limit" => limit = Some(value),
+            "keys-only" => is_keys_only = flag(&name, &value)?,
+            "count-only" => is_count_only = flag(&name, &value)?,
+            other => {
+                let known = "start or start-base64, end, limit, consistent, cut, keys-only and count-only";
+                return Err(ApiError::bad("", format!("unknown parameter {other:?}; /scan takes {known}")));
+            }
+        }
+    }
+    let (detail, by_default, rows_most) = match (is_keys_only, is_count_only) {
+        (false, false) => (ScanDetail::Values, SCAN_ROWS, SCAN_ROWS_MAX),
+        (true, false) => (ScanDetail::Keys, SCAN_ROWS, SCAN_ROWS_MAX),
+        (false, true) => (ScanDetail::Count, COUNT_KEYS_MAX, COUNT_KEYS_MAX),
+        (true, true) => return Err(ApiError::bad("", "keys-only and count-only exclude each other")),
+    };
+    let rows_max = limit.map_or(Ok(by_default), |value| {
+        let limit = value.parse().ok().filter(|limit| (1..=rows_most).contains(limit));
+        limit.ok_or_else(|| ApiError::bad("", format!("limit={value}: 1 to {rows_most} are valid")))
+    })?;
+    let max = key_bytes_max;
+    // A `next` may lie just behind the longest key, see `next_text`.
+    let start = range.start.strip_suffix(&[0]).unwrap_or(&range.start);
+    if start.len() > max || range.end.len() > max {
+        return Err(ApiError::bad("", format!("start and end: 0 to {max} bytes are valid")));
+    }
+    if !range.end.is_empty() && range.end <= range.start {
+        return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));
+    }
+    let moment = match (is_consistent, cut) {
+        (Some(false), Some(_)) => return Err(ApiError::bad("", "consistent=false and cut exclude each other")),
+        (_, Some(cut)) => Moment::Of(cut),
+        (Some(true), None) => Moment::New,
+        (_, None) => Moment::PerShard,
+    };
+    Ok(Scan { range, rows_max, moment, detail })
+}

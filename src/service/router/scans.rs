@@ -1,0 +1,129 @@
+//! Scans across shards: rows, keys alone, or their count. Each shard's part of a page is linearizable.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+
+use super::{Answer, Origin, Router};
+use crate::{
+    client::Failure,
+    env::Env,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{ClusterVersion, KeyRange},
+    wire::{Op, ScanDetail},
+};
+
+/// Keys that one request to a store counts, so that a count takes turns with other scans.
+const COUNT_PAGE_KEYS: u64 = 10_000;
+
+impl<E: Env> Router<E> {
+    /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
+    /// bytes.
+    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+        self.scan_for(Origin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
+    }
+
+    /// As [`Self::scan`], taking turns with other origins. A count ends after `rows_max` keys, and `bytes_max` limits
+    /// only the keys that a store looks at for one request.
+    pub(crate) async fn scan_for(
+        &self,
+        origin: Origin,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+        detail: ScanDetail,
+    ) -> Result<Answer, Failure> {
+        if detail == ScanDetail::Count {
+            return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
+        }
+        let page = |range, rows_max, bytes_max| {
+            self.page(origin, range, rows_max, bytes_max, detail).map(|answer| match answer? {
+                Answer::Rows { rows, next } => Ok((rows, next)),
+                _ => Err(unexpected()),
+            })
+        };
+        join_pages(vec![range], rows_max, bytes_max, page).await
+    }
+
+    async fn count(&self, origin: Origin, range: KeyRange, keys_max: u64, page_bytes: u32) -> Result<Answer, Failure> {
+        let KeyRange { start, end } = range;
+        let (mut keys, mut next) = (0, Some(Bytes::from(start)));
+        while let Some(start) = next.take_if(|_| keys < keys_max) {
+            let part = KeyRange { start: start.into(), end: end.clone() };
+            let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
+            let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
+            let Answer::Counted { keys: more, next: after } = page else { return Err(unexpected()) };
+            keys += more;
+            next = after.filter(|after| end.is_empty() || **after < *end);
+        }
+        Ok(Answer::Counted { keys, next })
+    }
+
+    /// One page of one shard.
+    async fn page(
+        &self,
+        origin: Origin,
+        range: KeyRange,
+        rows_max: u32,
+        bytes_max: u32,
+        detail: ScanDetail,
+    ) -> Result<Answer, Failure> {
+        if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
+            probe!(detail == ScanDetail::Keys, "a scan reads keys without their values");
+            probe!(detail == ScanDetail::Count, "a scan counts keys without reading their values");
+            return self.execute_for(origin, Op::Scan { range, rows_max, bytes_max, detail }).await;
+        }
+        // The stores of an older cluster always send values.
+        Ok(self.execute_for(origin, Op::scan(range, rows_max, bytes_max)).await?.reduced_to(detail))
+    }
+}
+
+fn unexpected() -> Failure {
+    Failure::NotNow("a scan got a reply of an unexpected type".into())
+}
+
+/// The first rows of ascending ranges, from as many pages as it takes: at most `rows_max` rows and about `bytes_max`
+/// bytes. `page` reads a range within such limits, and gives its rows and the key at which the next page begins.
+pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Failure>>>(
+    ranges: Vec<KeyRange>,
+    rows_max: usize,
+    bytes_max: usize,
+    page: impl Fn(KeyRange, u32, u32) -> F,
+) -> Result<Answer, Failure> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    for KeyRange { start, end } in ranges {
+        let mut next = Some(Bytes::from(start));
+        while let Some(start) = next {
+            if rows.len() >= rows_max || bytes >= bytes_max {
+                return Ok(Answer::Rows { rows, next: Some(start) });
+            }
+            let part = KeyRange { start: start.into(), end: end.clone() };
+            let part = if planted(Bug::ScanPastEnd) {
+                KeyRange { end: if rows.is_empty() { part.end } else { Vec::new() }, ..part }
+            } else {
+                part
+            };
+            // With a few bytes left a page would hardly get past the rows of deleted keys.
+            let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
+            let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;
+            bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            rows.extend(more);
+            // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
+            next = after.filter(|after| end.is_empty() || **after < *end);
+        }
+    }
+    Ok(Answer::Rows { rows, next: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_page_does_not_go_on_at_the_end_of_its_range() {
+        let page =
+            |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
+        let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], 1, 100, page).now_or_never();
+        assert!(matches!(joined, Some(Ok(Answer::Rows { next: None, .. }))), "{joined:?}");
+    }
+}
