@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{
-    Command, HEARTBEATS_PER_SAVE, Prophet, Waiting,
+    Command, HEARTBEATS_PER_SAVE, Prophet, SCHEDULE_EVERY, Waiting,
     checker::{OperatorDraft, Verdict, location, replicas},
     cluster::Cluster,
     guard::Liveness,
@@ -26,6 +26,8 @@ const HEARD_ENOUGH: f64 = 0.8;
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(600);
 /// Shards that the patrol checks in one turn.
 const PATROLLED_AT_ONCE: Threshold<usize> = threshold!("patrolled-shards", 4096);
+/// Blocked shards that are checked again when a store reports progress. The patrol finds the others.
+const RECHECKED_AT_ONCE: usize = 16;
 /// Operators that a scheduler starts in one turn.
 const STARTED_AT_ONCE: Threshold<usize> = threshold!("started-operators", 64);
 /// Decisions about stores that are remembered.
@@ -136,6 +138,19 @@ impl Prophet {
         let part: Vec<_> = shards.by_ref().take(PATROLLED_AT_ONCE.get()).collect();
         self.patrolled = shards.next();
         part.into_iter().for_each(|shard| self.check(shard));
+    }
+
+    /// An operator has advanced, so a shard that has waited for its snapshot need not wait for the next patrol too.
+    pub(super) fn check_blocked(&mut self) {
+        if self.has_heard_enough() {
+            let blocked: Vec<_> = self.view.blocked.keys().copied().take(RECHECKED_AT_ONCE).collect();
+            blocked.into_iter().for_each(|shard| self.check(shard));
+        }
+    }
+
+    /// A store is about to be Down. By the next round of scheduling that is applied, and its repairs can begin.
+    pub(super) fn patrol_soon(&mut self) {
+        self.next_patrol = self.next_patrol.min(self.now + SCHEDULE_EVERY);
     }
 
     /// Starts an operator, if the shard is known and there are ids for its replicas.
@@ -285,6 +300,7 @@ impl Prophet {
             if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
                     probe!("Prophet holds a store for down");
+                    self.patrol_soon();
                     let led_for = self.now.since(self.view.since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });
                 }

@@ -220,6 +220,8 @@ impl Prophet {
     fn shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
         let mut news = Vec::new();
         let (mut orders, mut ended) = (Vec::new(), Vec::new());
+        let is_of_operator = |heartbeat: &ShardHeartbeat| self.view.operators.get(heartbeat.route.shard.id).is_some();
+        let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
             if self.has_ended(&heartbeat.route.shard, &mut ended) {
@@ -244,6 +246,9 @@ impl Prophet {
             self.propose(Waiting::NoRequest, &Command::PutShards(news));
         }
         self.drop_shards(ended);
+        if may_free_a_store {
+            self.check_blocked();
+        }
         orders.extend(self.unsent_orders(store));
         orders
     }

@@ -66,6 +66,7 @@ impl Prophet {
         };
         if self.propose(Waiting::NoRequest, &Command::SetStoreState { store: old, state }) {
             probe!(state == StoreState::Removed, "a store is removed whose node came back with an empty folder");
+            self.patrol_soon();
             self.decide(format!("{} is {}: {new} runs in its place", self.name_of(old), state.name()));
         }
     }
