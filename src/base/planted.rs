@@ -485,6 +485,12 @@ bugs! {
     FixedRegistrationTimeout = "fixed-registration-timeout",
     /// A node learns the addresses of a later store only from Prophet.
     AskNoAddresses = "ask-no-addresses",
+    /// A leader adds a replica on a store whose address is not on its own disk yet.
+    SaveAddressesLate = "save-addresses-late",
+    /// The rows that an unfinished snapshot has written in place are not marked as garbage on the disk.
+    KeepUnfinishedRows = "keep-unfinished-rows",
+    /// The answers of a batch are numbered in the order in which its parts end.
+    NumberPartsByEnd = "number-parts-by-end",
     /// A member of Prophet is removed while a new cluster waits for its members.
     RemoveMemberEarly = "remove-member-early",
     /// A node proposes every copy of an administrator's duplicated command.

@@ -8,7 +8,7 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 23] = [
+const UNGUARDED: [&str; 24] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/damage.rs",
@@ -23,6 +23,7 @@ const UNGUARDED: [&str; 23] = [
     "store/change/split.rs",
     "store/keyspace/garbage.rs",
     "store/snapshot/install.rs",
+    "store/snapshot/receive.rs",
     "store/snapshot/send.rs",
     // They look for TTLs, and prefetch.
     "store/lifetimes/mod.rs",

@@ -5,7 +5,8 @@
 //! If the keys of a destroyed replica could not be read, all rows without an owner are removed in the end. So are
 //! the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::spare) at first.
 //!
-//! Invariant: a range becomes garbage in the batch that removes its owner.
+//! Invariant: a range becomes garbage in the batch that removes its owner. That of an unfinished snapshot is garbage on
+//! the disk from its first row on.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,9 @@ type Owner = (ShardId, ReplicaId);
 /// Stands for the owner of spared rows, so that a start spares them again. The replica that has lost them lives on, and
 /// its own id is needed when it is destroyed.
 const SPARED: ReplicaId = ReplicaId(u64::MAX);
+
+/// Stands for the owner of rows that an incoming snapshot writes in place.
+const UNFINISHED: ReplicaId = ReplicaId(u64::MAX - 1);
 
 /// Rows are spared for so many election timeouts, and so many times as long while a replica waits for its data.
 const SPARED_ELECTIONS: u64 = 4;
@@ -64,6 +68,26 @@ impl Garbage {
     pub fn add(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         batch.put(Table::Garbage, key((shard, replica)), encode(&range).into());
         self.ranges.insert((shard, replica), Some(range));
+    }
+
+    /// A snapshot of `shard` begins to write its rows into `range`. They are garbage only on the disk, so that the next
+    /// start removes them, in any release.
+    pub fn mark_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
+        if planted(Bug::KeepUnfinishedRows) {
+            return;
+        }
+        batch.put(Table::Garbage, key((shard, UNFINISHED)), encode(range).into());
+    }
+
+    /// That snapshot is complete, and this batch records its installation.
+    pub fn mark_finished(shard: ShardId, batch: &mut Batch) {
+        batch.delete(Table::Garbage, key((shard, UNFINISHED)));
+    }
+
+    /// That snapshot is given up, so its rows are swept now.
+    pub fn add_unfinished(&mut self, shard: ShardId, range: KeyRange) {
+        let earlier = self.ranges.insert((shard, UNFINISHED), Some(range));
+        assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
     }
 
     /// Rows somewhere lose their owner in this batch; the replica's range could not be read.

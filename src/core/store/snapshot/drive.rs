@@ -20,6 +20,7 @@ use crate::{
         contained::contained_rows,
         copying::Commit,
         feature::context,
+        keyspace::garbage::Garbage,
         lifecycle::replica::{Installing, State},
     },
     types::{ClusterVersion, Fact, ReplicaId, ShardId},
@@ -142,8 +143,7 @@ impl Store {
             && !self.replicas.is(shard, State::Removing);
         if !may_install {
             probe!("a snapshot is not needed any more when its last chunk is staged");
-            self.keys.end_reservation(shard);
-            self.features.receiving.discard(receiving.stage);
+            self.features.receiving.give_up(&receiving, &mut self.keys);
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
         }
@@ -154,9 +154,15 @@ impl Store {
             probe!("a replica that skips a split spares the rows of the other half");
             self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
         }
-        let to_clear = to_clear(&receiving.head, &self.replicas, &self.keys.garbage);
-        let Receiving { head, id, stage, .. } = receiving;
-        let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
+        let Receiving { head, id, stage, is_in_place, .. } = receiving;
+        let to_clear = if is_in_place {
+            // The record below keeps the rows from here on. Its stage is empty, so nothing is left to move.
+            Garbage::mark_finished(shard, batch);
+            Vec::new()
+        } else {
+            to_clear(&head, &self.replicas, &self.keys.garbage)
+        };
+        let installing = Installing { head, id, stage, is_cleared: is_in_place, to_clear, next: None };
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
         probe!(self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");

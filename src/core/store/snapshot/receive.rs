@@ -1,10 +1,11 @@
 //! Incoming snapshots. Chunks are staged under a number ([`Table::Stage`]) until the last one is there. The replica
-//! does not change meanwhile.
+//! does not change meanwhile. A replica without data has nothing to keep, so its rows are written in place, and only
+//! once. No read finds them before the installation, and they are garbage if the snapshot is given up.
 //!
 //! Invariants:
 //! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them;
 //! - a chunk is acknowledged when it is durable. Chunks are staged in order, and a limited number of early ones wait;
-//! - after a restart staged rows are useless: they are removed in slices, and the sender begins again.
+//! - after a restart the rows so far are useless: they are removed in slices, and the sender begins again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,7 @@ use crate::{
         budget::{Budget, clear},
         contained::contained,
         feature::{Context, Feature},
-        keyspace::KeySpace,
+        keyspace::{KeySpace, garbage::Garbage},
     },
     threshold::{Threshold, threshold},
     types::{Fact, Shard, ShardId},
@@ -44,6 +45,8 @@ pub struct Receiving {
     term: u64,
     /// The number under which its rows are staged.
     pub stage: u64,
+    /// Whether its rows go to [`Table::Data`] instead. The first chunk decides.
+    pub is_in_place: bool,
     next: u32,
     /// Early chunks by number, from `next` on.
     waiting: BTreeMap<u32, SnapshotChunk>,
@@ -187,6 +190,7 @@ impl Receivings {
             id: chunk.id,
             term: term(&chunk.head),
             stage: self.last_stage,
+            is_in_place: false,
             next: 0,
             waiting: BTreeMap::from([(0, chunk)]),
             sums: Sums::default(),
@@ -201,12 +205,24 @@ impl Receivings {
     /// Gives up the incoming snapshot of `shard`, if there is one.
     pub fn stop(&mut self, shard: ShardId, keys: &mut KeySpace) {
         if let Some(receiving) = self.by_shard.remove(&shard) {
-            self.discard(receiving.stage);
-            if planted(Bug::KeepReservation) {
-                return;
-            }
-            keys.end_reservation(shard);
+            self.give_up(&receiving, keys);
         }
+    }
+
+    /// Frees the keys of a snapshot that is not listed any more, and has its rows removed.
+    pub fn give_up(&mut self, receiving: &Receiving, keys: &mut KeySpace) {
+        let shard = receiving.head.shard;
+        match receiving.head.range.clone().filter(|_| receiving.is_in_place) {
+            Some(range) => {
+                probe!("a snapshot is given up after it has written rows in place");
+                keys.garbage.add_unfinished(shard, range);
+            }
+            None => self.discard(receiving.stage),
+        }
+        if planted(Bug::KeepReservation) {
+            return;
+        }
+        keys.end_reservation(shard);
     }
 
     /// Gives up the snapshots whose senders are silent.
@@ -244,7 +260,8 @@ impl Receivings {
             self.last_served = shard;
             let receiving = self.by_shard.get_mut(&shard).expect("listed by the caller");
             let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
-            if let Err(error) = contained(|| stage(receiving, &chunk, batch, budget))? {
+            let has_data = cx.replicas.descriptor(shard).is_some();
+            if let Err(error) = contained(|| stage(receiving, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "a snapshot is given up");
                 self.stop(shard, cx.keys);
                 cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
@@ -281,13 +298,28 @@ impl Feature for Receivings {
 fn stage(
     receiving: &mut Receiving,
     chunk: &SnapshotChunk,
+    has_data: bool,
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<(), EngineError> {
+    let shard = receiving.head.shard;
+    let range = receiving.head.range.as_ref().expect("a snapshot is received under its range");
+    // Rows without an owner may be spared, or be those of a quarantined replica. They stay until the installation.
+    if chunk.number == 0 && !has_data && batch.scan_glimpses(Table::Data, &range.start, &range.end)?.next().is_none() {
+        receiving.is_in_place = true;
+        Garbage::mark_unfinished(shard, range, batch);
+    }
+    assert!(!receiving.is_in_place || !has_data, "{shard}: a snapshot writes over the rows of a replica");
     for (key, value) in chunk.rows()? {
         receiving.sums = receiving.sums.plus(Sums::of(&key, &value));
         budget.take(key.len() + value.len());
-        batch.put(Table::Stage, stage_key(receiving.stage, &key), value);
+        if !receiving.is_in_place {
+            batch.put(Table::Stage, stage_key(receiving.stage, &key), value);
+        } else if range.contains(&key) {
+            batch.put(Table::Data, key, value);
+        } else {
+            return Err(EngineError::Damaged(format!("{shard}: a snapshot holds a foreign key")));
+        }
     }
     receiving.next = chunk.number + 1;
     Ok(())
@@ -309,8 +341,18 @@ mod tests {
     #[test]
     fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
         let (waiting, sums) = (BTreeMap::new(), Sums::default());
-        let mut receiving =
-            Receiving { head: head(), id: ID, term: 5, stage: 1, next: 10, waiting, sums, silent_ticks: 3, longest: 0 };
+        let mut receiving = Receiving {
+            head: head(),
+            id: ID,
+            term: 5,
+            stage: 1,
+            is_in_place: false,
+            next: 10,
+            waiting,
+            sums,
+            silent_ticks: 3,
+            longest: 0,
+        };
         for number in (11..4 * WAITING_MAX.get()).rev().chain(0..10) {
             receiving.take(SnapshotChunk::new(ID, number, false, head(), &[]));
         }
