@@ -3,13 +3,15 @@
 //! Of two stores, the one that registered later has the addresses of the other on its disk. If they share a shard it
 //! sends "alive" there, and the other one asks back for the addresses that it lacks.
 
+use std::collections::BTreeSet;
+
 use super::{NodeError, folder::save_address_book, parts::Parts};
 use crate::{
     env::{Env, Identity, Network, Via},
     planted::{Bug, planted},
     probe::probe,
-    types::ClusterVersion,
-    wire::{Body, ProphetReply, ProphetRequest, StoreInfo},
+    types::{ClusterVersion, StoreId},
+    wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
 };
 
 /// Makes the addresses of all stores durable, before a new store takes part. False if Prophet does not answer.
@@ -24,6 +26,29 @@ pub(super) async fn save_all<E: Env>(parts: &Parts<E>) -> Result<bool, NodeError
     };
     save_address_book(&parts.env, &parts.engine, &known).await?;
     Ok(true)
+}
+
+/// The stores whose addresses are known to be on this node's disk.
+pub(super) struct SavedStores(BTreeSet<StoreId>);
+
+impl SavedStores {
+    /// Those of the address book, which has just been read or written.
+    pub fn new<E: Env>(parts: &Parts<E>) -> SavedStores {
+        SavedStores(parts.address_book.lock().expect("no holder panics").stores.keys().copied().collect())
+    }
+
+    /// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would
+    /// wait for the next heartbeat of this store, and a copy of this folder could not ask that store whether it is old.
+    pub async fn prepare_for<E: Env>(&mut self, parts: &Parts<E>, orders: &[ShardOrder]) -> Result<(), NodeError> {
+        if planted(Bug::SaveAddressesLate) {
+            return Ok(());
+        }
+        let is_new = |order: &ShardOrder| matches!(order.step, ShardStep::Put(peer) if !self.0.contains(&peer.store));
+        if orders.iter().any(is_new) && save_all(parts).await? {
+            *self = SavedStores::new(parts);
+        }
+        Ok(())
+    }
 }
 
 /// Asks a store that has sent "alive" for its addresses, if it is new or has restarted, perhaps at other addresses.

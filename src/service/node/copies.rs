@@ -15,7 +15,7 @@
 //! Limits:
 //! - a copy is not detected if no reachable node heard of the missing writes;
 //! - a node writes its memory of others every few seconds, and only every 256 batches;
-//! - a copy from the first seconds of a store has no addresses to ask. It is detected when it hears of other stores.
+//! - a copy from before a store had a peer has no addresses to ask. It is detected when it hears of other stores.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -248,7 +248,11 @@ impl<E: Env> HeartbeatClient<E> {
     }
 
     /// Sends the heartbeats of the shards that this store leads.
-    pub async fn send_shard_heartbeats(self, mut heartbeats: mpsc::Receiver<Vec<ShardHeartbeat>>) {
+    pub async fn send_shard_heartbeats(
+        self,
+        mut heartbeats: mpsc::Receiver<Vec<ShardHeartbeat>>,
+    ) -> Result<(), NodeError> {
+        let mut saved = addresses::SavedStores::new(&self.parts);
         while let Some(heartbeats) = heartbeats.recv().await {
             let store = self.parts.identity.get().store;
             let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
@@ -256,10 +260,12 @@ impl<E: Env> HeartbeatClient<E> {
                 if report_all {
                     self.parts.inboxes.to_store(store::Input::ReportAll);
                 }
+                saved.prepare_for(&self.parts, &orders).await?;
                 self.parts.inboxes.to_store(store::Input::ShardOrders(orders));
             }
             self.report_calls();
         }
+        Ok(())
     }
 
     /// Sends the store's questions to Prophet. The store repeats them if there is no answer.

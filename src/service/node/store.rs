@@ -60,7 +60,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let (sender, inbox) = parts.new_inbox();
     assert!(parts.inboxes.store.set(sender).is_ok(), "the store is started once");
     parts.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
-    parts.env.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
+    parts.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
     parts.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
     parts.spawn("watch disk space", client.clone().watch_disk_space());
     parts.spawn("users", users::keep(parts.clone()));
