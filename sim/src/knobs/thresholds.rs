@@ -21,6 +21,7 @@ const TINY: &[(&str, u64)] = &[
     ("bulk-message-bytes", 200),
     ("cached-cuts", 1),
     ("chunks-ahead", 2),
+    ("client-batch-parts", 2),
     ("client-page-rows", 2),
     ("command-row-bytes", 200),
     ("commit-blocks", 2),

@@ -15,7 +15,7 @@ use super::{
     readable::{Reader, bytes_of, quoted},
 };
 
-const HEADERS_MAX: usize = 64;
+pub(super) const HEADERS_MAX: usize = 64;
 
 /// The headers by which a node recognises a retry.
 const RETRY_HEADERS: [&str; 2] = ["client-session", "idempotency-key"];
@@ -46,13 +46,13 @@ pub(super) struct Decoded {
 }
 
 /// The body of a message, as ranges of the message's bytes.
-struct Body {
-    parts: Vec<Range<usize>>,
+pub(super) struct Body {
+    pub parts: Vec<Range<usize>>,
     is_whole: bool,
 }
 
 impl Body {
-    fn find(message: &[u8], mut at: usize, headers: &[Header<'_>]) -> Body {
+    pub fn find(message: &[u8], mut at: usize, headers: &[Header<'_>]) -> Body {
         if header(headers, "transfer-encoding").is_none() {
             let length = header(headers, "content-length").and_then(|length| length.parse().ok());
             let is_whole = message.len() - at >= length.unwrap_or(0);

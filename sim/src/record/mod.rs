@@ -1,5 +1,6 @@
 //! The record of a run. The world writes into it, and a panic does not destroy it.
 
+mod batch;
 mod counters;
 mod decode;
 mod exchange;

@@ -94,12 +94,13 @@ impl Transcript {
             match entry {
                 Entry::Note(note) => activity.notes.push(note),
                 Entry::Request(request) => {
-                    let Some(decoded) = request.decode() else { continue };
-                    if let Some(range) = decoded.deleted {
-                        deletions.push((activity.exchanges.len(), range));
+                    for decoded in request.into_parts().iter().filter_map(Captured::decode) {
+                        if let Some(range) = decoded.deleted {
+                            deletions.push((activity.exchanges.len(), range));
+                        }
+                        activity.exchanges.push(decoded.exchange);
+                        activity.notes.extend(decoded.events);
                     }
-                    activity.exchanges.push(decoded.exchange);
-                    activity.notes.extend(decoded.events);
                 }
             }
         }
@@ -234,5 +235,34 @@ mod tests {
         first.received(Duration::ZERO, b"HTTP/1.1 200 OK\r\n\r\n", false);
         let Activity { machines, exchanges, notes, forgotten } = transcript.take(vec!["test".into()]);
         assert_eq!((forgotten, exchanges.len(), &*notes[0].text, machines.len()), (2, 0, "last\\n", 3));
+    }
+
+    #[test]
+    fn a_batch_is_shown_as_the_calls_that_it_has_gathered() {
+        let parts = concat!(
+            r#"{"op":"set","key":"a","value":"1","if-match":"\"7\""}"#,
+            "\n",
+            r#"{"op":"delete","key":"b"}"#,
+            "\n",
+            r#"{"op":"get","key-base64":"/w=="}"#,
+            "\n",
+        );
+        let lines = concat!(
+            r#"{"part":2,"status":200,"version":"3","value":"x"}"#,
+            "\n",
+            r#"{"part":0,"status":412,"error":"no"}"#,
+            "\n"
+        );
+        let request = format!("POST /batch HTTP/1.1\r\ncontent-length: {}\r\n\r\n{parts}", parts.len());
+        let answer = format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{lines}\r\n", lines.len());
+        let calls = heard(&[(&request, &answer)]).exchanges;
+        let words: Vec<_> = calls.iter().map(|call| (&call.request[..], call.status, &call.answer[..])).collect();
+        let expected = [
+            (r#"PUT "a" if-match=7 value="1""#, Some(412), r#"error="no""#),
+            (r#"DELETE "b""#, None, ""),
+            (r#"GET "\xff""#, Some(200), r#"version=3 value="x""#),
+        ];
+        assert_eq!(words, expected);
+        assert!(calls[2].ended < calls[0].ended && calls[1].effect == Effect::Delete);
     }
 }

@@ -78,6 +78,7 @@ workloads! {
     ttls::Ttls,
     watches::Watches,
     locks::Locks,
+    batches::Batches,
     bulk::Bulk,
     commands::Commands,
     users::Rights,

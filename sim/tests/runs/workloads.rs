@@ -9,7 +9,7 @@ use matrixkv_sim::{
     run::Report,
     script::{Act, Script, Step},
     target::Target,
-    workload::Locks,
+    workload::{Batches, Locks},
 };
 
 use crate::support::*;
@@ -87,6 +87,14 @@ pub fn locks_and_counters_through_all_faults() {
     let report = must_hold(knobs, plan);
     at_least(&report, "locks granted", 3);
     at_least(&report, "results replayed", 3);
+}
+
+#[test]
+fn batches_through_all_faults() {
+    let mut knobs = Knobs { think_max: millis(400), ..beside(215, &[]) };
+    knobs.set(Batches { gathers_calls: true });
+    let plan = faults(&knobs);
+    at_least(&must_hold(knobs, plan), "calls of a gathering client", 30);
 }
 
 #[test]

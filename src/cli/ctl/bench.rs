@@ -16,13 +16,14 @@ use std::{
 
 use serde::de::IgnoredAny;
 
-use super::{End, ask, decode, load::warn_of_late_writes, show::json};
+use super::{End, ask, decode, load::warn_of_late_writes};
 use crate::{
-    api::{cluster::Shards, keys::Pair},
+    api::cluster::Shards,
     cli::out::print_line,
     client::{
         Failure,
         http::{Answer, reason},
+        key_path,
         tool::{self, Tool},
     },
     env::Env,
@@ -145,7 +146,10 @@ impl<E: Env> Writer<E> {
         let mut due = self.env.now() + load.interval().mul_f64(self.number as f64 / load.clients as f64);
         while self.env.now() < end && !found.is_over.load(Ordering::Relaxed) {
             due = if load.rate.is_some() { due + load.interval() } else { self.env.now() };
-            self.env.sleep(due.since(self.env.now())).await;
+            // Even a sleep of no time would last until the timer's next millisecond.
+            if due > self.env.now() {
+                self.env.sleep(due.since(self.env.now())).await;
+            }
             let key = format!("bench{:09}", self.rng.below(load.keys));
             let is_read = self.rng.below(100) < load.reads;
             if let Err(failure) = self.ask(&key, (!is_read).then_some(&value)).await {
@@ -163,12 +167,15 @@ impl<E: Env> Writer<E> {
 
     /// Writes `value`, or without one reads the key.
     async fn ask(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
-        let set = tool::Request { method: "POST", path: "/set", headers: &[], body: &[], key: Some(key.as_bytes()) };
+        // These requests can share batches.
+        let path = key_path(key.as_bytes());
+        let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
         let answer = match value {
-            Some(value) => self.tool.write(tool::Request { body: json(Pair { key, value }).as_bytes(), ..set }).await?,
-            None => self.tool.read(tool::Request { method: "GET", path: &format!("/get?key={key}"), ..set }).await?,
+            Some(value) => self.tool.write(tool::Request { method: "PUT", body: value.as_bytes(), ..get }).await?,
+            None => self.tool.read(get).await?,
         };
-        if answer.status == 200 { Ok(()) } else { Err(Failure::Invalid(reason(answer.status, &answer.body))) }
+        let is_done = answer.status == 200 || answer.status == 404 && value.is_none();
+        if is_done { Ok(()) } else { Err(Failure::Invalid(reason(answer.status, &answer.body))) }
     }
 }
 

@@ -6,6 +6,7 @@
 //! - fields are written in the order in which they stand here;
 //! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
 
+pub mod batch;
 pub mod cluster;
 pub mod export;
 pub mod keys;

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Bytes of the longest answer.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub(super) const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The time for an answer: a little more than a node's own deadline.
 pub(super) const PATIENCE: Duration = Duration::from_secs(8);
@@ -144,15 +144,24 @@ impl Connection {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<Response<Incoming>, RequestError> {
+        self.send_owned(method, path, headers, Bytes::copy_from_slice(body)).await
+    }
+
+    /// As [`Self::send`], without a copy of the body.
+    pub(super) async fn send_owned(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Response<Incoming>, RequestError> {
         // Only a connection that was closed before this proves that nothing has left.
         self.sender.ready().await.map_err(|error| RequestError::NotSent(error.to_string()))?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
         let authorization = self.authorization.as_deref().map(|token| ("authorization", token));
         let headers = headers.iter().copied().chain(authorization);
         let request = headers.fold(request, |request, (name, value)| request.header(name, value));
-        let request = request
-            .body(Full::new(Bytes::copy_from_slice(body)))
-            .map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let request = request.body(Full::new(body)).map_err(|error| RequestError::NotSent(error.to_string()))?;
         let answer = self.sender.send_request(request).await.map_err(|error| without_answer(&error))?;
         self.is_ending =
             answer.headers().get(CONNECTION).is_some_and(|how| how.as_bytes().eq_ignore_ascii_case(b"close"));

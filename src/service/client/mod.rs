@@ -1,13 +1,16 @@
 //! The client for programs in Rust, [`Client`], and the HTTP connection below it.
 
+mod batch;
 mod election;
 mod failure;
 pub mod http;
 mod keys;
 mod leaders;
 mod lock;
+mod node;
 mod nodes;
 mod program;
+mod request;
 mod retries;
 pub(crate) mod route_hint;
 mod rows;
@@ -24,7 +27,8 @@ pub use keys::Keys;
 pub use lock::Lock;
 #[doc(hidden)]
 pub use program::page;
-pub use program::{Client, KEY_PATH, Page, key_path};
+pub use program::{Client, Page};
+pub use request::{KEY_PATH, key_path};
 pub use rows::Rows;
 pub use transact::Transaction;
 #[doc(hidden)]

@@ -28,13 +28,14 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     Failure,
     http::{Answer, RequestError, reason},
     keys::Keys,
-    nodes::{Nodes, Request},
+    nodes::Nodes,
+    request::{Request, key_path},
     retries::Retries,
 };
 use crate::{
@@ -42,14 +43,6 @@ use crate::{
     env::{Env, real::RealEnv},
     wire::{Versioned, When},
 };
-
-/// The start of the path of a key.
-pub const KEY_PATH: &str = "/kv/";
-
-/// The path of `key`, which may have any bytes.
-pub fn key_path(key: &[u8]) -> String {
-    format!("{KEY_PATH}{}", percent_encode(key, NON_ALPHANUMERIC))
-}
 
 /// A client of a cluster. It keeps its connections, and any number of tasks may use it at once. Clones share
 /// its connections and sessions.
@@ -108,6 +101,14 @@ impl<E: Env> Client<E> {
     #[must_use]
     pub fn without_hints(mut self) -> Self {
         self.nodes.follows_hints = false;
+        self
+    }
+
+    /// Sends each call as a request of its own, for example so that a proxy sees its key. By default concurrent gets,
+    /// sets and deletions for one node share a `POST /batch`.
+    #[must_use]
+    pub fn without_batches(mut self) -> Self {
+        self.nodes.gathers = false;
         self
     }
 

@@ -15,7 +15,8 @@ use std::{
 use super::{
     Failure,
     http::{Answer, RequestError},
-    nodes::{Nodes, Request},
+    nodes::Nodes,
+    request::Request,
     sessions::{Lease, Sessions},
 };
 use crate::{
@@ -44,8 +45,8 @@ pub(super) struct Retries {
     pub pauses: RangeInclusive<Duration>,
     /// Writes have an `Idempotency-Key` from this version of the cluster on.
     pub keys_since: ClusterVersion,
+    pub sessions: Sessions,
     rng: Mutex<Rng>,
-    sessions: Sessions,
     retried: Mutex<Retried>,
 }
 

@@ -9,7 +9,8 @@ use std::{
 use super::{
     Failure,
     http::{Answer, reason},
-    nodes::{Nodes, Request},
+    nodes::Nodes,
+    request::Request,
 };
 use crate::{
     env::Env,

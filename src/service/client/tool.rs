@@ -20,7 +20,7 @@ use super::{
     program::failure,
     retries::Retries,
 };
-pub use super::{nodes::Request, retries::Retried};
+pub use super::{request::Request, retries::Retried};
 use crate::{
     env::Env,
     planted::{Bug, planted},
@@ -73,6 +73,16 @@ impl<E: Env> Tool<E> {
             final_answer(self.nodes.ask(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
         self.retries.run(self.env(), try_once).await
+    }
+
+    /// The version of the cluster, as far as it decides whether writes have sessions.
+    pub async fn cluster_version(&self) -> Result<ClusterVersion, Failure> {
+        self.retries.sessions.cluster_version(&self.nodes).await
+    }
+
+    /// Sends a request that the tool can do without. It is not repeated.
+    pub async fn try_once(&self, request: Request<'_>) -> Result<Answer, RequestError> {
+        self.nodes.ask(request).await
     }
 
     /// The JSON of a `GET` that must succeed.

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::{
     Failure,
     http::{Answer, RequestError},
-    nodes::Request,
     program::{Client, exact, failure},
+    request::Request,
 };
 use crate::{
     api::txn::{self, Branch, Condition, StepKind, Transacted},

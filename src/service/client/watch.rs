@@ -23,8 +23,10 @@ use super::{
     Failure,
     http::{Answer, RequestError, complete, reason},
     keys::Keys,
-    nodes::{Node, Nodes, Request},
+    node::Node,
+    nodes::Nodes,
     program::{Client, failure},
+    request::Request,
     retries::{PAUSE_MAX, PAUSE_MIN},
 };
 use crate::{

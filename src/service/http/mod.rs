@@ -9,6 +9,7 @@
 mod answers;
 mod api;
 mod authorized;
+mod batch;
 mod bodies;
 mod budget;
 mod console;

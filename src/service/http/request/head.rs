@@ -50,6 +50,10 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());
     }
+    if path == "/batch" {
+        let names = [header::IF_MATCH, header::IF_NONE_MATCH, IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];
+        refuse(headers, &names, "in a batch it is a field of each part")?;
+    }
     refuse(headers, &CONDITIONS, "only PUT and DELETE /kv/KEY, /set, /delete and /import take it")?;
     if path != "/txn" {
         let names = [IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];

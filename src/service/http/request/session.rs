@@ -26,9 +26,14 @@ impl ClientSession {
         if headers.get_all(CLIENT_SESSION).iter().any(|other| other != value) {
             return Err(ApiError::bad("", format!("{CLIENT_SESSION} is given twice")));
         }
-        match value.to_str().ok().and_then(|text| text.split_once(' ')).map(|(name, number)| (name, number.parse())) {
+        ClientSession::parse(value.to_str().unwrap_or_default()).map(Some)
+    }
+
+    /// The session in the value of the header.
+    pub fn parse(value: &str) -> Result<ClientSession, ApiError> {
+        match value.split_once(' ').filter(|_| value.is_ascii()).map(|(name, number)| (name, number.parse())) {
             Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
-                Ok(Some(ClientSession { name: name.into(), number }))
+                Ok(ClientSession { name: name.into(), number })
             }
             _ => {
                 let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");

@@ -1,0 +1,134 @@
+//! Reads the parts of a batch. A line that is no part refuses the whole batch. A part with a wrong field, or beyond a
+//! limit, fails alone.
+
+use std::{borrow::Cow, time::Duration};
+
+use axum::http::StatusCode;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+
+use super::{json::BYTE_ORDER_MARK, session::ClientSession};
+use crate::{
+    api::batch::{PARTS_MAX, Part, PartKind, Text},
+    config::Limits,
+    front::Caller,
+    http::parse::{self, ApiError, ID_BYTES_MAX, check_key_bytes, check_value_bytes},
+    wire::{Edit, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
+};
+
+/// Characters of the reason why a line is no part. It may quote the line.
+const CAUSE_CHARS_MAX: usize = 400;
+
+/// All that a part is read with, beside its line.
+pub struct Reader<'a> {
+    pub body: &'a Bytes,
+    pub limits: &'a Limits,
+    pub caller: &'a Caller,
+    pub unix_time: Duration,
+    /// The detail of each read.
+    pub detail: ReadDetail,
+}
+
+impl Reader<'_> {
+    /// The operation of each part, or its mistake.
+    pub fn parts(&self) -> Result<Vec<Result<Op, ApiError>>, ApiError> {
+        let text = str::from_utf8(self.body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(self.body));
+        let text = text.map_err(|_| bad("the body is not UTF-8; key-base64 and value-base64 take other bytes"))?;
+        let mut parts = Vec::new();
+        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
+            if parts.len() == PARTS_MAX {
+                let why = format!("a batch has more than {PARTS_MAX} parts");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why));
+            }
+            parts.push(self.operation(part(line).map_err(|why| bad(format!("line {number}: {why}")))?));
+        }
+        if parts.is_empty() {
+            return Err(bad(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
+        }
+        Ok(parts)
+    }
+
+    fn operation(&self, part: Part<'_>) -> Result<Op, ApiError> {
+        let Part { op, key, key_base64, value, value_base64, ttl, if_match, if_none_match, .. } = part;
+        let Part { client_session, idempotency_key, .. } = part;
+        let key = self.bytes("key", key, key_base64)?.ok_or_else(|| bad("the field key is missing"))?;
+        check_key_bytes("", key.len(), self.limits)?;
+        // The list of slow requests keeps keys, and a slice would keep the whole body with it.
+        let key = Bytes::copy_from_slice(&key);
+        let edit = match (op, self.bytes("value", value, value_base64)?) {
+            (PartKind::Set, Some(value)) => Edit::Put(value),
+            (PartKind::Set, None) => return Err(bad("the field value is missing")),
+            (_, Some(_)) => return Err(bad("value: only set takes it")),
+            (_, None) if ttl.is_some() => return Err(bad("ttl: only set takes it")),
+            (PartKind::Delete, None) => Edit::Remove,
+            (PartKind::Get, None) => {
+                if [&if_match, &if_none_match, &client_session, &idempotency_key].iter().any(|field| field.is_some()) {
+                    return Err(bad("get takes only a key; conditions and retry ids are for set and delete"));
+                }
+                return Ok(Op::Read(Read { key, detail: self.detail }));
+            }
+        };
+        check_value_bytes("", edit.bytes(), self.limits)?;
+        let lifetime = ttl.map_or(Ok(Lifetime::Forever), |Text(ttl)| parse::ttl(&ttl))?;
+        let when = condition(if_match, if_none_match)?;
+        let write = Write { when, lifetime, detail: WriteDetail::Version, ..Write::plain(key, edit) };
+        if idempotency_key.as_ref().is_some_and(|Text(name)| !(1..=ID_BYTES_MAX).contains(&name.len())) {
+            return Err(bad(format!("idempotency-key: 1 to {ID_BYTES_MAX} bytes are valid")));
+        }
+        // The ids are those of `/kv/KEY`, so a retry may take either way.
+        Ok(Op::Write(match (client_session, idempotency_key) {
+            (Some(Text(session)), _) => {
+                write.in_session(ClientSession::parse(&session)?.sequence(self.caller, self.unix_time)?)
+            }
+            (None, Some(Text(name))) => write.once(name.as_bytes()),
+            (None, None) => write,
+        }))
+    }
+
+    /// The bytes of a field in one of its two forms. Text without escapes is not copied.
+    fn bytes(&self, name: &str, text: Option<Text<'_>>, base64: Option<Text<'_>>) -> Result<Option<Bytes>, ApiError> {
+        Ok(match (text, base64) {
+            (Some(_), Some(_)) => return Err(bad(format!("{name} and {name}-base64 exclude each other"))),
+            (Some(Text(Cow::Borrowed(text))), None) => Some(self.body.slice_ref(text.as_bytes())),
+            (Some(Text(Cow::Owned(text))), None) => Some(text.into()),
+            (None, Some(Text(base64))) => {
+                Some(BASE64_STANDARD.decode(&*base64).map_err(|error| bad(format!("{name}-base64: {error}")))?.into())
+            }
+            (None, None) => None,
+        })
+    }
+}
+
+fn part(line: &str) -> Result<Part<'_>, String> {
+    const EXPECTED: &str = "each line of a batch is one JSON object";
+    // serde would also take the fields as a list, in their order.
+    if !line.trim_ascii_start().starts_with('{') {
+        return Err(EXPECTED.into());
+    }
+    serde_json::from_str(line).map_err(|error| {
+        // serde sees only this line, and calls it the first.
+        let cause = super::json::cause(line.as_bytes(), &error).replace(" at line 1 column ", " at column ");
+        let cause: String = cause.chars().take(CAUSE_CHARS_MAX).collect();
+        if error.is_data() { cause } else { format!("{cause}; {EXPECTED}") }
+    })
+}
+
+fn condition(if_match: Option<Text<'_>>, if_none_match: Option<Text<'_>>) -> Result<When, ApiError> {
+    match (if_match.as_ref().map(|text| &*text.0), if_none_match.as_ref().map(|text| &*text.0)) {
+        (None, None) => Ok(When::Always),
+        (Some(_), Some(_)) => Err(bad("if-match and if-none-match exclude each other")),
+        (None, Some("*")) => Ok(When::Absent),
+        (None, Some(_)) => Err(bad("if-none-match: only * is valid in a batch")),
+        (Some("*"), None) => Ok(When::Present),
+        (Some(tag), None) => {
+            // A client may have the version from the `ETag` of `/kv/KEY`.
+            let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(tag);
+            let version = digits.parse().ok().filter(|version: &u64| version.to_string() == digits);
+            version.map(When::Version).ok_or_else(|| bad("if-match: a version or * is valid"))
+        }
+    }
+}
+
+fn bad(why: impl Into<String>) -> ApiError {
+    ApiError::bad("", why)
+}
