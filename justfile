@@ -82,6 +82,11 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
+# The time of a restore, and of the refill of a wiped node, beside etcd
+bulk:
+    cargo build --release
+    bash tests/bench/record.sh bulk "just bulk" etcd
+
 # Requests for a CPU second of the busiest node, with three, six and nine nodes
 scale:
     cargo build --release

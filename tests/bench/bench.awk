@@ -72,13 +72,16 @@ function compare(    at, parts) {
     printf RATIOS, "---", "---", "---:", "---:", "---:", "---:"
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")
-        if (parts[2] == "matrixkv-shared") continue
+        if (parts[2] ~ /^matrixkv-/) continue
         compare_one(parts[1] " matrixkv", clusters[at])
-        if (parts[2] ~ /-shared$/) compare_one(parts[1] " matrixkv-shared", clusters[at])
+        if (parts[2] !~ /-shared$/) continue
+        compare_one(parts[1] " matrixkv-rust", clusters[at])
+        compare_one(parts[1] " matrixkv-shared", clusters[at])
     }
     # etcd has no shards, and the same keys in the case "small".
     compare_one("shards matrixkv", "small etcd-grpc")
     compare_one("shards matrixkv", "small etcd-shared")
+    compare_one("shards matrixkv-rust", "small etcd-shared")
     compare_one("shards matrixkv-shared", "small etcd-shared")
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")

@@ -5,8 +5,9 @@
 #   ROUNDS=N      how often each test runs (default 3)
 #   LASTS=N       seconds of each measurement (default 20); a quarter of it for skewed keys, and for few connections outside "txn"
 #   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
-#   STORES=...    some of "matrixkv etcd-grpc", with a connection for each caller, "matrixkv-shared etcd-shared", whose callers share
-#                 connections (these four are the default), and "etcd", its JSON gateway. `NAME=PATH` is another binary of MatrixKV
+#   STORES=...    some of "matrixkv etcd-grpc", with a connection for each caller, "matrixkv-rust matrixkv-shared etcd-shared", whose
+#                 callers share connections (these five are the default), and "etcd", its JSON gateway. `NAME=PATH` is another binary
+#                 of MatrixKV
 #   ETCD=FOLDER   the etcd to compare with, instead of the newest one of Debian unstable
 #   TESTS=...     some of the tests that `tests_of` names
 #   WRITE=bench   puts the medians into docs/reference/benchmarks.md, and a plot into docs/reference/bench.svg
@@ -37,6 +38,9 @@ keys_of() {
 tests_of() {
     case $1/$2 in
         shards/etcd* | ten-million/etcd*) ;;
+        txn/matrixkv-rust | slow/matrixkv-rust) ;;
+        small/matrixkv-rust) echo set get set-1 get-1 ;;
+        */matrixkv-rust) echo set get ;;
         txn/matrixkv-shared | slow/matrixkv-shared) echo set ;;
         */matrixkv-shared) echo set get mixed skewed-set skewed-get skewed-mixed ;;
         txn/*) echo set txn-one txn-two set-1 txn-one-1 txn-two-1 txn-hot ;;
@@ -51,6 +55,7 @@ choose() {
     case=$1 store=${2%%=*} keys=$(keys_of "$1")
     cluster=$1.${store%-grpc}
     cluster=${cluster%-shared}
+    cluster=${cluster%-rust}
 }
 
 # CPU of all nodes in hundredths of a second, and the bytes that they have written to the disk.
@@ -105,10 +110,11 @@ sizes() {
 
 for tool in cc curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
 read -ra cases <<<"${CASES:-small shards million slow}"
-read -ra stores <<<"${STORES:-matrixkv etcd-grpc matrixkv-shared etcd-shared}"
+read -ra stores <<<"${STORES:-matrixkv etcd-grpc matrixkv-rust matrixkv-shared etcd-shared}"
 [[ " ${cases[*]} " != *" slow "* ]] || cc -O2 -pthread -o "$work/slow" tests/bench/slow.c || fail "slow.c needs Linux 5.19"
 build_client matrixkv http
 build_client matrixkv-shared resp
+[[ " ${stores[*]} " != *" matrixkv-rust "* ]] || build_rust_client
 peers=()
 if [[ " ${stores[*]}" == *" etcd"* ]]; then
     peers=(etcd)

@@ -4,12 +4,13 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 folder=$PWD/target/etcd
-if [ ! -x "$folder/usr/bin/etcd" ]; then
+if [ ! -x "$folder/usr/bin/etcdutl" ]; then
     mkdir -p "$folder/lists/partial" && cd "$folder"
     # shellcheck disable=SC2016 # apt fills in the field.
     apt-get indextargets --format 'deb $(REPO_URI) sid main' 'Label: Debian' | sort -u >sources.list
     options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
-    { apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server && dpkg -x etcd-server_*.deb .; } >&2
+    { apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server etcd-client; } >&2
+    for package in etcd-*.deb; do dpkg -x "$package" .; done
 fi
 "$folder/usr/bin/etcd" --version >/dev/null
 echo "$folder/usr/bin"

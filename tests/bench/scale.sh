@@ -14,8 +14,7 @@ read -ra sizes <<<"${NODES:-3 6 9 3x3}"
 case=scale store=matrixkv keys=20000
 SHARDS_PER_NODE=20 CONNECTIONS_PER_NODE=64 TURNS=4
 
-rust_client=${RUST_CLIENT:-$(cargo build --release --bench rust-client --message-format=json |
-    sed -n 's/.*"executable":"\([^"]*rust_client[^"]*\)".*/\1/p')}
+build_rust_client
 build_client matrixkv http
 
 # All nodes share the first core, and the clients have the others. Nodes on a less crowded core would spend its spare time on
@@ -40,12 +39,6 @@ cpu() {
     for cluster in "${clusters[@]}"; do
         for pid in ${pids_of[$cluster]}; do awk '{ printf "%d ", $14 + $15 }' "/proc/$pid/stat"; done
     done
-}
-# Prints what `ask` prints, for the Rust client.
-ask_in_rust() {
-    local n addresses=()
-    for ((n = 0; n < nodes; n++)); do addresses+=("$(at "$n" 0)"); done
-    "$rust_client" "$1" "$keys" "$2" "$3" "${addresses[@]}"
 }
 # ask_all CLIENT OP: prints the number of requests to all clusters, and how many went wrong.
 ask_all() {

@@ -1,4 +1,4 @@
-# Sourced by bench.sh, scale.sh, open-loop.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
+# Sourced by bench.sh, bulk.sh, scale.sh, open-loop.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
 
 work=$(mktemp -d) cluster= nodes=3
 declare -A pids_of=() port_of=() fastest=()
@@ -21,9 +21,13 @@ at() { echo "127.0.0.1:$((port_of[$cluster] + 10 * $1 + $2))"; }
 
 # start BINARY: starts three nodes on empty folders, or $nodes of MatrixKV.
 start() {
+    reserve_cluster
+    if [[ $store == etcd* ]]; then start_etcd; else start_matrixkv "$1"; fi
+}
+# Gives the cluster its ports and its folder.
+reserve_cluster() {
     port_of[$cluster]=$((base + 100 * ${#port_of[@]}))
     mkdir "$work/$cluster"
-    if [[ $store == etcd* ]]; then start_etcd; else start_matrixkv "$1"; fi
 }
 # start_node N COMMAND...
 start_node() {
@@ -62,15 +66,17 @@ TOML
     done
     within 60 "every shard has three voters" "$program" ctl --node "$(at 0 0)" settled --even 1000 --calm 0 --wait 0
 }
+etcd_members() { echo "node0=http://$(at 0 1),node1=http://$(at 1 1),node2=http://$(at 2 1)"; }
+# start_etcd_member N STATE, where STATE is that of the cluster: new or existing.
+start_etcd_member() {
+    start_node "$1" etcd --name "node$1" --data-dir "$work/$cluster/node$1" --initial-cluster "$(etcd_members)" --initial-cluster-state "$2" \
+        --listen-peer-urls "http://$(at "$1" 1)" --initial-advertise-peer-urls "http://$(at "$1" 1)" \
+        --listen-client-urls "http://$(at "$1" 0)" --advertise-client-urls "http://$(at "$1" 0)" \
+        --logger zap --log-level error --quota-backend-bytes 8000000000
+}
 start_etcd() {
-    local n all id
-    all="node0=http://$(at 0 1),node1=http://$(at 1 1),node2=http://$(at 2 1)"
-    for n in 0 1 2; do
-        start_node $n etcd --name node$n --data-dir "$work/$cluster/node$n" --initial-cluster "$all" --initial-cluster-state new \
-            --listen-peer-urls "http://$(at $n 1)" --initial-advertise-peer-urls "http://$(at $n 1)" \
-            --listen-client-urls "http://$(at $n 0)" --advertise-client-urls "http://$(at $n 0)" \
-            --logger zap --log-level error --quota-backend-bytes 8000000000
-    done
+    local n id
+    for n in 0 1 2; do start_etcd_member $n new; done
     within 60 "etcd is healthy" curl -sf "http://$(at 2 0)/health"
     # A single connection goes to node0. The first node of MatrixKV leads its shard, so etcd's shall lead too.
     id=$(curl -s "http://$(at 0 0)/v3/maintenance/status" -d '{}' | sed 's/.*"member_id":"\([0-9]*\)".*/\1/')
@@ -98,6 +104,7 @@ load() {
 ask() {
     local client=matrixkv port=${port_of[$cluster]} connections=${CONNECTIONS:-} kind=set
     case $store in
+        *-rust) ask_in_rust "$@" && return ;;
         etcd) client=etcd ;;
         etcd-*) client=etcd-grpc ;;
         *-shared) client=matrixkv-shared port=$((port + REDIS)) ;;
@@ -105,6 +112,17 @@ ask() {
     [[ $1 != *get && $1 != scan ]] || kind=get
     [[ $store != *-shared || -n $connections || $2 -lt 32 ]] || connections=${fastest[$cluster $kind]}
     CONNECTIONS=$connections "$work/ask-$client" "$work/$cluster/floors" "$1" "$keys" "$2" "$3" $(seq "$port" 10 $((port + 10 * nodes - 1)))
+}
+# As `ask`, through the Rust client.
+ask_in_rust() {
+    local n addresses=()
+    for ((n = 0; n < nodes; n++)); do addresses+=("$(at "$n" 0)"); done
+    "$rust_client" "$1" "$keys" "$2" "$3" "${addresses[@]}"
+}
+# Sets `rust_client` to the program that loads a cluster through the Rust client. RUST_CLIENT names one that is built.
+build_rust_client() {
+    rust_client=${RUST_CLIENT:-$(cargo build --release --bench rust-client --message-format=json |
+        sed -n 's/.*"executable":"\([^"]*rust_client[^"]*\)".*/\1/p')}
 }
 # Finds the number of shared connections at which sets are fastest, and that for gets. One connection goes to the leader alone.
 tune() {

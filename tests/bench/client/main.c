@@ -6,6 +6,7 @@
  * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost.
  * Each caller has a connection of its own. With CONNECTIONS=N in the environment they share so many, which HTTP cannot.
  * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
+ * SIGUSR1 ends the test before its SECONDS are over.
  * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. An open
  * loop adds p99.9, the maximum, and the longest time without an answer. */
 #include "client.h"
@@ -13,6 +14,7 @@
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <netinet/tcp.h>
+#include <signal.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <time.h>
@@ -129,8 +131,12 @@ static void open_connection(Connection *c, const char *port, int poll) {
 
 static int ascending(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
 
+static volatile sig_atomic_t is_stopped;
+static void stop(int number) { is_stopped = number; }
+
 int main(int count, char **arguments) {
     if (count < 7) errx(2, "usage: client FLOORS OP KEYS CALLERS SECONDS PORT...");
+    signal(SIGUSR1, stop);
     is_skewed = !strncmp(arguments[2], "skewed-", 7);
     op = arguments[2] + 7 * is_skewed;
     keys = atol(arguments[3]);
@@ -155,6 +161,7 @@ int main(int count, char **arguments) {
     while (!open_rate && idle_count) wake(take_idle(), now());
     while ((answered < sent || sent < due_by(end)) && now() < end + PATIENCE) {
         while (idle_count && sent < due_by(now())) wake(take_idle(), began + (sent + 1) / open_rate);
+        if (is_stopped && now() < end) end = now();
         struct epoll_event events[EVENTS_MAX];
         int ready = epoll_wait(poll, events, EVENTS_MAX, open_rate ? 1 : 100);
         for (int n = 0; n < ready; n++) {
