@@ -5,7 +5,9 @@
 mod aside;
 mod backups;
 mod bad_input;
+mod batches;
 mod bodies;
+mod bulk;
 mod certificates;
 mod conditions;
 mod configured;

@@ -101,7 +101,7 @@ fn requests(cluster: &mut Cluster) -> Vec<Body> {
             Op::get(key.into()),
             Op::set(key.into(), "1".into()),
             Op::delete(key.into()),
-            Op::Split { key: format!("{key}0").into() },
+            Op::Split { key: format!("{key}0").into(), pins: true },
             scan(range(key, ""), u32::MAX, u32::MAX),
             export(key, None),
             export(key, Some(held)),

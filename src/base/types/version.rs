@@ -56,7 +56,7 @@ impl ClusterVersion {
     /// Shards keep the results of transactions for their retries: `wire::Replay`.
     pub const REPLAYS: ClusterVersion = ClusterVersion(14);
 
-    /// Requests for whole data sets: many rows in one write, and scans without values.
+    /// Requests for whole data sets: scans without values, and splits ahead of a load.
     pub const BULK: ClusterVersion = ClusterVersion(14);
 
     /// The newest version that this build knows.

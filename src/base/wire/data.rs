@@ -42,6 +42,8 @@ pub enum Op {
     Split {
         /// The key.
         key: Bytes,
+        /// Whether Prophet never merges the two parts. False needs [`crate::types::ClusterVersion::BULK`].
+        pins: bool,
     },
     /// A request of a transaction.
     Txn(Arc<TxnOp>),
@@ -85,7 +87,7 @@ impl Op {
     /// The key of the operation; of a range, its start.
     pub fn key(&self) -> &[u8] {
         match self {
-            Op::Read(Read { key, .. }) | Op::Write(Write { key, .. }) | Op::Split { key } => key,
+            Op::Read(Read { key, .. }) | Op::Write(Write { key, .. }) | Op::Split { key, .. } => key,
             Op::Scan { range, .. } => &range.start,
             Op::Export { from, .. } => from,
             Op::Txn(op) => op.key(),

@@ -161,6 +161,7 @@ enum OpForm<'a> {
     Range(Cow<'a, Box<RangeOp>>),
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
     Count(Cow<'a, KeyRange>, u32, u32),
+    Presplit(Key<'a>),
 }
 
 impl Op {
@@ -180,7 +181,7 @@ impl Op {
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
             OpForm::Range(_) => ClusterVersion::RANGES,
-            OpForm::ScanKeys(..) | OpForm::Count(..) => ClusterVersion::BULK,
+            OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
         }
     }
 }
@@ -211,7 +212,8 @@ impl OpForm<'_> {
                 let form = if *wants_lifetimes { OpForm::ExportTimed } else { OpForm::Export };
                 form(Borrowed(from), *view, *bytes_max)
             }
-            Op::Split { key } => OpForm::Split(Borrowed(key)),
+            Op::Split { key, pins: true } => OpForm::Split(Borrowed(key)),
+            Op::Split { key, pins: false } => OpForm::Presplit(Borrowed(key)),
             Op::Txn(op) => OpForm::Txn(Borrowed(op)),
             Op::Range(op) => OpForm::Range(Borrowed(op)),
         }
@@ -245,7 +247,8 @@ impl OpForm<'_> {
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
-            OpForm::Split(key) => Op::Split { key: key.into_owned() },
+            OpForm::Split(key) => Op::Split { key: key.into_owned(), pins: true },
+            OpForm::Presplit(key) => Op::Split { key: key.into_owned(), pins: false },
             OpForm::Txn(op) => Op::Txn(op.into_owned().into()),
             OpForm::Range(op) => Op::Range(op.into_owned()),
         }
@@ -413,7 +416,7 @@ mod tests {
             (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09", 1),
             (Op::Scan { range, rows_max: 8, bytes_max: 9, detail: ScanDetail::Keys }, b"\x0e\x01a\x01z\x08\x09", 14),
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
-            (Op::Split { key: "k".into() }, b"\x05\x01k", 1),
+            (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k", 1),
             (read(ReadDetail::Version), b"\x06\x01k", 2),
             (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v", 2),
             (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01", 2),

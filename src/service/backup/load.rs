@@ -1,15 +1,19 @@
 //! Writes pairs through all nodes, many at once: `ctl load` those of a file, a restore those of a backup.
 //!
+//! Neighbouring keys go in [groups](super::groups) where the tool knows the shards, and otherwise one by one.
+//!
 //! Each write has a number in a client session. Repeating it with the same value is not enough: its first try may wait
 //! in a paused node, and undo what clients write after the load.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use super::{
     PATH_BYTES_MAX,
+    groups::{self, Group},
+    layout::Layout,
     pairs::{Entry, Pairs},
 };
 use crate::{
@@ -63,7 +67,13 @@ pub async fn load<E: Env>(
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
     let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
-    write_pairs(&tool, pairs, Present::Replace, tries.in_flight, sums, on_key).await
+    let mut layout = Layout::read(&tool).await;
+    if let Some(layout) = &mut layout {
+        let pieces: Vec<_> =
+            pairs.iter().map(|(key, entry)| (&key[..], (key.len() + entry.value.len()) as u64)).collect();
+        layout.prepare(&tool, &pieces).await;
+    }
+    write_pairs(&tool, pairs, Present::Replace, layout.as_mut(), tries.in_flight, sums, on_key).await
 }
 
 /// The treatment of a key that the cluster has already.
@@ -78,32 +88,31 @@ pub(super) async fn write_pairs<E: Env>(
     tool: &Arc<Tool<E>>,
     pairs: Pairs,
     present: Present,
+    layout: Option<&mut Layout>,
     in_flight: usize,
     sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Sums {
-    let workers = in_flight.min(pairs.len());
-    let work = Arc::new(Mutex::new(pairs.into_iter()));
-    let sums = Arc::new(Mutex::new(sums));
-    let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
-    for _ in 0..workers {
-        let (shared, work, sums, on_key, done) =
-            (tool.clone(), work.clone(), sums.clone(), on_key.clone(), done.clone());
-        tool.env().spawn("load", async move {
-            loop {
-                let next = work.lock().expect("no holder panics").next();
-                let Some((key, entry)) = next else { break };
-                let outcome = write(&shared, &key, &entry, present).await;
-                sums.lock().expect("no holder panics").count(&key, outcome);
-                on_key();
-            }
-            drop(done);
-        });
-    }
-    drop(done);
-    // Resolves when every worker has dropped its end.
-    let _ = finished.recv().await;
-    let mut sums = std::mem::take(&mut *sums.lock().expect("no holder panics"));
+    let on_key = Mutex::new(on_key);
+    let progress = Arc::new(Progress { sums: Mutex::new(sums), singles: Mutex::default(), on_key });
+    // A step of a transaction has no condition of its own.
+    let singles = match layout.filter(|_| matches!(present, Present::Replace)) {
+        Some(layout) => {
+            layout.refresh(tool).await;
+            let (shared, progress_of_groups) = (tool.clone(), progress.clone());
+            let write = move |group| write_group(shared.clone(), group, progress_of_groups.clone());
+            for_each(tool.env(), Group::all(pairs, layout), in_flight.min(groups::IN_FLIGHT_MAX), write).await;
+            std::mem::take(&mut *lock(&progress.singles))
+        }
+        None => pairs.into_iter().collect(),
+    };
+    let (shared, progress_of_singles) = (tool.clone(), progress.clone());
+    let write_one = move |(key, entry): (Vec<u8>, Entry)| {
+        let (tool, progress) = (shared.clone(), progress_of_singles.clone());
+        async move { progress.count(&key, write(&tool, &key, &entry, present).await) }
+    };
+    for_each(tool.env(), singles, in_flight, write_one).await;
+    let mut sums = std::mem::take(&mut *lock(&progress.sums));
     let retried = tool.take_retried();
     sums.tried_again += retried.after_refusal;
     sums.repeated += retried.after_unknown;
@@ -111,10 +120,63 @@ pub(super) async fn write_pairs<E: Env>(
     sums
 }
 
+/// The state that the workers of a load share.
+struct Progress<F> {
+    sums: Mutex<Sums>,
+    /// The pairs of groups that were refused.
+    singles: Mutex<Vec<(Vec<u8>, Entry)>>,
+    on_key: Mutex<F>,
+}
+
+impl<F: Fn()> Progress<F> {
+    fn count(&self, key: &[u8], outcome: Result<Answer, Failure>) {
+        lock(&self.sums).count(key, outcome);
+        lock(&self.on_key)();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
+}
+
+/// Runs `work` for all `items` in their order, in up to `workers` tasks.
+async fn for_each<E: Env, T: Send + 'static, F: Future<Output = ()> + Send>(
+    env: &E,
+    items: Vec<T>,
+    workers: usize,
+    work: impl Fn(T) -> F + Clone + Send + 'static,
+) {
+    let workers = workers.min(items.len());
+    let items = Arc::new(Mutex::new(items.into_iter()));
+    let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
+    for _ in 0..workers {
+        let (items, work, done) = (items.clone(), work.clone(), done.clone());
+        env.spawn("load", async move {
+            loop {
+                let next = lock(&items).next();
+                let Some(item) = next else { break };
+                work(item).await;
+            }
+            drop(done);
+        });
+    }
+    drop(done);
+    // Resolves when every worker has dropped its end.
+    let _ = finished.recv().await;
+}
+
+async fn write_group<E: Env>(tool: Arc<Tool<E>>, group: Group, progress: Arc<Progress<impl Fn()>>) {
+    let outcome = match group.write(&tool).await {
+        Ok(false) => return lock(&progress.singles).extend(group.0),
+        Ok(true) => Ok(Answer { status: 200, tag: None, body: Default::default() }),
+        Err(failure) => Err(failure),
+    };
+    group.0.iter().for_each(|(key, _)| progress.count(key, outcome.clone()));
+}
+
 /// The value goes as it is: the escapes of JSON would make a valid value longer than a body may be.
 async fn write<E: Env>(tool: &Tool<E>, key: &[u8], entry: &Entry, present: Present) -> Result<Answer, Failure> {
-    // A node cannot parse the longest lifetimes as milliseconds alone.
-    let duration = entry.millis.map(|millis| format!("{}s{}ms", millis / 1000, millis % 1000));
+    let duration = entry.ttl();
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));
     let headers: &[_] = match present {

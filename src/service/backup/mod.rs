@@ -13,6 +13,8 @@
 mod chain;
 mod changes;
 mod copy;
+mod groups;
+mod layout;
 mod load;
 mod metadata;
 mod pairs;

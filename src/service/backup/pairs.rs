@@ -23,6 +23,13 @@ pub struct Entry {
     pub millis: Option<u64>,
 }
 
+impl Entry {
+    /// Its TTL as a duration of the HTTP API. A node cannot parse the longest ones as milliseconds alone.
+    pub(super) fn ttl(&self) -> Option<String> {
+        self.millis.map(|millis| format!("{}s{}ms", millis / 1000, millis % 1000))
+    }
+}
+
 /// Keys with their content.
 pub type Pairs = BTreeMap<Vec<u8>, Entry>;
 

@@ -63,6 +63,8 @@ pub struct Backup {
     pub(super) files: Vec<PathBuf>,
     /// The escaped first key of each file.
     pub(super) starts: Vec<String>,
+    /// The bytes of each file.
+    pub(super) sizes: Vec<u64>,
     /// A hash of the files that were read. An increment's files have the digest of its link, so it covers the chain.
     pub(super) digest: u64,
     /// The link of an increment.
@@ -162,6 +164,7 @@ impl Backup {
                 return Err(format!("{}; {remedy}", damaged(&path)));
             }
             backup.files.push(path);
+            backup.sizes.push(text.len() as u64);
         }
         Ok(backup)
     }

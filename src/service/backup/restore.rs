@@ -7,8 +7,10 @@
 use std::sync::Arc;
 
 use super::{
+    layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
     metadata::Administrator,
+    pairs::Pairs,
     parts::Backup,
     rows::Rows,
 };
@@ -16,7 +18,11 @@ use crate::{
     api::{cluster::Prophet, keys::Scanned, users::Users},
     client::tool::Tool,
     env::Env,
+    http::rows::unescape,
 };
+
+/// Places of a backup from which keys are written at once, so that several shards work.
+const READERS: usize = 4;
 
 /// The options of a restore.
 pub struct RestoreOptions {
@@ -104,13 +110,33 @@ async fn write_keys<E: Env>(
     in_flight: usize,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Sums, String> {
-    let (mut sums, mut rows) = (Sums::default(), Rows::new(tool.env().disk(), backup, &[]));
+    // The files of an increment have only changes, so those of the full backup tell where the data lie.
+    let full = backup.earlier.first().unwrap_or(backup);
+    let starts: Vec<_> = full
+        .starts
+        .iter()
+        .map(|start| unescape(start))
+        .collect::<Option<_>>()
+        .ok_or("the first key of a file is damaged")?;
+    let pieces: Vec<_> = starts.iter().map(Vec::as_slice).zip(full.sizes.iter().copied()).collect();
+    let mut layout = Layout::read(tool).await;
+    if let Some(layout) = &mut layout {
+        layout.prepare(tool, &pieces).await;
+    }
+    let firsts: Vec<_> = starts.chunks(starts.len().div_ceil(READERS)).map(|files| &files[0][..]).collect();
+    let ends = firsts.iter().skip(1).copied().chain([&[][..]]);
+    let mut readers: Vec<_> =
+        firsts.iter().map(|first| Rows::new(tool.env().disk(), backup, first)).zip(ends).collect();
+    let mut sums = Sums::default();
     while !sums.has_given_up {
-        let pairs = rows.batch(&[])?;
+        let mut pairs = Pairs::new();
+        for (rows, end) in &mut readers {
+            pairs.append(&mut rows.share_of_batch(end, firsts.len())?);
+        }
         if pairs.is_empty() {
             break;
         }
-        sums = write_pairs(tool, pairs, Present::Replace, in_flight, sums, on_key.clone()).await;
+        sums = write_pairs(tool, pairs, Present::Replace, layout.as_mut(), in_flight, sums, on_key.clone()).await;
     }
     Ok(sums)
 }

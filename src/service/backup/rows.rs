@@ -66,8 +66,13 @@ impl<'a, D: Disk> Rows<'a, D> {
 
     /// The next rows before `end`, which is empty for the end of all keys. None are left if it is empty.
     pub fn batch(&mut self, end: &[u8]) -> Result<Pairs, String> {
+        self.share_of_batch(end, 1)
+    }
+
+    /// As [`Self::batch`], for one of so many `readers` that fill a batch together.
+    pub fn share_of_batch(&mut self, end: &[u8], readers: usize) -> Result<Pairs, String> {
         let (mut pairs, mut bytes) = (Vec::new(), 0);
-        while bytes < BATCH_BYTES
+        while bytes < BATCH_BYTES / readers
             && let Some((key, entry)) = self.next_if(|key| end.is_empty() || key < end)?
         {
             bytes += key.len() + entry.value.len() + ROW_BYTES;

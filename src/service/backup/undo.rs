@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::try_join_all;
 
 use super::{
+    layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
     pairs::Pairs,
     parts::Backup,
@@ -98,10 +99,11 @@ impl Selection {
         demand_protection(&tool, backup).await?;
         let present = if overwrite { Present::Replace } else { Present::Keep };
         let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
+        let mut layout = Layout::read(&tool).await;
         while !sums.has_given_up
             && let Some(pairs) = self.batch(&mut rows)?
         {
-            sums = write_pairs(&tool, pairs, present, tries.in_flight, sums, on_key.clone()).await;
+            sums = write_pairs(&tool, pairs, present, layout.as_mut(), tries.in_flight, sums, on_key.clone()).await;
         }
         Ok(sums)
     }

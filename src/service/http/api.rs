@@ -11,7 +11,7 @@ use axum::{
 use super::{
     answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
-    console, cuts,
+    batch, console, cuts,
     event_source::EventSource,
     export, json_keys, kv, operate, parse,
     places::Places,
@@ -82,6 +82,7 @@ impl<E: Env> Api<E> {
             Verb::Get => json_keys::get(&front, &head).await.unwrap_or_else(|error| get_error(&error)),
             Verb::Delete => json_keys::delete(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
             Verb::Txn => txn::txn(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
+            Verb::Batch => batch::batch(front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
         };
         probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
         answer
@@ -139,13 +140,15 @@ enum Verb {
     Get,
     Delete,
     Txn,
+    Batch,
 }
 
-static ON_KEY: [OnKey; 4] = [
+static ON_KEY: [OnKey; 5] = [
     OnKey { method: Method::POST, path: "/set", verb: Verb::Set },
     OnKey { method: Method::GET, path: "/get", verb: Verb::Get },
     OnKey { method: Method::POST, path: "/delete", verb: Verb::Delete },
     OnKey { method: Method::POST, path: "/txn", verb: Verb::Txn },
+    OnKey { method: Method::POST, path: "/batch", verb: Verb::Batch },
 ];
 
 impl OnKey {
@@ -163,6 +166,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/export/metadata": GET export::metadata::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;
+        "/presplit": POST ranges::presplit::<E>;
         "/merge": POST ranges::merge::<E>;
         "/delete-range": POST ranges::delete_range::<E>;
         "/watch": GET ranges::watch::<E>, POST ranges::watch::<E>;

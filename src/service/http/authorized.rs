@@ -86,9 +86,9 @@ fn role(method: &Method, path: &str) -> Option<Role> {
         // Load balancers have no token, and any client asks whether the cluster has sessions.
         "/health" | "/ready" | "/version" => None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
-        "/watch" | "/delete-range" => Some(Role::Client),
+        "/watch" | "/delete-range" | "/batch" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
-        "/split" | "/merge" | "/export" | "/export/metadata" | "/users" | "/top" => Some(Role::Admin),
+        "/split" | "/presplit" | "/merge" | "/export" | "/export/metadata" | "/users" | "/top" => Some(Role::Admin),
         _ if is_read(method) => Some(Role::Viewer),
         _ => Some(Role::Admin),
     }

@@ -23,7 +23,7 @@ pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Bytes of its longest value.
-const ID_BYTES_MAX: usize = 255;
+pub(super) const ID_BYTES_MAX: usize = 255;
 
 /// The reason why a request is refused before it reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,7 +118,7 @@ pub(super) fn cut(value: &str) -> Result<CutId, ApiError> {
 pub(super) fn split(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
     let mut fields = fields(body, &["key"])?;
     let key = key_field(&mut fields, limits)?;
-    let op = Op::Split { key: Bytes::from(key.clone()) };
+    let op = Op::Split { key: Bytes::from(key.clone()), pins: true };
     Ok((key, op))
 }
 

@@ -1,4 +1,4 @@
-//! `/watch`, `/delete-range` and `/merge`, which need [`ClusterVersion::RANGES`].
+//! `/watch`, `/delete-range`, `/merge` and `/presplit`, which an older cluster does not know.
 
 use axum::{
     Extension,
@@ -22,6 +22,7 @@ use crate::{
     env::Env,
     front::{Front, Ids},
     types::ClusterVersion,
+    wire::Op,
 };
 
 /// `GET /watch`, and `POST /watch` with the parameters as JSON.
@@ -33,7 +34,7 @@ pub(super) async fn watch<E: Env>(
     body: Body,
 ) -> Response {
     let answer = async {
-        demand_version(&front, "watches")?;
+        demand_version(&front, ClusterVersion::RANGES, "watches")?;
         let asked: Watch = if method == Method::POST { read(&front, body).await? } else { keys::watch_of(&uri)? };
         let start = keys::start(asked, &headers, &front.limits)?;
         let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
@@ -49,7 +50,7 @@ pub(super) async fn watch<E: Env>(
 pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let deleted = async {
         demand_writer(&front.caller)?;
-        demand_version(&front, "deletions of ranges")?;
+        demand_version(&front, ClusterVersion::RANGES, "deletions of ranges")?;
         let range = keys::to_delete(read(&front, body).await?, &front.limits)?;
         let _in_flight = front.admit("delete_range").map_err(|full| ApiError::overloaded("", &full))?;
         Ok::<_, ApiError>(front.delete_range(range).await?)
@@ -60,7 +61,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
 /// `POST /merge {"key": ...}`: the shard that begins at the key becomes a part of the one before it.
 pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let asked = async {
-        demand_version(&front, "merges")?;
+        demand_version(&front, ClusterVersion::RANGES, "merges")?;
         keys::border(read(&front, body).await?, &front.limits)
     };
     match asked.await {
@@ -73,13 +74,29 @@ pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) 
     }
 }
 
+/// `POST /presplit {"key": ...}`: a split ahead of a load. Unlike that of `/split`, its boundary may be merged away.
+pub(super) async fn presplit<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+    let asked = async {
+        demand_version(&front, ClusterVersion::BULK, "splits ahead of a load")?;
+        keys::border(read(&front, body).await?, &front.limits)
+    };
+    match asked.await {
+        Err(error) => plain_error(&error),
+        Ok(key) => {
+            let name = String::from_utf8_lossy(&key).into_owned();
+            front.audit(&format!("split at {name:?} ahead of a load"));
+            answer_data(&name, front.execute(Op::Split { key: key.into(), pins: false }).await, false)
+        }
+    }
+}
+
 /// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
-fn demand_version<E: Env>(front: &Front<E>, feature: &str) -> Result<(), ApiError> {
+fn demand_version<E: Env>(front: &Front<E>, version: ClusterVersion, feature: &str) -> Result<(), ApiError> {
     // A node learns the version when its store is registered. Until then its router answers 503.
-    if !front.router.lacks(ClusterVersion::RANGES) {
+    if !front.router.lacks(version) {
         return Ok(());
     }
-    let why = format!("{feature} need {}, which comes when all nodes run a newer build", ClusterVersion::RANGES);
+    let why = format!("{feature} need {version}, which comes when all nodes run a newer build");
     Err(ApiError::new(StatusCode::NOT_FOUND, "", why))
 }
 

@@ -149,7 +149,7 @@ impl Cluster {
                 let view = words.optional(3).map(|number| HeldView { store, incarnation, number });
                 export(key, view)
             }
-            "split" => Op::Split { key },
+            "split" => Op::Split { key, pins: true },
             _ => return None,
         })
     }

@@ -203,7 +203,7 @@ impl Store {
         let is_idle = self.features.activity.is_unchanged(shard, machine.sums());
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
-                drop(self.features.splits.split_at(None, shard, key, &mut context!(self)))
+                drop(self.features.splits.split_at(None, shard, key, false, &mut context!(self)))
             }
             None if is_idle && !machine.shard().range.start.is_empty() => {
                 self.features.merges.begin(shard, None, &context!(self))

@@ -65,6 +65,8 @@ struct Job {
     since: Instant,
     /// The administrator's request; `None` if the shard was too large or too busy.
     ticket: Option<Ticket>,
+    /// Whether the new boundary is to stay, however small the shards are.
+    pins: bool,
     /// The token of the proposal that the job waits for.
     proposal: Option<u64>,
 }
@@ -175,7 +177,8 @@ impl Splits {
                 continue;
             }
             let (epoch, stage) = (machine.shard().epoch, Stage::Searching(None));
-            self.jobs.insert(shard, Job { epoch, key: None, stage, since: now, ticket: None, proposal: None });
+            self.jobs
+                .insert(shard, Job { epoch, key: None, stage, since: now, ticket: None, pins: false, proposal: None });
         }
     }
 
@@ -185,6 +188,7 @@ impl Splits {
         ticket: Option<Ticket>,
         shard: ShardId,
         key: Bytes,
+        pins: bool,
         cx: &mut Context,
     ) -> Result<(), Refusal> {
         let group = cx.replicas.group(shard).expect("the caller has looked");
@@ -208,7 +212,7 @@ impl Splits {
         }
         cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
         let (epoch, since) = (*epoch, cx.now);
-        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket, proposal: None };
+        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket, pins, proposal: None };
         self.jobs.insert(shard, job);
         Ok(())
     }
@@ -358,7 +362,7 @@ impl Splits {
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
         (job.stage, job.since) = (Stage::Splitting(new), cx.now);
-        let is_pinned = job.ticket.is_some() && can_pin;
+        let is_pinned = job.pins && can_pin;
         cx.out.facts.push(Fact::SplitProposed { shard });
         Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }

@@ -447,7 +447,7 @@ mod tests {
         let (shard, key) = (ShardId(1), Bytes::from_static(b"k"));
         let mut line = Line::default();
         for (ticket, until) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
-            let op = Op::Split { key: key.clone() };
+            let op = Op::Split { key: key.clone(), pins: true };
             line.writes
                 .insert((until, ticket), Waiting { ticket, shard, op, since: Instant(0), until, turn: Turn::First });
         }

@@ -127,9 +127,9 @@ impl Store {
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
-            Op::Split { key } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
-            Op::Split { key } => {
-                return self.features.splits.split_at(Some(ticket), shard, key.clone(), &mut context!(self));
+            Op::Split { key, pins: true } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
+            Op::Split { key, pins } => {
+                return self.features.splits.split_at(Some(ticket), shard, key.clone(), *pins, &mut context!(self));
             }
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => {

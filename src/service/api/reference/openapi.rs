@@ -195,6 +195,13 @@ impl Route<'_> {
         self.fails(&[408, 413])
     }
 
+    /// The request has a JSON object in each line of its body, as `example` has.
+    pub fn takes_lines(self, example: &str, text: &str) -> Self {
+        let content = json!({ crate::api::batch::MEDIA_TYPE: { "schema": { "type": "string" }, "example": example } });
+        self.operation["requestBody"] = json!({ "required": true, "description": text, "content": content });
+        self.fails(&[408, 413])
+    }
+
     /// An answer with JSON.
     pub fn answers<T: JsonSchema>(self, status: u16, text: &str) -> Self {
         let content = json!({ "application/json": { "schema": self.answers.subschema_for::<T>() } });

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::openapi::{Description, Route};
 use crate::api::{
     Outcome,
+    batch::MEDIA_TYPE,
     cluster::{Prophet, Shards, Stores},
     export::{ExportedMetadata, Page},
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
@@ -30,6 +31,7 @@ pub(super) fn describe() -> Value {
     api.group(KEYS, "Reads and writes of keys. They are linearizable.");
     text_keys(&mut api);
     binary_keys(&mut api);
+    batches(&mut api);
     transactions(&mut api);
     cuts(&mut api);
     ranges(&mut api);
@@ -194,6 +196,18 @@ fn binary_keys(api: &mut Description) {
         .writes_value();
 }
 
+fn batches(api: &mut Description) {
+    let example = concat!(r#"{"op":"set","key":"a","value":"1"}"#, "\n", r#"{"op":"get","key":"b"}"#, "\n");
+    api.route("POST /batch", "batch", "Runs up to 1,000 independent gets, sets and deletions.")
+        .details("The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.")
+        .needs(Role::Client)
+        .optional("header", "Want-Route-Hint", text(), "With any value, lines name the nodes that lead their keys.")
+        .takes_lines(example, "A part in each line.")
+        .sends(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
+        .answers::<Written>(404, "The node runs a build without this route.")
+        .fails(&[504]);
+}
+
 fn transactions(api: &mut Description) {
     let example = r#"{
         "if": [{ "key": "greeting", "exists": true }],
@@ -299,6 +313,13 @@ fn commands(api: &mut Description) {
         .needs(Role::Admin)
         .takes(Key { key: "m" })
         .answers::<Written>(200, "A shard begins at the key.")
+        .fails(&[504]);
+    api.route("POST /presplit", "presplit", "Splits a shard ahead of a load. Prophet may merge the parts again.")
+        .details("A key at which a shard begins already gets 400.")
+        .needs(Role::Admin)
+        .takes(Border { key: Some("p".into()), key_base64: None })
+        .answers::<Written>(200, "A shard begins at the key.")
+        .answers::<Written>(404, "Some nodes run a build without this route.")
         .fails(&[504]);
     api.route("POST /merge", "merge", "Merges the shard that begins at the key into the one before it.")
         .details("A key at which no shard begins, and a shard that is too large to be merged, get 400.")
