@@ -118,11 +118,21 @@ impl Task {
     /// Makes some calls. The error describes a wrong answer.
     async fn calls(&mut self, world: &World, client: &Program, until: Duration) -> Result<(), String> {
         for _ in (0..CALLS).take_while(|_| world.now() < until) {
+            // The tasks get out of step by this, so a batch has reads that end before the writes in front of them.
+            if self.rng.chance(0.3) {
+                self.write(client, When::Always, true).await?;
+            }
             let Ok(found) = client.get(&self.key).await else { return Ok(()) };
             let (version, value) = found.map(|Versioned { version, value }| (version, value)).unzip();
             self.judge_read(value)?;
             world.record().count("calls of a gathering client", 1);
-            self.write(client, version).await?;
+            let holds = self.rng.chance(0.7);
+            let when = match (holds, version) {
+                (true, Some(version)) => When::Version(version),
+                (true, None) | (false, Some(_)) => When::Absent,
+                (false, None) => When::Present,
+            };
+            self.write(client, when, holds).await?;
         }
         Ok(())
     }
@@ -137,11 +147,8 @@ impl Task {
         Ok(())
     }
 
-    /// Writes or deletes the key, which has just had this `version`.
-    async fn write(&mut self, client: &Program, version: Option<u64>) -> Result<(), String> {
-        let true_condition = version.map_or(When::Absent, When::Version);
-        let false_condition = if version.is_some() { When::Absent } else { When::Present };
-        let when = pick(&mut self.rng, &[When::Always, true_condition, true_condition, false_condition]);
+    /// Writes or deletes the key. The condition `holds` or not, unless an earlier write takes effect in between.
+    async fn write(&mut self, client: &Program, when: When, holds: bool) -> Result<(), String> {
         self.written += 1;
         let value = [format!("{} {}", self.key, self.written).as_bytes(), pick(&mut self.rng, &TAILS)].concat();
         let value = self.rng.chance(0.8).then(|| Bytes::from(value));
@@ -151,8 +158,8 @@ impl Task {
         };
         match result {
             // A retry that is taken for a new write finds its own first try, and so fails its condition.
-            Ok(is_done) if self.open.is_empty() && is_done == (when == false_condition) => {
-                return Err(format!("a write of {} with {when:?} gives {is_done} at version {version:?}", self.key));
+            Ok(is_done) if self.open.is_empty() && is_done != holds => {
+                return Err(format!("a write of {} with {when:?} gives {is_done}, just after its read", self.key));
             }
             Ok(true) => self.known = value,
             Ok(false) | Err(Failure::NotNow(_) | Failure::Unauthenticated(_)) => {}
