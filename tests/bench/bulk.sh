@@ -44,7 +44,11 @@ restore_matrixkv() {
 }
 # Whether the new store of node2 votes in each shard. A replica gets its vote when it has caught up.
 has_all_shards() {
-    curl -sf "http://$(at 2 0)/shards" | jq -e '."store-id" as $own | .shards | all(any(.replicas[]; ."store-id" == $own and (.learner | not)))'
+    curl -sf "http://$(at 2 0)/shards" | awk -F '[:,]' '{
+        own = $2
+        shards = gsub(/"shard-id"/, "")
+        exit !(shards && gsub("\"store-id\":" own ",\"role\":\".\",\"learner\":false", "") == shards)
+    }'
 }
 refill_matrixkv() {
     start_node 2 "$program" --addr="$(at 2 0)" --cfg="$work/$cluster/node2.toml"
@@ -116,7 +120,6 @@ measure() {
     end_cluster
 }
 
-command -v jq >/dev/null || fail "there is no jq here: apt-get install jq"
 build_client matrixkv http
 build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install libnghttp2-dev"
 use_etcd

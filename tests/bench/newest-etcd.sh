@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 folder=$PWD/target/etcd
-if [ ! -x "$folder/usr/bin/etcdutl" ]; then
+if [ ! -x "$folder/usr/bin/etcdctl" ]; then
     mkdir -p "$folder/lists/partial" && cd "$folder"
     # shellcheck disable=SC2016 # apt fills in the field.
     apt-get indextargets --format 'deb $(REPO_URI) sid main' 'Label: Debian' | sort -u >sources.list
