@@ -79,6 +79,7 @@ fn a_line_that_is_no_part_refuses_the_whole_batch() {
     for (rest, status, cause) in [
         (r#"{"op":"set","key":"b","vaule":"1"}"#.to_owned(), 400, "line 2: unknown field `vaule`"),
         (r#"{"op":"add","key":"b"}"#.into(), 400, "line 2: unknown variant `add`"),
+        (r#"{"op":"delete","key":"b","if-match":null}"#.into(), 400, "line 2: if-match: invalid type: null"),
         (format!("\n[{first}]"), 400, "line 3: each line"),
         (r#"{"op":"get","#.into(), 400, "line 2: EOF"),
         (format!("{first}\n").repeat(1000), 413, "more than 1000 parts"),

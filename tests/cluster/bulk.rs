@@ -73,6 +73,7 @@ fn a_scan_gives_keys_alone_or_their_count() {
     for wrong in ["keys-only=true&count-only=true", "keys-only=yes", "keys-only=true&limit=10001"] {
         assert_eq!(node.request("GET", &format!("/scan?{wrong}"), b"").status, 400, "{wrong}");
     }
-    assert_eq!(done(&node, &["scan", "a/3", "--keys-only"]), "a/3\nb\\n\n");
+    assert!(node.writes("b\\n", "value"));
+    assert_eq!(done(&node, &["scan", "a/3", "--keys-only"]), "a/3\nb\\n\nb\\\\n\n");
     assert_eq!(done(&node, &["scan", "--prefix", "a/", "--count-only"]), "3\n");
 }

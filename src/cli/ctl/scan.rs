@@ -12,7 +12,11 @@ use crate::{
     api::keys::Scanned,
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
     cli::out,
-    client::{Client, Page, page},
+    client::{
+        Client, Page,
+        http::{Answer, reason},
+        page,
+    },
     env::Env,
     http::{export::cut_parameter, rows::FIRST_LINE},
     text::MARK,
@@ -43,7 +47,7 @@ pub struct Scan {
     /// Show one moment across all shards, and no part of a transaction alone
     #[arg(long)]
     pub(super) consistent: bool,
-    /// Print the keys alone, one in a line
+    /// Print the keys alone, one in a line, with escapes for backslashes, control characters and a leading #
     #[arg(long)]
     pub(super) keys_only: bool,
     /// Print only the number of all keys in the range
@@ -100,7 +104,12 @@ impl Pages {
             None => String::new(),
         };
         let path = format!("/scan?{start}&end={}&{parameters}{moment}", encoded(self.end.as_bytes()));
-        let body = accepted(client.request("GET", &path, None, &[]).await)?.body;
+        let answer = client.request("GET", &path, None, &[]).await;
+        let is_unknown = |answer: &Answer| reason(answer.status, &answer.body).starts_with("unknown parameter");
+        if self.is_keys_only && answer.as_ref().is_ok_and(|answer| answer.status == 400 && is_unknown(answer)) {
+            return Err(refused("this node runs a release without --keys-only and --count-only; ask a newer one"));
+        }
+        let body = accepted(answer)?.body;
         if self.is_consistent && self.cut.is_none() {
             self.cut = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| refused(&why))?.cut;
         }
@@ -230,9 +239,9 @@ fn rows_text(rows: &[(Bytes, Bytes)]) -> String {
     })
 }
 
-/// A key in each line, with escapes only if it has control characters or is no text.
+/// A key in each line. All have escapes, since no line could say which of them do.
 fn keys_text(rows: &[(Bytes, Bytes)]) -> String {
-    rows.iter().map(|(key, _)| out::plain(key).map_or_else(|| out::escape(key), String::from) + "\n").collect()
+    rows.iter().map(|(key, _)| out::escape(key) + "\n").collect()
 }
 
 fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {

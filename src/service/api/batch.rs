@@ -31,13 +31,20 @@ pub struct Part<'a> {
     /// The TTL of `set`, such as `30s`.
     pub ttl: Option<Text<'a>>,
     /// The version that the key of a write must have, or `*` for any.
+    #[serde(default, deserialize_with = "not_null")]
     pub if_match: Option<Text<'a>>,
     /// `*` if the key of a write must be missing.
+    #[serde(default, deserialize_with = "not_null")]
     pub if_none_match: Option<Text<'a>>,
     /// The session and the number of a write.
     pub client_session: Option<Text<'a>>,
     /// A random name of a write.
     pub idempotency_key: Option<Text<'a>>,
+}
+
+/// A client that copies the version of a missing key would send null, and its write would have no condition.
+fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Text<'de>>, D::Error> {
+    Text::deserialize(deserializer).map(Some)
 }
 
 /// The kind of a part.
