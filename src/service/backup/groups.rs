@@ -15,10 +15,11 @@ use crate::{
     },
     env::Env,
     probe::probe,
+    threshold::{Threshold, threshold},
 };
 
 /// Keys, and bytes of keys and values, in a group. A store applies it in one turn, which its clients wait for.
-const KEYS_MAX: usize = 256;
+const KEYS_MAX: Threshold<usize> = threshold!("load-group-keys", 256);
 const BYTES_MAX: usize = 128 << 10;
 /// Groups in flight. A node admits no more bytes to a store at once.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
@@ -36,7 +37,7 @@ impl Group {
             let (own_shard, own_bytes) = (layout.shard_of(&key), key.len() + entry.value.len());
             if shard.replace(own_shard) != shard {
                 (place, keys, bytes) = (0, 0, 0);
-            } else if keys == KEYS_MAX || bytes + own_bytes > BYTES_MAX {
+            } else if keys >= KEYS_MAX.get() || bytes + own_bytes > BYTES_MAX {
                 (place, keys, bytes) = (place + 1, 0, 0);
             }
             (keys, bytes) = (keys + 1, bytes + own_bytes);

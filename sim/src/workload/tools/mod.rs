@@ -27,7 +27,7 @@ use crate::{
 };
 
 const PREFIX: &str = "tool/";
-const KEYS: usize = 6;
+const KEYS: usize = 12;
 const TRIES: Tries = Tries { in_flight: 3, give_up: Duration::from_secs(30) };
 
 /// The longest pause before a load.
@@ -45,7 +45,11 @@ impl Workload for Tools {
     const FAMILIES: &[Family] = &[Family {
         name: "tools",
         weight: 2,
-        knobs: |knobs, _| knobs.set(Tools { loads: !knobs.old_builds }),
+        knobs: |knobs, rng| {
+            knobs.set(Tools { loads: !knobs.old_builds });
+            // The node is paused after the first answer, so a load needs more requests than it has in flight.
+            knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
+        },
         faults: &["split-at", "merge-at", "kill-leader", "reset"],
         sources: &["shard/sessions", "client/"],
     }];

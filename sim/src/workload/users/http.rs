@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 24] = [
+const ROUTES: [(&str, &str, Role); 26] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -47,6 +47,8 @@ const ROUTES: [(&str, &str, Role); 24] = [
     ("POST", "/operators", Role::Admin),
     ("POST", "/prophet", Role::Admin),
     ("POST", "/split", Role::Admin),
+    ("POST", "/presplit", Role::Admin),
+    ("POST", "/batch", Role::Client),
     ("POST", "/merge", Role::Admin),
     ("POST", "/set", Role::Client),
     ("GET", "/scan?limit=0", Role::Client),
