@@ -37,10 +37,10 @@ wipe_node2() {
 }
 
 ctl() { "$program" ctl --node "$(at 0 0),$(at 1 0)" "$@"; }
-back_up_matrixkv() { ctl backup "$work/backup"; }
+back_up_matrixkv() { ctl backup "$source/backup"; }
 restore_matrixkv() {
     start "$program"
-    "$program" ctl --node "$(at 0 0),$(at 1 0),$(at 2 0)" restore "$work/backup"
+    "$program" ctl --node "$(at 0 0),$(at 1 0),$(at 2 0)" restore "$source/backup"
 }
 # Whether the new store of node2 votes in each shard. A replica gets its vote when it has caught up.
 has_all_shards() {
@@ -56,14 +56,14 @@ refill_matrixkv() {
 }
 
 etcd_ctl() { etcdctl --endpoints "$(at 0 0)" "$@"; }
-back_up_etcd() { mkdir "$work/backup" && etcd_ctl snapshot save "$work/backup/db"; }
+back_up_etcd() { mkdir "$source/backup" && etcd_ctl snapshot save "$source/backup/db"; }
 # A linearizable read is answered when the member has applied all that is committed.
 serves_last_key() { etcdctl --endpoints "$(at "$1" 0)" --command-timeout 1s get "$(printf 'bench-%09d' $((keys - 1)))" | grep -q bench; }
 restore_etcd() {
     local n restoring=()
     reserve_cluster
     for n in 0 1 2; do
-        etcdutl snapshot restore "$work/backup/db" --name node$n --data-dir "$work/$cluster/node$n" \
+        etcdutl snapshot restore "$source/backup/db" --name node$n --data-dir "$work/$cluster/node$n" \
             --initial-cluster "$(etcd_members)" --initial-advertise-peer-urls "http://$(at $n 1)" &
         restoring+=($!)
     done
@@ -80,24 +80,35 @@ refill_etcd() {
 
 # Waits until a node can be replaced, and until no work of the last step is left. etcd wants five seconds of contact between members.
 settle() {
-    if [ "$kind" = etcd ]; then sleep 6; else ctl settled --stores 3 --even 1000 --calm 1 --wait 300 >/dev/null || fail "not settled"; fi
+    if [ "$kind" = etcd ]; then
+        # After the loss of its leader, `member remove` would run into the timeout of etcdctl.
+        let_etcd_node0_lead
+        sleep 6
+    else
+        ctl settled --stores 3 --even 1000 --calm 1 --wait 300 >/dev/null || fail "not settled"
+    fi
     await_calm
 }
 # measure COLUMN STORE BINARY
 measure() {
-    local column=$1 kind=${2%-*} began clients found
+    local column=$1 kind=${2%-*} source began clients found
     store=$2 program=$3 cluster=$1.source
-    start "$program"
-    store=${store/shared/grpc} CONNECTIONS=$([ "$kind" != etcd ] || echo 3) ask load 256 3600 >/dev/null
-    rm -rf "$work/backup"
-    "back_up_$kind" >"$work/$cluster/backup.log" 2>&1 || fail "the backup"
-    end_cluster
+    # All rounds of record.sh share its folder, and so one backup.
+    source=$(dirname "${FIGURES:-$work/-}")/.$1
+    if [ ! -d "$source" ]; then
+        start "$program"
+        store=${store/shared/grpc} CONNECTIONS=$([ "$kind" != etcd ] || echo 3) ask load 256 3600 >/dev/null
+        mkdir "$source"
+        cp "$work/$cluster/floors" "$source"
+        "back_up_$kind" >"$work/$cluster/backup.log" 2>&1 || fail "the backup"
+        end_cluster
+    fi
     sync
 
     cluster=$1 began=$EPOCHREALTIME
     "restore_$kind" >"$work/restore.log" 2>&1 || fail "the restore: $(tail -n 3 "$work/restore.log")"
     figure[$column restore]=$(seconds_since "$began")
-    cp "$work/$1.source/floors" "$work/$cluster/"
+    cp "$source/floors" "$work/$cluster/"
 
     settle
     wipe_node2
@@ -109,7 +120,7 @@ measure() {
     wipe_node2
     # The election after the loss of a leader is no part of the refill.
     sleep 3
-    CONNECTIONS=$([ "$kind" != etcd ] || echo 2) RATE=$rate "$work/ask-${store/shared/grpc}" "$work/$cluster/floors" mixed "$keys" 64 300 \
+    CONNECTIONS=$([ "$kind" != etcd ] || echo 2) RATE=$rate "$work/ask-${store/shared/grpc}" "$work/$cluster/floors" mixed "$keys" 256 300 \
         "${port_of[$cluster]}" $((port_of[$cluster] + 10)) >"$work/clients" &
     clients=$! began=$EPOCHREALTIME
     "refill_$kind"

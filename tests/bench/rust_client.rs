@@ -1,4 +1,4 @@
-//! The load of `scale.sh` through the Rust client: `rust-client set|get KEYS TASKS SECONDS NODE...`.
+//! The load of `bench.sh` and `scale.sh` through the Rust client: `rust-client set|get KEYS TASKS SECONDS NODE...`.
 //!
 //! Keys, values and the printed line are those of `client/main.c`. A value that is read must be whole and of its key.
 
@@ -13,17 +13,29 @@ use matrixkv::{
     types::Instant,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const HEAD_BYTES: usize = 24;
 const VALUE_BYTES: usize = 1000;
 
-fn value(key: u64, stamp: u64) -> String {
-    let filler = format!("{:08}", stamp % 997 * 7919).repeat((VALUE_BYTES - HEAD_BYTES) / 8);
-    format!("{key:08}{stamp:016}{filler}")
+/// The eight bytes that fill the value with this stamp.
+fn filler(stamp: u64) -> String {
+    format!("{:08}", stamp % 997 * 7919)
 }
 
+fn value(key: u64, stamp: u64) -> String {
+    format!("{key:08}{stamp:016}") + &filler(stamp).repeat((VALUE_BYTES - HEAD_BYTES) / 8)
+}
+
+/// It builds no value to compare with, since this program shares its cores with the nodes.
 fn is_value_of(key: u64, found: &[u8]) -> bool {
-    let stamp = found.get(8..HEAD_BYTES).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    stamp.is_some_and(|stamp| found == value(key, stamp).as_bytes())
+    let Some((head, rest)) = found.split_at_checked(HEAD_BYTES).filter(|_| found.len() == VALUE_BYTES) else {
+        return false;
+    };
+    let number = |digits| str::from_utf8(digits).ok()?.parse::<u64>().ok();
+    let has_filler = |stamp| rest.starts_with(filler(stamp).as_bytes()) && rest.starts_with(&rest[8..]);
+    number(&head[..8]) == Some(key) && number(&head[8..]).is_some_and(has_filler)
 }
 
 /// Asks until `end`. Returns the time of each request, and whether its answer was right.

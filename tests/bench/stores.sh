@@ -75,10 +75,14 @@ start_etcd_member() {
         --logger zap --log-level error --quota-backend-bytes 8000000000
 }
 start_etcd() {
-    local n id
+    local n
     for n in 0 1 2; do start_etcd_member $n new; done
     within 60 "etcd is healthy" curl -sf "http://$(at 2 0)/health"
     # A single connection goes to node0. The first node of MatrixKV leads its shard, so etcd's shall lead too.
+    let_etcd_node0_lead
+}
+let_etcd_node0_lead() {
+    local n id
     id=$(curl -s "http://$(at 0 0)/v3/maintenance/status" -d '{}' | sed 's/.*"member_id":"\([0-9]*\)".*/\1/')
     for n in 0 1 2; do
         curl -s "http://$(at $n 0)/v3/maintenance/transfer-leadership" -d "{\"targetID\":\"$id\"}" >/dev/null
