@@ -48,7 +48,7 @@ const TINY: &[(&str, u64)] = &[
     ("leader-searches", 1),
     ("link-write-bytes", 64),
     ("list-page-rows", 2),
-    ("load-group-keys", 2),
+    ("load-group-keys", 1),
     ("merge-slice-bytes", 32),
     ("merging-shards", 2),
     ("missing-replicas", 1),
