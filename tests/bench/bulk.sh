@@ -4,7 +4,7 @@
 #   KEYS=N      keys with values of 1,000 bytes (default 300000)
 #   RATE=N      requests a second of the clients during the second refill (default 2000)
 #   OLD=PATH    another binary of MatrixKV, for a further column
-# shellcheck disable=SC2034,SC2154 # stores.sh shares these variables
+# shellcheck disable=SC2004,SC2034,SC2154 # stores.sh shares these variables, and declares its maps
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 binary=${MATRIXKV:-target/release/matrixkv} rate=${RATE:-2000}
