@@ -71,16 +71,21 @@ restore_etcd() {
     for n in 0 1 2; do start_etcd_member $n new; done
     for n in 0 1 2; do quickly "the restore" serves_last_key $n; done
 }
+# Whether node2 has applied its snapshot. It often serves only after a timeout of seven seconds, which is no part of the transfer.
+has_all_keys() {
+    curl -sf "http://$(at 2 2)/metrics" | awk -v keys="$keys" '$1 == "etcd_debugging_mvcc_keys_total" { found = $2 } END { exit found < keys }'
+}
 refill_etcd() {
     quickly "the removal of the member" etcd_ctl member remove "$(etcd_ctl member list | awk -F ', ' '$3 == "node2" { print $1 }')"
     quickly "the new member" etcd_ctl member add node2 --peer-urls "http://$(at 2 1)"
-    start_etcd_member 2 existing
-    quickly "the refill" serves_last_key 2
+    ETCD_LISTEN_METRICS_URLS="http://$(at 2 2)" start_etcd_member 2 existing
+    quickly "the refill" has_all_keys
 }
 
 # Waits until a node can be replaced, and until no work of the last step is left. etcd wants five seconds of contact between members.
 settle() {
     if [ "$kind" = etcd ]; then
+        quickly "node2 serves" serves_last_key 2
         # After the loss of its leader, `member remove` would run into the timeout of etcdctl.
         let_etcd_node0_lead
         sleep 6
