@@ -15,10 +15,9 @@ use super::{
 };
 use crate::{
     api::keys::Scanned,
-    client::Failure,
     env::Env,
     front::{Front, Full},
-    router::Answer,
+    router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::KeyRange,
     wire::{CutId, ScanDetail},
@@ -110,7 +109,7 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
         Ok((Answer::Counted { keys, next }, cut)) => {
             json(StatusCode::OK, &Scanned { count: Some(keys), ..without_rows(next, None, cut) })
         }
-        Ok(_) => refused(&Failure::NotNow("a scan got a reply of an unexpected type".into())),
+        Ok(_) => refused(&no_page()),
         Err(failure) => refused(&failure),
     }
 }
@@ -160,11 +159,10 @@ fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
         let limit = value.parse().ok().filter(|limit| (1..=rows_most).contains(limit));
         limit.ok_or_else(|| ApiError::bad("", format!("limit={value}: 1 to {rows_most} are valid")))
     })?;
-    let max = key_bytes_max;
     // A `next` may lie just behind the longest key, see `next_text`.
     let start = range.start.strip_suffix(&[0]).unwrap_or(&range.start);
-    if start.len() > max || range.end.len() > max {
-        return Err(ApiError::bad("", format!("start and end: 0 to {max} bytes are valid")));
+    if start.len() > key_bytes_max || range.end.len() > key_bytes_max {
+        return Err(ApiError::bad("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
     }
     if !range.end.is_empty() && range.end <= range.start {
         return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));

@@ -13,7 +13,7 @@ use crate::{
     client::Failure,
     env::Env,
     front::{Front, Pool, Tally},
-    router::Answer,
+    router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
     wire::{Op, Read, ReadDetail, ScanDetail},
@@ -43,12 +43,8 @@ pub(super) async fn page<E: Env>(
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
     match front.scan_for(ScanDetail::Keys, range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await? {
         Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
-        _ => Err(unexpected()),
+        _ => Err(no_page()),
     }
-}
-
-fn unexpected() -> Failure {
-    Failure::NotNow("a scan got a reply of an unexpected type".into())
 }
 
 /// `DBSIZE`.
@@ -57,7 +53,7 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
         let counted = front.scan_for(ScanDetail::Count, range, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
-        let Answer::Counted { keys, next: more } = counted else { return Err(unexpected()) };
+        let Answer::Counted { keys, next: more } = counted else { return Err(no_page()) };
         (count, next) = (count + keys as i64, more);
     }
     Ok(Reply::Number(count))

@@ -59,7 +59,7 @@ pub(crate) use rejoin::{Rejoin, Rejoined};
 use rotation::Rotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
-pub(crate) use scans::join_pages;
+pub(crate) use scans::{join_pages, no_page};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};

@@ -39,7 +39,7 @@ impl<E: Env> Router<E> {
         let page = |range, rows_max, bytes_max| {
             self.page(origin, range, rows_max, bytes_max, detail).map(|answer| match answer? {
                 Answer::Rows { rows, next } => Ok((rows, next)),
-                _ => Err(unexpected()),
+                _ => Err(no_page()),
             })
         };
         join_pages(vec![range], rows_max, bytes_max, page).await
@@ -52,7 +52,7 @@ impl<E: Env> Router<E> {
             let part = KeyRange { start: start.into(), end: end.clone() };
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
             let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
-            let Answer::Counted { keys: more, next: after } = page else { return Err(unexpected()) };
+            let Answer::Counted { keys: more, next: after } = page else { return Err(no_page()) };
             keys += more;
             next = after.filter(|after| end.is_empty() || **after < *end);
         }
@@ -78,7 +78,8 @@ impl<E: Env> Router<E> {
     }
 }
 
-fn unexpected() -> Failure {
+/// The failure of a scan whose reply is no page of its kind.
+pub(crate) fn no_page() -> Failure {
     Failure::NotNow("a scan got a reply of an unexpected type".into())
 }
 

@@ -3,6 +3,7 @@
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header, request::Parts};
 
 use crate::{
+    api::batch,
     client::KEY_PATH,
     config::Limits,
     http::parse::{ApiError, IDEMPOTENCY_KEY, TTL, body_too_long},
@@ -50,7 +51,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());
     }
-    if path == "/batch" {
+    if path == batch::PATH {
         let names = [header::IF_MATCH, header::IF_NONE_MATCH, IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];
         refuse(headers, &names, "in a batch it is a field of each part")?;
     }
