@@ -518,6 +518,16 @@ bugs! {
     LeaveWithoutGoodbye = "leave-without-goodbye",
     /// A node with an empty folder is strictly ready while shards still count on its old store.
     ReadyBeforeRefill = "ready-before-refill",
+    /// A sequencer of the etcd layer commits although the head has changed.
+    EtcdCommitOnAnyHead = "etcd-commit-on-any-head",
+    /// A read of the etcd layer takes the rows as they are, without the log.
+    EtcdReadWithoutLog = "etcd-read-without-log",
+    /// A watch stream of the etcd layer reports progress before it has sent the events.
+    EtcdProgressEarly = "etcd-progress-early",
+    /// A new sequencer of the etcd layer gives no lease its TTL again.
+    EtcdExpireAtTakeover = "etcd-expire-at-takeover",
+    /// A store adds a replica although it could not save the address of that replica's store.
+    AddWithoutAddress = "add-without-address",
 }
 
 /// Whether this build can plant bugs.

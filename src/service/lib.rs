@@ -32,3 +32,5 @@ pub mod router;
 pub use matrixkv_base::{config, log, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]
 pub use matrixkv_core::{engine, health, prophet, raft, shard, store};
+#[cfg(feature = "server")]
+pub use matrixkv_etcd as etcd_layer;

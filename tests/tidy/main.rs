@@ -16,10 +16,11 @@ use std::{
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// The folder of each package, and its files and folders with code.
-const PACKAGES: [(&str, &[&str]); 9] = [
+const PACKAGES: [(&str, &[&str]); 10] = [
     ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster"]),
     ("src/base", &["src/base"]),
     ("src/core", &["src/core"]),
+    ("src/etcd", &["src/etcd"]),
     ("src/service", &["src/service"]),
     ("src/real", &["src/real"]),
     ("sim", &["sim/src", "sim/tests"]),

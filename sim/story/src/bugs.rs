@@ -449,6 +449,11 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         | Bug::ResumeLostExport
         | Bug::OvertakeInPipeline
         | Bug::KeepLogin
+        | Bug::EtcdCommitOnAnyHead
+        | Bug::EtcdReadWithoutLog
+        | Bug::EtcdProgressEarly
+        | Bug::EtcdExpireAtTakeover
+        | Bug::AddWithoutAddress
         | Bug::IgnorePromise => (ANY, &[Seeds]),
     }
 }

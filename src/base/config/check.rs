@@ -56,6 +56,9 @@ impl Config {
         if self.redis_advertise_addr.is_some() && self.redis_addr.is_none() {
             warnings.push(ignored("redis.advertise-addr", "redis.addr is not set"));
         }
+        if self.etcd_advertise_addr.is_some() && self.etcd_addr.is_none() {
+            warnings.push(ignored("etcd.advertise-addr", "etcd.addr is not set"));
+        }
         let host = self.host.as_deref().unwrap_or_default();
         let is_alike = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
         if let Some(peer) = self.peers.iter().find(is_alike).filter(|_| !self.prophet.prophet_node) {
@@ -85,6 +88,10 @@ impl Config {
             let advertised = self.redis_advertise_addr.as_deref().unwrap_or_default();
             services.push(service("redis.addr", bound, "redis.advertise-addr", advertised));
         }
+        if let Some(bound) = &self.etcd_addr {
+            let advertised = self.etcd_advertise_addr.as_deref().unwrap_or_default();
+            services.push(service("etcd.addr", bound, "etcd.advertise-addr", advertised));
+        }
         services
     }
 
@@ -97,7 +104,7 @@ impl Config {
             return None;
         }
         // With certificates the ports between nodes are closed.
-        let is_for_clients = |key: &str| ["redis.addr", "prophet.embed-etcd.client-urls"].contains(&key);
+        let is_for_clients = |key: &str| ["redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
         let bound = self.bound_addresses().into_iter();
         let bound = bound.filter(|(key, _)| !has_tls || is_for_clients(key)).chain([("--addr", http_address)]);
         let open = bound.filter(|(_, address)| !is_loopback(bare_address(address))).map(|(key, _)| key);

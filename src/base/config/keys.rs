@@ -120,6 +120,13 @@ pub const KEYS: &[KeyInfo] = &[
     found("redis.advertise-addr", "redis.addr, with the advertised host for all interfaces", Address,
         "what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback address"),
 
+    found("etcd.addr", "none, and the API of etcd is off", Address,
+        "bound for clients of etcd, with gRPC and the JSON gateway"),
+    found("etcd.advertise-addr", "etcd.addr, with the advertised host for all interfaces", Address,
+        "the client URL of this node in the list of members"),
+    key("etcd.auto-compaction-retention", r#""1h""#, Duration(0, 24 * 366 * HOUR),
+        "old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with \"0s\" only clients compact"),
+
     found("security.ca-path", "none, and connections are not encrypted", File,
         "certificate of the authority that has signed those of all nodes and clients, in PEM; with the next two keys every port speaks TLS. `matrixkv cert` makes the files, and new ones are taken into use without a restart"),
     found("security.cert-path", "none", File,

@@ -36,6 +36,12 @@ pub struct Config {
     pub redis_addr: Option<String>,
     /// `[redis] advertise-addr`.
     pub redis_advertise_addr: Option<String>,
+    /// `[etcd] addr`.
+    pub etcd_addr: Option<String>,
+    /// `[etcd] advertise-addr`.
+    pub etcd_advertise_addr: Option<String>,
+    /// `[etcd] auto-compaction-retention`.
+    pub etcd_retention: Duration,
     pub security: SecurityConfig,
     pub raft: RaftConfig,
     pub snapshot: SnapshotConfig,

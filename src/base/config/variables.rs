@@ -12,13 +12,14 @@ pub(super) const DATA: &str = "MATRIXKV_DATA";
 pub const IN_IMAGE: &str = "MATRIXKV_IN_IMAGE";
 
 /// The variables of flags, of `ctl`, of the simulator and of the build, without their prefix.
-const OF_OTHERS: [&str; 22] = [
+const OF_OTHERS: [&str; 23] = [
     "BACKTRACE",
     "CA",
     "CERT",
     "CHAOS",
     "CHAOS_RUN",
     "COMMIT",
+    "ETCD",
     "HISTORIES",
     "IN_IMAGE",
     "KEY",

@@ -59,6 +59,9 @@ impl ClusterVersion {
     /// Requests for whole data sets: scans without values, and splits ahead of a load.
     pub const BULK: ClusterVersion = ClusterVersion(14);
 
+    /// The reserved range of the etcd layer, and `wire::Request::Etcd`.
+    pub const ETCD: ClusterVersion = ClusterVersion(14);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REPLAYS;
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataRequest, Poll, ProphetRequest};
+use super::{DataRequest, EtcdMessage, Poll, ProphetRequest};
 
 /// A request that a node is asked to send on. It does so once, directly, and only to an address that it knows itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -30,4 +30,6 @@ pub enum Forwarded {
     Poll(Box<Poll>),
     /// See [`super::Request::KnowsIssuer`].
     KnowsIssuer(u64),
+    /// See [`super::Request::Etcd`].
+    Etcd(EtcdMessage),
 }

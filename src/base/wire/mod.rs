@@ -188,6 +188,17 @@ impl std::fmt::Debug for RaftMessage {
     }
 }
 
+/// A message that the etcd layer has encoded.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct EtcdMessage(pub Bytes);
+
+/// It may hold secrets.
+impl std::fmt::Debug for EtcdMessage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
 /// The removal of a replica from its shard. It counts only for this replica id, and only with an epoch newer than its
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -251,6 +262,8 @@ pub enum Request {
     Disk(DiskRequest),
     /// To a store: the origin of its node's load. Since [`crate::types::ClusterVersion::REPAIRS`].
     Top,
+    /// To a store: a call of the etcd layer. Since [`crate::types::ClusterVersion::ETCD`].
+    Etcd(EtcdMessage),
 }
 
 impl Request {
@@ -262,8 +275,10 @@ impl Request {
             Request::Forward(forward) => match &forward.request {
                 Forwarded::Data(data) => !data.op.is_read(),
                 Forwarded::Prophet(request) => request.changes_cluster(),
+                Forwarded::Etcd(_) => true,
                 _ => false,
             },
+            Request::Etcd(_) => true,
             _ => false,
         }
     }
@@ -277,6 +292,7 @@ impl From<Forwarded> for Request {
             Forwarded::Prophet(request) => Request::Prophet(request),
             Forwarded::Poll(poll) => Request::Poll(poll),
             Forwarded::KnowsIssuer(issuer) => Request::KnowsIssuer(issuer),
+            Forwarded::Etcd(call) => Request::Etcd(call),
         }
     }
 }
@@ -329,4 +345,6 @@ pub enum Response {
     Disk(DiskReply),
     /// To [`Request::Top`], with the store that answers.
     Top(crate::types::StoreId, Box<Top>),
+    /// To [`Request::Etcd`].
+    Etcd(EtcdMessage),
 }

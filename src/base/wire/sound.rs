@@ -47,6 +47,7 @@ impl Body {
                 | Request::Works(_)
                 | Request::Disk(_)
                 | Request::Top
+                | Request::Etcd(_)
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
                 Request::Cut(..) => true,
@@ -54,7 +55,7 @@ impl Body {
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
-                Response::Data(_) | Response::Disk(_) | Response::Top(..) => true,
+                Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
@@ -99,7 +100,7 @@ fn range(range: &KeyRange) -> bool {
 
 fn forward(Forward { request, .. }: &Forward) -> bool {
     match request {
-        Forwarded::Ping | Forwarded::KnowsIssuer(_) => true,
+        Forwarded::Ping | Forwarded::KnowsIssuer(_) | Forwarded::Etcd(_) => true,
         Forwarded::Data(request) => data_request(request),
         Forwarded::Prophet(request) => prophet_request(request),
         Forwarded::Poll(request) => poll(request),

@@ -218,6 +218,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Inventory
             | Request::Traffic
             | Request::Top
+            | Request::Etcd(_)
             | Request::KnowsIssuer(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
@@ -393,6 +394,7 @@ impl<E: Env> Dispatcher<E> {
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
             Request::Ping => drop(reply.send(Response::Pong)),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Etcd(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
             Request::Top => drop(reply.send(self.parts.top())),

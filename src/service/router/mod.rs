@@ -21,6 +21,7 @@ mod prophet;
 mod ranges;
 mod ready;
 mod rejoin;
+mod reserved;
 mod rotation;
 mod routes;
 mod rpc;
@@ -132,6 +133,8 @@ struct State {
     cursors: Cursors,
     /// Whether the Redis port is closed because this node could serve no shard.
     is_redis_closed: bool,
+    /// Whether the range of the etcd layer is known to be reserved. It stays so for good.
+    is_reserved: bool,
 }
 
 /// The router of a node. Cheap to clone.
