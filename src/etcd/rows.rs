@@ -31,6 +31,12 @@ pub const RESERVATION: &[u8] = b"reserved for the etcd layer, format 1";
 /// A restore raises the revision by so much, so that no client takes its cache for current.
 pub const RESTORE_RAISE: i64 = 1_000_000_000;
 
+/// Whether `key` lies in the range from [`RESERVED`] on.
+#[inline]
+pub fn is_reserved_key(key: &[u8]) -> bool {
+    key.first() == Some(&0xff) && key.starts_with(RESERVED)
+}
+
 /// The row with the name of the user who has inherited the keyspace of the time without users. It is written once.
 pub fn default_owner() -> Bytes {
     [RESERVED, b"o"].concat().into()

@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::users::Role;
 
+/// With this header an administrator's `/export`, `/scan` and `/txn` reach the rows of the etcd layer. A write reserves
+/// their range first. Older nodes ignore it.
+pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
+
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

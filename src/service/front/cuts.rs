@@ -50,9 +50,15 @@ impl<E: Env> Front<E> {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Answer, Failure> {
-        let parts = self.caller.readable(range)?;
-        self.measured_on("scan", Subject::default(), answer_bytes, self.scan_parts(cut, parts, rows_max, bytes_max))
-            .await
+        loop {
+            let parts = self.readable(range.clone())?;
+            let is_exposed = self.is_exposed(&parts);
+            let scan = self.scan_parts(cut, parts, rows_max, bytes_max);
+            let page = self.measured_on("scan", Subject::default(), answer_bytes, scan).await?;
+            if !self.must_hide(is_exposed, &page).await? {
+                return Ok(page);
+            }
+        }
     }
 
     async fn scan_parts(
@@ -78,7 +84,27 @@ impl<E: Env> Front<E> {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<(Answer, Option<CutId>), Failure> {
-        let parts = self.caller.readable(range.clone())?;
+        loop {
+            let parts = self.readable(range.clone())?;
+            let is_exposed = self.is_exposed(&parts);
+            let (page, cut) = self.scan_at_once(&range, parts, rows_max, bytes_max).await?;
+            if !self.must_hide(is_exposed, &page).await? {
+                return Ok((page, cut));
+            }
+            if let Some(cut) = cut {
+                self.cuts.end(cut);
+            }
+        }
+    }
+
+    /// As [`Self::scan_consistent`], for the readable `parts` of `range`.
+    async fn scan_at_once(
+        &self,
+        range: &KeyRange,
+        parts: Vec<KeyRange>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<(Answer, Option<CutId>), Failure> {
         let scan = async {
             if let [only] = &parts[..] {
                 let op = Op::scan(only.clone(), rows_max as u32, bytes_max as u32);
@@ -88,7 +114,7 @@ impl<E: Env> Front<E> {
             } else if parts.is_empty() {
                 return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
             }
-            let cut = self.cuts.begin(&range, self.caller.name(), false).await?;
+            let cut = self.cuts.begin(range, self.caller.name(), false).await?;
             let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
             if let Ok(Answer::Rows { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
@@ -114,6 +140,6 @@ impl<E: Env> Front<E> {
             rows.push((key, value));
         }
         let next = next.filter(|next| *next != end).map(|next| (next, NO_VIEW));
-        Ok(Exported { rows, end, next, lifetimes: Some(lifetimes) })
+        self.exported(Exported { rows, end, next, lifetimes: Some(lifetimes) }).await
     }
 }

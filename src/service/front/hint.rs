@@ -6,6 +6,7 @@ use super::{Caller, Front};
 use crate::{
     client::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
     env::Env,
+    etcd_layer::rows::{RESERVED, is_reserved_key},
     types::KeyRange,
 };
 
@@ -27,6 +28,13 @@ impl<E: Env> Front<E> {
 /// The part of a shard's `range` around `key` that the caller gets to see.
 fn shown(caller: &Caller, range: KeyRange, key: &[u8]) -> Option<KeyRange> {
     let mut part = caller.readable(range).ok()?.into_iter().find(|part| part.contains(key))?;
+    // A boundary among the rows of the etcd layer would show the name of a key.
+    if is_reserved_key(&part.end) {
+        part.end.truncate(RESERVED.len());
+    }
+    if is_reserved_key(&part.start) {
+        return None;
+    }
     // That may add a few keys of the shard before, whose requests then cost a hop.
     part.start.truncate(BOUNDARY_BYTES_MAX);
     part.end.truncate(BOUNDARY_BYTES_MAX);

@@ -74,10 +74,13 @@ impl<E: Env> Front<E> {
     pub(super) fn measured_on<T>(
         &self,
         kind: &'static str,
-        subject: Subject,
+        mut subject: Subject,
         bytes: fn(&T) -> usize,
         request: impl Future<Output = Result<T, Failure>>,
     ) -> impl Future<Output = Result<T, Failure>> {
+        if self.is_secret(&subject.0) {
+            subject.0.clear();
+        }
         let timed = Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned" };
         // An `async fn` would have space for the request twice.
         request.inspect(move |result| timed.end(result, bytes))

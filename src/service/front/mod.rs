@@ -12,6 +12,7 @@ mod hint;
 mod measure;
 mod memory;
 mod requests;
+mod reserved;
 mod subject;
 mod txn;
 mod watch;

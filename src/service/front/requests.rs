@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 
 use super::{
@@ -23,13 +24,14 @@ use crate::{
     config::Limits,
     coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator, txn::TxnCoordinator},
     env::{Env, Signal},
+    etcd_layer::rows::is_reserved_key,
     log,
     metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
     probe::probe,
     router::{Answer, Router},
-    types::{KeyRange, brief},
-    wire::{Found, Op, Read, ScanDetail, Write, Written},
+    types::{ClusterVersion, KeyRange, Role, brief},
+    wire::{Exported, Found, HeldView, Op, Read, ScanDetail, Write, Written},
 };
 
 /// Takes the requests of one caller.
@@ -40,6 +42,8 @@ pub struct Front<E: Env> {
     pub caller: Caller,
     pub(super) token: Option<Token>,
     pub(super) client: Arc<Client>,
+    /// See [`Self::for_etcd_rows`].
+    pub(super) has_etcd_rows: bool,
 }
 
 impl<E: Env> Deref for Front<E> {
@@ -143,6 +147,7 @@ impl<E: Env> Front<E> {
             client: Arc::default(),
             caller,
             token: None,
+            has_etcd_rows: false,
         }
     }
 
@@ -174,6 +179,7 @@ impl<E: Env> Front<E> {
             caller: self.access.caller(token),
             token: token.cloned(),
             client: self.client.clone(),
+            has_etcd_rows: false,
         }
     }
 
@@ -210,7 +216,25 @@ impl<E: Env> Front<E> {
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Answer, Failure> {
-        let mut parts = self.caller.readable(range)?.into_iter();
+        loop {
+            let parts = self.readable(range.clone())?;
+            let is_exposed = self.is_exposed(&parts);
+            let page = self.scan_first(detail, parts, rows_max, bytes_max).await?;
+            if !self.must_hide(is_exposed, &page).await? {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// A page of the first of `parts`. At its end `next` leads to the second one.
+    async fn scan_first(
+        &self,
+        detail: ScanDetail,
+        parts: Vec<KeyRange>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Answer, Failure> {
+        let mut parts = parts.into_iter();
         probe!(
             matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
             "a scan is limited to the prefixes of its user"
@@ -248,7 +272,7 @@ impl<E: Env> Front<E> {
             log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
         }
         let subject = Subject(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
-        self.measured_on("delete_range", subject, |()| 0, self.router.delete_ranges(ranges)).await
+        self.measured_on("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
     }
 
     /// Reads a key: `None` where it is missing.
@@ -270,7 +294,30 @@ impl<E: Env> Front<E> {
     /// Sends `op` to the shard of its key.
     pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
         self.caller.demand_op(&op)?;
-        self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.execute_for(self.origin(), op)).await
+        // A split neither shows nor changes a key.
+        if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
+            return self.guarded(!op.is_read(), || self.send(op)).await;
+        }
+        self.send(op).await
+    }
+
+    /// A page of the shard that has `from`, see [`Op::Export`].
+    pub(crate) async fn export(
+        &self,
+        from: Bytes,
+        view: Option<HeldView>,
+        bytes_max: u32,
+    ) -> Result<Exported, Failure> {
+        self.caller.demand(Role::Admin)?;
+        let wants_lifetimes = self.router.knows(ClusterVersion::REPORTS);
+        match self.send(Op::Export { from, view, bytes_max, wants_lifetimes }).await? {
+            Answer::Exported(page) => self.exported(page).await,
+            _ => Err(Failure::NotNow("an export got a reply of an unexpected type".into())),
+        }
+    }
+
+    fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
+        self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.execute_for(self.origin(), op))
     }
 
     /// The metrics of the node as text.

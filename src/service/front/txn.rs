@@ -15,6 +15,7 @@ use crate::{
     client::Failure,
     coordinator::txn::Decision,
     env::Env,
+    etcd_layer::rows::is_reserved_key,
     planted::{Bug, planted},
     probe::probe,
     router::txn::unexpected,
@@ -60,7 +61,13 @@ impl<E: Env> Front<E> {
         let run = Arc::new(TxnOp::Run(program, in_one_shard));
         let is_one_command = self.check_program(program_of(&run))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), program_of(&run).bytes());
-        self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.run(&run, id, is_one_command)).await
+        let send =
+            || self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.run(&run, id, is_one_command));
+        if run.keys().any(|key| is_reserved_key(key)) {
+            let may_write = program_of(&run).uses().any(|(_, key_use)| key_use.may_write);
+            return self.guarded(may_write, send).await;
+        }
+        send().await
     }
 
     /// Checks rights and limits. Whether the program writes, and one shard has all its keys.
@@ -77,7 +84,8 @@ impl<E: Env> Front<E> {
         self.check_keys(keys.keys().map(|key| (key, false)))?;
         let keys = Vec::from_iter(keys);
         let subject = Subject(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
-        let seen = self.measured_on("txn", subject, encoded_bytes, self.read_at_once(&keys)).await?;
+        let read = || self.measured_on("txn", subject, encoded_bytes, self.read_at_once(&keys));
+        let seen = if ends_in_reserved(&keys) { self.guarded(false, read).await? } else { read().await? };
         Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
     }
 
@@ -90,8 +98,9 @@ impl<E: Env> Front<E> {
         let (may_grow, uses) = (uses.values().any(|key_use| key_use.may_write), Vec::from_iter(uses));
         let wanted = Wanted { uses: &uses, id: None, may_grow, waits: false, deadline: self.deadline() };
         let subject = Subject(uses[0].0.clone(), 0);
-        let (taken, seen) =
-            self.measured_on("hold", subject, |_| 0, self.take(wanted)).await?.map_err(|_| unexpected())?;
+        let take = || self.measured_on("hold", subject, |_| 0, self.take(wanted));
+        let taken = if ends_in_reserved(&uses) { self.guarded(false, take).await? } else { take().await? };
+        let (taken, seen) = taken.map_err(|_| unexpected())?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
         Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
     }
@@ -110,6 +119,7 @@ impl<E: Env> Front<E> {
         let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
         let kind = if program.only_removes() { "delete" } else { "set" };
         let subject = Subject(key.clone(), program.bytes());
+        let is_guarded = is_reserved_key(&key);
         let swap = async {
             match self.transactions.swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
                 Decision::Committed => Ok(true),
@@ -117,7 +127,8 @@ impl<E: Env> Front<E> {
                 Decision::Lost => Err(lost()),
             }
         };
-        self.measured_on(kind, subject, |_| 0, swap).await
+        let send = || self.measured_on(kind, subject, |_| 0, swap);
+        if is_guarded { self.guarded(true, send).await } else { send().await }
     }
 
     fn deadline(&self) -> Instant {
@@ -353,6 +364,11 @@ impl<E: Env> Holding<E> {
         }
         front.measured("txn", front.end(taken, settlements)).await
     }
+}
+
+/// Whether one of these ascending keys lies in the range of the etcd layer.
+fn ends_in_reserved<T>(keys: &[(Bytes, T)]) -> bool {
+    keys.last().is_some_and(|(key, _)| is_reserved_key(key))
 }
 
 fn program_of(run: &TxnOp) -> &Program {

@@ -13,6 +13,7 @@ use super::{
     request::head::{self, is_read},
 };
 use crate::{
+    api::export::ETCD_ROWS,
     client::{Failure, KEY_PATH},
     env::Env,
     front::{Caller, Front, Token},
@@ -44,7 +45,15 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
     let front = front.for_token(token(&request.headers).as_ref());
     front.caller.demand(role)?;
     head::check(request, &front.limits)?;
-    Ok(front)
+    if !matches!(request.uri.path(), "/export" | "/scan" | "/txn") {
+        return Ok(front);
+    }
+    let (name, valid) = ETCD_ROWS;
+    match request.headers.get(name) {
+        None => Ok(front),
+        Some(value) if value == valid => Ok(front.for_etcd_rows()?),
+        Some(_) => Err(ApiError::bad("", format!("{name}: {valid} is valid"))),
+    }
 }
 
 /// Refuses a user that may write no key, for the routes whose key is not known before their body is read.

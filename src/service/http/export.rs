@@ -24,9 +24,8 @@ use crate::{
     client::Failure,
     env::{Env, within},
     front::{Front, Full},
-    router::Answer,
-    types::{ClusterVersion, Incarnation, StoreId, User},
-    wire::{CutId, Exported, HeldView, Op, ProphetReply, ProphetRequest},
+    types::{Incarnation, StoreId, User},
+    wire::{CutId, Exported, HeldView, ProphetReply, ProphetRequest},
 };
 
 /// Bytes of keys and values in a page, about.
@@ -99,14 +98,12 @@ async fn page<E: Env>(front: &Front<E>, asked: Result<Asked, ApiError>) -> Respo
     if from.is_empty() && view.is_none() {
         front.audit(&"export all keys");
     }
-    let wants_lifetimes = front.router.knows(ClusterVersion::REPORTS);
     let answer = match cut {
-        Some(cut) => front.export_in(cut, from, bytes_max).await.map(Answer::Exported),
-        None => front.execute(Op::Export { from, view, bytes_max, wants_lifetimes }).await,
+        Some(cut) => front.export_in(cut, from, bytes_max).await,
+        None => front.export(from, view, bytes_max).await,
     };
     let page = match answer {
-        Ok(Answer::Exported(page)) => page,
-        Ok(_) => return refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
+        Ok(page) => page,
         Err(failure) => return refused(&failure),
     };
     write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))

@@ -8,13 +8,21 @@ use crate::{
     client::Failure,
     env::Env,
     types::{ClusterVersion, KeyRange},
-    wire::Op,
+    wire::{Edit, Op, When, Write},
 };
 
+/// Keys of clients in the range that a deletion lists at once.
+const DELETED_PAGE_ROWS: u32 = 256;
+
 impl<E: Env> Router<E> {
+    /// Whether this node has learnt that the range is reserved.
+    pub(crate) fn is_known_reserved(&self) -> bool {
+        lock(&self.state).is_reserved
+    }
+
     /// Whether the range is reserved. Until it is, each call costs a read.
     pub(crate) async fn is_reserved(&self) -> Result<bool, Failure> {
-        if lock(&self.state).is_reserved {
+        if self.is_known_reserved() {
             return Ok(true);
         }
         let answer = self.execute(Op::get(Bytes::from_static(RESERVED))).await?;
@@ -26,7 +34,7 @@ impl<E: Env> Router<E> {
     /// Reserves the range, unless clients have keys in it.
     pub(crate) async fn reserve(&self) -> Result<(), Failure> {
         self.demand_version(ClusterVersion::ETCD)?;
-        if lock(&self.state).is_reserved {
+        if self.is_known_reserved() {
             return Ok(());
         }
         let Answer::Rows { rows, .. } = self.scan(KeyRange::of_prefix(RESERVED), 1, 1).await? else {
@@ -43,6 +51,26 @@ impl<E: Env> Router<E> {
             self.execute(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION))).await?;
         }
         lock(&self.state).is_reserved = true;
+        Ok(())
+    }
+
+    /// Deletes the keys that clients have in `rest`, a part of the range. Each removal names the version of a key that
+    /// was there before the reservation, so it spares the rows of the layer however late it is applied.
+    pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Failure> {
+        while !self.is_known_reserved() {
+            let page = self.list(&rest, DELETED_PAGE_ROWS).await?;
+            if !page.rows.is_empty() && self.is_reserved().await? {
+                break;
+            }
+            for (key, found) in page.rows {
+                let removal = Write { when: When::Version(found.version), ..Write::plain(key, Edit::Remove) };
+                self.execute(Op::Write(removal)).await?;
+            }
+            rest.start = page.span.range.end;
+            if rest.start.is_empty() || !rest.contains(&rest.start) {
+                break;
+            }
+        }
         Ok(())
     }
 }

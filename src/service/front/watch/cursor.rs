@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     api::watch::{Event, Token},
+    etcd_layer::rows::RESERVED,
     planted::{Bug, planted},
     probe::probe,
     router::watch::{Entry, Gap, Item, LongValue, parts},
@@ -173,6 +174,14 @@ impl Cursor {
         }
     }
 
+    /// Sends no more events for the keys of `range`.
+    pub fn unwatch(&mut self, range: &KeyRange) {
+        for part in self.own_parts(range, |_| true) {
+            self.set(part, Some(UNWATCHED));
+        }
+        self.end_list();
+    }
+
     fn take_change(&mut self, item: &Arc<Item>) {
         let revision = item.revision;
         let revision = if planted(Bug::TakeAnyAnswer) { UNWATCHED } else { revision };
@@ -189,6 +198,9 @@ impl Cursor {
         for (place, KeyRange { start, end }) in deleted.iter().enumerate() {
             self.advance_behind(item, (!item.is_last || place + 1 < deleted.len()).then_some(end));
             self.output.events += 1;
+            // A deletion up to the end of all keys stops before the range of the etcd layer. A client that compares
+            // keys as text could not use that end.
+            let end = if end == RESERVED { &self.token.end } else { end };
             self.send(&Event::DeleteRange { start: start.clone().into(), end: end.clone().into() });
         }
     }

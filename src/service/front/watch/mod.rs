@@ -20,7 +20,10 @@ use self::{
     cursor::{Cursor, joined},
     revisions::{LOST, UNWATCHED},
 };
-use super::{Caller, Front};
+use super::{
+    Caller, Front,
+    reserved::{part_before, part_inside},
+};
 use crate::{
     api::watch::{Event, RangeMap, Token},
     client::Failure,
@@ -41,6 +44,15 @@ pub(crate) enum Start {
     Resume(Token, Option<Box<Abridged>>),
 }
 
+impl Start {
+    fn range(&self) -> KeyRange {
+        match self {
+            Start::Now(range) | Start::List(range) => range.clone(),
+            Start::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
+        }
+    }
+}
+
 /// The form of the `id` of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ids {
@@ -55,9 +67,19 @@ impl<E: Env> Front<E> {
     pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
         self.router.demand_version(ClusterVersion::RANGES)?;
         let is_resumed = matches!(start, Start::Resume(..));
+        let whole = start.range();
+        // Once this node knows of the reservation, its feed need not fetch the changes of the etcd layer.
+        let is_reserved = self.is_exposed(&self.caller.readable(whole.clone())?) && self.router.is_reserved().await?;
+        if is_reserved && part_before(&whole).is_none() {
+            self.demand_unreserved().await?;
+        }
         let (mut token, issuer) = self.first_token(start).await?;
-        gained(&self.caller, &token).iter().for_each(|keys| token.spans.set(&keys.start, &keys.end, Some(LOST)));
-        let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
+        for keys in self.gained(&self.caller, &token) {
+            token.spans.set(&keys.start, &keys.end, Some(LOST));
+        }
+        if is_reserved && let Some(hidden) = part_inside(&whole) {
+            token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED));
+        }
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
         demand_readable(&self.caller, &ranges)?;
         let mut place = self.watches.admit(&self.client, &self.metrics)?;
@@ -118,9 +140,7 @@ impl<E: Env> Front<E> {
                 let issuer = Issuer::in_token(token.cluster, cluster).map_err(Failure::Invalid)?;
                 if let Some(abridged) = abridged {
                     let mut now = Vec::new();
-                    for range in
-                        self.caller.readable(KeyRange { start: token.start.clone(), end: token.end.clone() })?
-                    {
+                    for range in self.readable(KeyRange { start: token.start.clone(), end: token.end.clone() })? {
                         now.extend(self.router.present(&range).await?);
                     }
                     token.spans = abridged.expand(&token, &now);
@@ -130,18 +150,20 @@ impl<E: Env> Front<E> {
         };
         let mut spans = RangeMap::default();
         spans.set(&range.start, &range.end, Some(UNWATCHED));
-        for readable in self.caller.readable(range.clone())? {
+        for readable in self.readable(range.clone())? {
             spans.set(&readable.start, &readable.end, (!lists).then_some(0));
         }
         Ok((Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans }, None))
     }
-}
 
-/// The keys of a watch that `caller` may read, and its user could not when it began.
-fn gained(caller: &Caller, token: &Token) -> Vec<KeyRange> {
-    let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
-    let unwatched = parts(&token.spans, &whole, |own| own == Some(UNWATCHED));
-    unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect()
+    /// The keys of a watch that `caller` may read, and its user could not when it began.
+    fn gained(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
+        let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
+        let unwatched = parts(&token.spans, &whole, |own| own == Some(UNWATCHED));
+        self.without_reserved(
+            unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
+        )
+    }
 }
 
 fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Failure> {

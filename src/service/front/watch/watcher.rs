@@ -5,11 +5,12 @@ use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Ids, cursor::Cursor, demand_readable, gained, places::Place};
+use super::{Ids, cursor::Cursor, demand_readable, places::Place};
 use crate::{
     api::watch::{Code, Event},
     client::Failure,
     env::{Env, within},
+    etcd_layer::rows::{RESERVED, is_reserved_key},
     front::{Caller, Front},
     planted::{Bug, planted},
     probe::probe,
@@ -47,6 +48,22 @@ pub(crate) struct Watcher<E: Env> {
     /// Whether the token has changed since the last event `position`.
     has_moved: bool,
     has_ended: bool,
+    /// Whether it watches keys in the range of the etcd layer, which may become reserved.
+    is_exposed: bool,
+}
+
+/// Whether `entry` names a key in the range of the etcd layer. The pages of a list are checked when they are fetched.
+fn names_reserved(entry: &Entry) -> bool {
+    match entry {
+        Entry::Change(item) => is_reserved_key(&item.keys.start),
+        Entry::Reached(spans) => spans.iter().any(|span| borders_on_reserved(&span.range)),
+        Entry::Gap(gap) => borders_on_reserved(&gap.range),
+        Entry::Row(_) | Entry::Page(_) => false,
+    }
+}
+
+fn borders_on_reserved(range: &KeyRange) -> bool {
+    is_reserved_key(&range.start) || is_reserved_key(&range.end)
 }
 
 /// The reason why a watch ends.
@@ -69,6 +86,7 @@ impl<E: Env> Watcher<E> {
     ) -> Watcher<E> {
         Watcher {
             next_position: front.env.now() + KEEP_ALIVE,
+            is_exposed: front.is_exposed(&subscription.ranges),
             front,
             subscription,
             cursor,
@@ -141,7 +159,11 @@ impl<E: Env> Watcher<E> {
             if is_position_due {
                 self.subscription.ask_for_position();
             }
-            self.take_entries();
+            while !self.take_entries() {
+                Box::pin(self.hide_reserved()).await?;
+                let checked = self.fetched.pop_front().expect("the entry was put back");
+                self.cursor.take(&checked);
+            }
             if is_position_due {
                 self.send_position(now)?;
             }
@@ -174,7 +196,7 @@ impl<E: Env> Watcher<E> {
         }
         if !is_same {
             demand_readable(&caller, &self.subscription.ranges)?;
-            if !gained(&caller, &self.cursor.token).is_empty() {
+            if !self.front.gained(&caller, &self.cursor.token).is_empty() {
                 return Err(Failure::NotNow("the user may read more keys of this watch now".into()));
             }
             self.front.caller = caller;
@@ -182,11 +204,27 @@ impl<E: Env> Watcher<E> {
         Ok(())
     }
 
-    fn take_entries(&mut self) {
+    /// False if it has stopped before the first of `fetched`, which needs [`Self::hide_reserved`].
+    fn take_entries(&mut self) -> bool {
         while self.cursor.output.bytes < OUTPUT_BYTES.get() {
-            let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { return };
+            let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { break };
+            if self.is_exposed && names_reserved(&entry) {
+                self.fetched.push_front(entry);
+                return false;
+            }
             self.cursor.take(&entry);
         }
+        true
+    }
+
+    /// Stops watching the range of the etcd layer if that is reserved by now, and returns whether it is.
+    async fn hide_reserved(&mut self) -> Result<bool, Failure> {
+        let is_reserved = self.front.router.is_reserved().await?;
+        if is_reserved {
+            self.is_exposed = false;
+            self.cursor.unwatch(&KeyRange::of_prefix(RESERVED));
+        }
+        Ok(is_reserved)
     }
 
     fn pop_queue(&mut self) -> Option<Entry> {
@@ -247,6 +285,12 @@ impl<E: Env> Watcher<E> {
     async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
         if let Some(mut reserved) = self.reserve_page().await {
             let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS.get()).await?;
+            let has_reached =
+                borders_on_reserved(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
+            if self.is_exposed && has_reached && self.hide_reserved().await? {
+                // The next page ends before that range.
+                return Ok(());
+            }
             let memory = &self.front.watches.feeds.memory.clone();
             let long = rows.iter().map(|(key, row)| memory.long_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_long_values(&mut reserved, long.sum()) {

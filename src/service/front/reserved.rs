@@ -1,0 +1,141 @@
+//! Keeps clients out of the range of the etcd layer, once it is reserved. Until then its keys are ordinary ones.
+//!
+//! Invariants:
+//! - a key of the range reaches a client only if the range was not reserved *after* that key was read;
+//! - no range deletion covers it, since a command may be applied long after it was sent;
+//! - a request that stays outside the range asks nothing.
+
+use super::Front;
+use crate::{
+    client::Failure,
+    env::Env,
+    etcd_layer::rows::{RESERVED, is_reserved_key},
+    types::{KeyRange, Role},
+    wire::{Answer, Exported},
+};
+
+/// The part of `range` before the reserved range, if it has one.
+pub(super) fn part_before(range: &KeyRange) -> Option<KeyRange> {
+    range.shared_with(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
+}
+
+/// The part of `range` in the reserved range, if it has one.
+pub(super) fn part_inside(range: &KeyRange) -> Option<KeyRange> {
+    let reaches = range.end.is_empty() || *range.end > *RESERVED;
+    if reaches { range.shared_with(&KeyRange::of_prefix(RESERVED)) } else { None }
+}
+
+/// Whether a page of a range that reaches the reserved one may show something of it.
+fn has_reached(page: &Answer) -> bool {
+    match page {
+        Answer::Rows { rows, next } => {
+            rows.last().map(|(key, _)| key).into_iter().chain(next).any(|key| is_reserved_key(key))
+        }
+        Answer::Counted { next, .. } => next.as_deref().is_none_or(is_reserved_key),
+        _ => false,
+    }
+}
+
+fn refusal() -> Failure {
+    Failure::Denied("the keys that begin with 17 bytes 0xff are reserved for the API of etcd".into())
+}
+
+impl<E: Env> Front<E> {
+    /// Lets an administrator's tool scan and export the range, and run transactions in it.
+    pub(crate) fn for_etcd_rows(mut self) -> Result<Front<E>, Failure> {
+        self.caller.demand(Role::Admin)?;
+        self.has_etcd_rows = true;
+        Ok(self)
+    }
+
+    /// The parts of `range` that the caller may read, ascending. They still reach into the reserved range while this
+    /// node has not learnt of the reservation.
+    pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+        self.caller.readable(range).map(|parts| self.without_reserved(parts))
+    }
+
+    /// `parts` without the range, if it is known to be reserved.
+    pub(super) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
+        if self.is_exposed(&parts) && self.router.is_known_reserved() {
+            return parts.iter().filter_map(part_before).collect();
+        }
+        parts
+    }
+
+    /// Whether ascending `parts` reach into the range, and this caller has to be kept out of it.
+    pub(super) fn is_exposed(&self, parts: &[KeyRange]) -> bool {
+        !self.has_etcd_rows && parts.last().and_then(part_inside).is_some()
+    }
+
+    /// Whether statistics must not name `key`.
+    pub(super) fn is_secret(&self, key: &[u8]) -> bool {
+        is_reserved_key(key) && (self.has_etcd_rows || self.router.is_known_reserved())
+    }
+
+    /// Whether a `page` of a scan that [`Self::is_exposed`] must be read again. The scan then ends before the range.
+    pub(super) async fn must_hide(&self, is_exposed: bool, page: &Answer) -> Result<bool, Failure> {
+        if is_exposed && has_reached(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
+    }
+
+    /// Refuses a request for keys of the range if that is reserved.
+    pub(super) async fn demand_unreserved(&self) -> Result<(), Failure> {
+        if self.router.is_reserved().await? { Err(refusal()) } else { Ok(()) }
+    }
+
+    /// Makes a request that names a key of the range, unless that is reserved. The future is boxed, so that those of
+    /// all other requests stay small.
+    pub(super) fn guarded<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        may_write: bool,
+        request: impl FnOnce() -> F,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        Box::pin(async move {
+            if self.has_etcd_rows {
+                if may_write {
+                    self.router.reserve().await?;
+                    self.audit(&"write rows of the etcd layer");
+                }
+                return request().await;
+            }
+            self.demand_unreserved().await?;
+            let result = request().await;
+            // The range may have been reserved and filled meanwhile, and an error can show a value too.
+            match self.demand_unreserved().await {
+                Ok(()) => result,
+                Err(failure) if may_write => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
+    /// `page` as if all keys ended before the range, if that is reserved.
+    pub(super) async fn exported(&self, mut page: Exported) -> Result<Exported, Failure> {
+        let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
+        let goes_on_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
+        let ends_inside = is_reserved_key(&page.end);
+        let has_reached = kept < page.rows.len() || goes_on_inside || ends_inside;
+        if self.has_etcd_rows || !has_reached || !self.router.is_reserved().await? {
+            return Ok(page);
+        }
+        page.rows.truncate(kept);
+        if let Some(lifetimes) = &mut page.lifetimes {
+            lifetimes.retain(|(place, _)| *place < kept);
+        }
+        if goes_on_inside {
+            page.next = None;
+        }
+        if ends_inside {
+            page.end.clear();
+        }
+        Ok(page)
+    }
+
+    /// Deletes the keys of ascending `ranges`, but no row of the etcd layer.
+    pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+        self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before))).await?;
+        let Some(inside) = ranges.last().and_then(part_inside) else { return Ok(()) };
+        self.router.delete_unless_reserved(inside).await.map_err(|failure| {
+            Failure::Unknown(format!("a part of the keys may be deleted; a repetition finishes it: {failure}"))
+        })
+    }
+}
