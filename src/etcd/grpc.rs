@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -36,11 +36,16 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner
 
 /// `message` behind its prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
-    frame.put_u8(0);
-    frame.put_u32(length as u32);
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
+    frame.resize(PREFIX_BYTES, 0);
     message.encode_raw(&mut frame);
+    frame_in_place(frame)
+}
+
+/// Fills in the prefix of a message that follows zeros in its place.
+pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
+    let length = (frame.len() - PREFIX_BYTES) as u32;
+    frame[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     frame.into()
 }
 

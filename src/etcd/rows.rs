@@ -11,6 +11,7 @@
 //! | `n` lease | lease | its TTL, as a [`LeaseGrantRequest`] |
 //! | `o` | applier | the name of the sequencer that may write or remove any row but head and lease |
 //! | `p` revision commits number | part | events of a large revision, as a [`LogRow`] |
+//! | `q` | step | the number of transactions in which that applier has written current rows |
 
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
@@ -209,6 +210,11 @@ impl Rows {
     /// The row that names the applier.
     pub fn applier(&self) -> Bytes {
         self.key(b'o', &[], &[])
+    }
+
+    /// The row that counts the applier's transactions.
+    pub fn step(&self) -> Bytes {
+        self.key(b'q', &[], &[])
     }
 
     /// A part of the attempt to commit on the head with this revision and count of commits.

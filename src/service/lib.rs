@@ -16,6 +16,8 @@ pub mod client;
 mod coordinator;
 pub mod env;
 #[cfg(feature = "server")]
+mod etcd;
+#[cfg(feature = "server")]
 pub mod front;
 #[cfg(feature = "server")]
 pub mod http;

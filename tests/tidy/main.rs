@@ -94,6 +94,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "front",
             "http",
             "redis",
+            "etcd",
             "backup",
             "node",
         ],

@@ -101,6 +101,16 @@ pub trait Env: Clone + Send + Sync + 'static {
         self.listen(address)
     }
 
+    /// As [`Self::listen`], for clients of etcd, which may speak HTTP/2.
+    fn listen_to_etcd(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
+        self.listen(address)
+    }
+
+    /// The common name in the verified certificate of the caller, once a byte was read from `stream`.
+    fn certified_name(_stream: &Self::Stream) -> Option<String> {
+        None
+    }
+
     /// Whether all ports refuse callers from public addresses.
     fn is_protected(&self) -> bool {
         false

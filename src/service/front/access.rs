@@ -56,7 +56,8 @@ pub enum Caller {
 /// A token as its user sends it.
 #[derive(Clone)]
 pub struct Token {
-    hash: [u8; 32],
+    /// `None` if a certificate vouches for the name.
+    hash: Option<[u8; 32]>,
     /// The user's name, where it was given.
     name: Option<String>,
 }
@@ -64,7 +65,12 @@ pub struct Token {
 impl Token {
     /// The token `secret` of the user `name`.
     pub fn new(secret: &[u8], name: Option<String>) -> Token {
-        Token { hash: hash(secret), name }
+        Token { hash: Some(hash(secret)), name }
+    }
+
+    /// Stands for the token of the user whom a verified certificate names.
+    pub(crate) fn certified(name: String) -> Token {
+        Token { hash: None, name: Some(name) }
     }
 
     /// Clients of Redis that have a password alone send the name `default`.
@@ -160,7 +166,10 @@ impl Access {
         }
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly(self.wait_with_doubts()) };
-        let user = token.map(|token| users.0.get(&token.hash).filter(|user| token.is_of(user)));
+        let user = token.map(|token| match &token.hash {
+            Some(hash) => users.0.get(hash).filter(|user| token.is_of(user)),
+            None => users.0.values().find(|user| token.name.as_ref() == Some(&user.name)),
+        });
         match user {
             _ if users.0.is_empty() && self.is_open => Caller::Anonymous,
             Some(Some(user)) => Caller::User(user.clone()),

@@ -9,6 +9,7 @@ mod clients;
 mod cuts;
 mod gather;
 mod hint;
+mod layer;
 mod measure;
 mod memory;
 mod requests;

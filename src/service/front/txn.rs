@@ -163,7 +163,12 @@ impl<E: Env> Front<E> {
         if bytes as u64 > max { Err(Failure::Invalid(why())) } else { Ok(()) }
     }
 
-    async fn run(&self, run: &Arc<TxnOp>, id: Option<WriteId>, is_one_command: bool) -> Result<Ran, Failure> {
+    pub(super) async fn run(
+        &self,
+        run: &Arc<TxnOp>,
+        id: Option<WriteId>,
+        is_one_command: bool,
+    ) -> Result<Ran, Failure> {
         let deadline = self.deadline();
         let tried = if is_one_command { Some(self.router.ask_shard(run.clone(), deadline).await?) } else { None };
         match tried {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use matrixkv_etcd::Layer;
 use tokio::sync::{mpsc, watch};
 
 use super::{
@@ -26,7 +27,8 @@ use crate::{
     store,
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{
-        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response, StoreInfo,
+        Body, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
+        StoreInfo,
     },
 };
 
@@ -43,6 +45,7 @@ pub(super) struct Dispatcher<E: Env> {
     /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
+    pub layer: Arc<Layer>,
     pub cold: Cold,
     /// The members in this node's replica of Prophet.
     pub discovered: watch::Receiver<Discovery>,
@@ -136,8 +139,15 @@ impl<E: Env> Dispatcher<E> {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
         // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
-        let is_remembered =
-            || matches!(body, Body::Request { request: Request::Data(_) | Request::Forward(_) | Request::Cut(..), .. });
+        let is_remembered = || {
+            matches!(
+                body,
+                Body::Request {
+                    request: Request::Data(_) | Request::Forward(_) | Request::Cut(..) | Request::Etcd(_),
+                    ..
+                }
+            )
+        };
         if sender.identity.store.is_none() && is_remembered() {
             return self.refuse(&via, body, "the asking node has no store yet");
         }
@@ -207,7 +217,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Data(_) => Response::Data(DataReply::Refused(Refusal::Unavailable(why.into()))),
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
             Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
-            Request::Forward(_) => Response::NotForwarded,
+            Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
             Request::Poll(_) => Response::Polled(Err(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
@@ -218,7 +228,6 @@ impl<E: Env> Dispatcher<E> {
             | Request::Inventory
             | Request::Traffic
             | Request::Top
-            | Request::Etcd(_)
             | Request::KnowsIssuer(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
@@ -249,6 +258,16 @@ impl<E: Env> Dispatcher<E> {
                 // A copy would leave in an envelope of its own, which the receiver could not tell from a new request.
                 if self.is_new(&sender) {
                     self.forwarder.forward(sender.identity.node, via, call, *forward);
+                }
+            }
+            (Channel::Client, Request::Etcd(EtcdMessage(message))) => {
+                // A copy of a write would get a revision of its own.
+                if self.is_new(&sender) {
+                    let (parts, layer) = (self.parts.clone(), self.layer.clone());
+                    self.parts.env.spawn("etcd call of a node", async move {
+                        let response = Response::Etcd(EtcdMessage(layer.answer(message).await));
+                        parts.network.reply(&via, Body::Response { call, response });
+                    });
                 }
             }
             (Channel::Client | Channel::Prophet, Request::Ping) => {

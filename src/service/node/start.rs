@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
@@ -36,6 +36,7 @@ use crate::{
     env::{
         Channel, Env, Identity, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within,
     },
+    etcd,
     front::{Access, Front},
     http, log,
     planted::{Bug, planted},
@@ -114,6 +115,10 @@ impl<E: Env> Node<E> {
             Some(address) => Some(env.listen_to_redis(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
             None => None,
         };
+        let etcd_listener = match &config.etcd_addr {
+            Some(address) => Some(env.listen_to_etcd(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
+            None => None,
+        };
         let (network, events) =
             env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
         let network = Restricted::new(network);
@@ -169,12 +174,18 @@ impl<E: Env> Node<E> {
         let moved = moves::begin(&parts)?;
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());
+        let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
+        let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
+        let (router, transactions) = (parts.router.clone(), parts.transactions.clone());
+        let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
+        let layer = etcd::layer(&front, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
         let dispatcher = Dispatcher {
             parts: parts.clone(),
             contact,
             dedup: Dedup::default(),
             forwarder,
+            layer: layer.clone(),
             cold: Cold::new(&parts),
             discovered: discovered.clone(),
         };
@@ -196,10 +207,6 @@ impl<E: Env> Node<E> {
         }
         parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
         let (done, served) = mpsc::channel(1);
-        let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
-        let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
-        let (router, transactions) = (parts.router.clone(), parts.transactions.clone());
-        let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
         let config = parts.config.clone();
         parts.env.spawn("clients", async move {
             let redis = async {
@@ -207,7 +214,12 @@ impl<E: Env> Node<E> {
                     redis::serve(front.clone(), listener, bound, &config).await;
                 }
             };
-            join(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis).await;
+            let etcd = async {
+                if let Some(listener) = etcd_listener {
+                    etcd::serve(front.clone(), listener, layer).await;
+                }
+            };
+            join3(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis, etcd).await;
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });

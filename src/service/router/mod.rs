@@ -15,6 +15,7 @@ mod detours;
 mod discovery;
 mod gate;
 mod late;
+mod leaders;
 mod piggyback;
 mod pings;
 mod prophet;

@@ -229,6 +229,14 @@ impl Env for RealEnv {
         self.bind(address, Protocol::Redis).await
     }
 
+    async fn listen_to_etcd(&self, address: &str) -> io::Result<RealListener> {
+        self.bind(address, Protocol::Etcd).await
+    }
+
+    fn certified_name(stream: &RealStream) -> Option<String> {
+        stream.certified_name()
+    }
+
     fn is_protected(&self) -> bool {
         self.inner.is_protected
     }

@@ -26,6 +26,7 @@ static WAITING: Semaphore = Semaphore::const_new(16);
 pub(super) enum Protocol {
     Http,
     Redis,
+    Etcd,
     Link,
 }
 
@@ -70,7 +71,7 @@ pub(super) fn refuse(mut stream: TcpStream, from: IpAddr, protocol: Protocol) {
 impl Protocol {
     fn refusal(self, reason: &str) -> Vec<u8> {
         match self {
-            Protocol::Http => {
+            Protocol::Http | Protocol::Etcd => {
                 let body = serde_json::json!({ "error": reason }).to_string();
                 let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
                 format!("HTTP/1.1 403 Forbidden\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into()

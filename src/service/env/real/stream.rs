@@ -21,7 +21,7 @@ use tokio_rustls::{Accept, TlsStream};
 use super::{
     links::{Attached, Way},
     simulated::SimulatedStream,
-    tls::cause,
+    tls::{cause, subject},
 };
 use crate::log;
 
@@ -124,6 +124,12 @@ impl RealStream {
 
     pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
         Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
+    }
+
+    /// The common name in the other side's certificate, which the handshake has verified.
+    pub(super) fn certified_name(&self) -> Option<String> {
+        let Transport::Encrypted(stream) = &self.transport else { return None };
+        subject::common_name(stream.get_ref().1.peer_certificates()?.first()?)
     }
 
     /// The first read. A dialled stream with TLS reads nothing before its first write: hyper would drop a refusal that

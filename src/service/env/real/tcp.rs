@@ -77,7 +77,11 @@ impl Listener for RealListener {
 
     async fn accept(&mut self) -> io::Result<(RealStream, String)> {
         let (stream, from) = self.admit().await?;
-        let callers = if self.protocol == Protocol::Link { Callers::Nodes } else { Callers::Clients };
+        let callers = match self.protocol {
+            Protocol::Link => Callers::Nodes,
+            Protocol::Etcd => Callers::Http2Clients,
+            Protocol::Http | Protocol::Redis => Callers::Clients,
+        };
         // A stream that broke already fails here. Its reader will notice.
         let _ = prepare(&stream, callers);
         // The port differs for each connection, and the log folds only equal lines.
@@ -155,7 +159,7 @@ fn prepare(stream: &TcpStream, callers: Callers) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(stream, PROBES)?;
-    let silence_max = if matches!(callers, Callers::Clients) { CLIENT_PAUSE_MAX } else { UNACKNOWLEDGED_MAX };
+    let silence_max = if callers == Callers::Nodes { UNACKNOWLEDGED_MAX } else { CLIENT_PAUSE_MAX };
     super::os::limit_unacknowledged(stream.as_fd(), silence_max)?;
     Ok(())
 }

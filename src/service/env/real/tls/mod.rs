@@ -8,6 +8,7 @@
 
 pub(super) mod cause;
 mod chain;
+pub(super) mod subject;
 
 use std::{
     fs, io,
@@ -48,6 +49,8 @@ pub struct TlsFiles {
 pub(super) enum Callers {
     Nodes,
     Clients,
+    /// Clients of gRPC demand that the handshake agrees on HTTP/2.
+    Http2Clients,
 }
 
 /// The certificates of a process. Cheap to clone.
@@ -76,6 +79,7 @@ struct Present {
 struct Serve {
     for_nodes: Arc<ServerConfig>,
     for_clients: Arc<ServerConfig>,
+    for_http2_clients: Arc<ServerConfig>,
 }
 
 impl Tls {
@@ -167,6 +171,7 @@ impl Tls {
         let config = match callers {
             Callers::Nodes => &serve.for_nodes,
             Callers::Clients => &serve.for_clients,
+            Callers::Http2Clients => &serve.for_http2_clients,
         };
         TlsAcceptor::from(config.clone()).accept(tcp)
     }
@@ -221,7 +226,11 @@ impl Present {
             Ok::<_, String>(Arc::new(config))
         };
         let clients = if clients_need_certificate { authorities.clients.clone() } else { Arc::new(NoClientAuth) };
-        let serve = Some(Serve { for_nodes: serve(authorities.clone())?, for_clients: serve(clients)? });
+        let for_clients = serve(clients)?;
+        let mut with_http2 = ServerConfig::clone(&for_clients);
+        with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+        let serve =
+            Some(Serve { for_nodes: serve(authorities.clone())?, for_clients, for_http2_clients: with_http2.into() });
         Ok(Present { changed, dial, serve, end, unnamed })
     }
 }

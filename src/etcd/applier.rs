@@ -1,0 +1,296 @@
+//! Writes the log into the current rows and attachments, and removes the history that is compacted.
+//!
+//! Invariants:
+//! - each write demands that the applier row has this sequencer's name. A mark alone would not keep a predecessor's late
+//!   write from overwriting a newer row;
+//! - the mark rises only after all its rows are written, and a successor begins at the mark of the head. It may write
+//!   older contents into a row then, which readers correct by the log;
+//! - a log row goes only below both the mark and the compacted revision, whose own events stay.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    convert::Infallible,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
+};
+use tokio::sync::Notify;
+
+use crate::{
+    Status,
+    keyspace::{Keyspace, deposed, number_value},
+    log::Batch,
+    proto::Event,
+    rows::{Head, current_value},
+};
+
+/// Rows of one transaction, which may have 1,024 keys.
+const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
+/// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
+const GATHER: Duration = Duration::from_millis(100);
+/// The pause after a failure.
+const PAUSE: Duration = Duration::from_millis(200);
+/// History stays for so long after its compaction, so that watchers who were keeping up still get it.
+const TRIM_DELAY: Duration = Duration::from_secs(3);
+
+/// What a sequencer and its applier know of each other.
+pub(crate) struct Progress {
+    state: Mutex<State>,
+    /// Notified after each commit.
+    committed: Notify,
+    /// Notified when enough has gathered.
+    hurry: Notify,
+    /// Bytes of the log after the mark at which writes wait. The tail has room for twice as many.
+    lag_max: usize,
+    part_bytes: usize,
+}
+
+struct State {
+    /// As it was committed last.
+    head: Head,
+    applied: i64,
+    /// The last revision and the bytes of each commit that is not applied.
+    unapplied: VecDeque<(i64, usize)>,
+    lag: usize,
+    /// Parts that no log row can name any more.
+    abandoned: Vec<Attempts>,
+}
+
+/// The attempts at a revision with fewer commits than these.
+struct Attempts {
+    revision: i64,
+    commits: u64,
+}
+
+impl Progress {
+    pub fn new(keyspace: &Keyspace, head: &Head) -> Progress {
+        let lag_max = keyspace.tail_bytes().div_ceil(2).max(1);
+        // The size of an inherited lag is not known, so writes wait until it is gone.
+        let unapplied = VecDeque::from_iter((head.applied < head.revision).then_some((head.revision, lag_max)));
+        let lag = unapplied.len() * lag_max;
+        let state =
+            Mutex::new(State { head: head.clone(), applied: head.applied, unapplied, lag, abandoned: Vec::new() });
+        Progress {
+            state,
+            committed: Notify::new(),
+            hurry: Notify::new(),
+            lag_max,
+            part_bytes: keyspace.limits().part_bytes,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
+    }
+
+    pub fn applied(&self) -> i64 {
+        self.lock().applied
+    }
+
+    /// Whether writes must wait.
+    pub fn is_behind(&self) -> bool {
+        self.lock().lag >= self.lag_max
+    }
+
+    pub fn committed(&self, head: &Head, batch: Option<&Batch>) {
+        let mut state = self.lock();
+        state.head = head.clone();
+        if let Some(batch) = batch {
+            let bytes = batch.bytes + batch.row.parts.len() * self.part_bytes;
+            state.unapplied.push_back((head.revision, bytes));
+            state.lag += bytes;
+        }
+        if state.lag >= self.lag_max / 4 {
+            self.hurry.notify_one();
+        }
+        self.committed.notify_one();
+    }
+
+    /// `head` has followed a head with the same revision, so the earlier attempts at that revision have failed.
+    pub fn abandon_parts(&self, head: &Head) {
+        self.lock().abandoned.push(Attempts { revision: head.revision, commits: head.commits });
+    }
+
+    fn advance(&self, applied: i64) {
+        let mut state = self.lock();
+        state.applied = applied;
+        while let Some((_, bytes)) = state.unapplied.pop_front_if(|(last, _)| *last <= applied) {
+            state.lag -= bytes;
+        }
+    }
+}
+
+pub(crate) struct Applier<'a> {
+    keyspace: &'a Keyspace,
+    progress: &'a Progress,
+    name: u64,
+    /// The value of the step row, unless a transaction has timed out.
+    step: u64,
+    /// The history before this revision is gone.
+    trimmed: i64,
+    /// The history before this revision may go from this time on.
+    trim_next: Option<(i64, Instant)>,
+}
+
+impl<'a> Applier<'a> {
+    pub fn new(keyspace: &'a Keyspace, head: &Head, progress: &'a Progress) -> Applier<'a> {
+        Applier { keyspace, progress, name: head.sequencer, step: 0, trimmed: 1, trim_next: None }
+    }
+
+    /// Works until its sequencer ends.
+    pub async fn run(mut self) -> Infallible {
+        let host = self.keyspace.host();
+        loop {
+            match self.work().await {
+                Ok(true) => {}
+                Ok(false) => {
+                    host.within(TRIM_DELAY, self.progress.committed.notified()).await;
+                    host.within(GATHER, self.progress.hurry.notified()).await;
+                }
+                Err(why) => {
+                    if why != deposed() {
+                        log::warn!(keyspace = self.keyspace.name, %why, "the log of an etcd keyspace is not applied yet");
+                    }
+                    host.sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Applies the log, and removes one page of old rows. Whether there may be more of those.
+    async fn work(&mut self) -> Result<bool, Status> {
+        let head = self.progress.lock().head.clone();
+        if self.progress.applied() < head.revision {
+            self.apply(&head).await?;
+            self.progress.advance(head.revision);
+            self.keyspace.inbox.work.notify_one();
+        }
+        Ok(self.remove_abandoned().await? || self.trim(&head).await?)
+    }
+
+    async fn apply(&mut self, head: &Head) -> Result<(), Status> {
+        let (mut writes, mut done) = (Writes::default(), self.progress.applied());
+        while done < head.revision {
+            let batches = self.keyspace.log(done, head).await?;
+            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+                for number in 0..batch.row.parts.len() {
+                    let part = self.keyspace.part(batch, number).await?;
+                    self.add(&mut writes, &part.row.events).await?;
+                }
+                self.add(&mut writes, &batch.row.events).await?;
+                done = batch.row.last;
+            }
+        }
+        self.flush(&mut writes).await
+    }
+
+    async fn add(&mut self, writes: &mut Writes, events: &[Event]) -> Result<(), Status> {
+        let Keyspace { rows, .. } = self.keyspace;
+        for event in events {
+            let (key, after) = (&event.subject().key, event.after());
+            let (old_lease, lease) = (event.prev_kv.as_ref().map_or(0, |kv| kv.lease), after.map_or(0, |kv| kv.lease));
+            // A predecessor may have written any attachment of these events, so none is left out as short-lived.
+            if old_lease != lease && old_lease != 0 {
+                writes.insert(rows.attachment(old_lease, key), Edit::Remove);
+            }
+            if old_lease != lease && lease != 0 {
+                writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()));
+            }
+            writes.insert(rows.current(key), after.map_or(Edit::Remove, |kv| Edit::Put(current_value(kv))));
+            if writes.rows.len() >= KEYS.get() || writes.bytes >= self.progress.part_bytes {
+                self.flush(writes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, writes: &mut Writes) -> Result<(), Status> {
+        let Writes { rows, .. } = std::mem::take(writes);
+        if rows.is_empty() {
+            return Ok(());
+        }
+        // A transaction that has timed out may still happen. Its step keeps it from overwriting those that follow.
+        let (step_key, step) = (self.keyspace.rows.step(), self.step);
+        let mut program = self.keyspace.fenced(self.name, rows);
+        program.conditions.push((step_key.clone(), Test::Value(number_value(step))));
+        program.then.push(Step::Write(step_key.clone(), Edit::Put(number_value(step + 1)), Lifetime::Forever));
+        program.otherwise.push(Step::Get(step_key));
+        let ran = self.keyspace.host().transact(program).await?;
+        let next_row = number_value(step + 1);
+        let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);
+        probe!(was_late, "a transaction of an etcd applier has happened after its timeout");
+        self.step += u64::from(ran.is_then || was_late);
+        if ran.is_then { Ok(()) } else { Err(deposed()) }
+    }
+
+    async fn remove_abandoned(&self) -> Result<bool, Status> {
+        let rows = &self.keyspace.rows;
+        let of_parts =
+            |parts: &Attempts| (rows.part(parts.revision, 0, 0), rows.part(parts.revision, parts.commits, 0));
+        let Some((start, end)) = self.progress.lock().abandoned.first().map(of_parts) else { return Ok(false) };
+        if !self.remove_page(start, end).await? {
+            self.progress.lock().abandoned.remove(0);
+        }
+        Ok(true)
+    }
+
+    async fn trim(&mut self, head: &Head) -> Result<bool, Status> {
+        // The mark of the head counts, since a successor and other nodes begin there.
+        let (bound, now) = (head.compacted.min(head.applied), self.keyspace.host().now());
+        if bound > self.trimmed {
+            self.trim_next.get_or_insert((bound, now + TRIM_DELAY));
+        }
+        let Some((bound, _)) = self.trim_next.filter(|(_, time)| *time <= now) else { return Ok(false) };
+        let rows = &self.keyspace.rows;
+        if self.remove_page(rows.log(0), rows.log(bound)).await? {
+            return Ok(true);
+        }
+        // The parts of the first row that stays have the revision before that row. An import has no such row.
+        let first_kept = match self.keyspace.log(bound - 1, head).await {
+            Ok(batches) => batches[0].row.after,
+            Err(status) if status == Status::COMPACTED => bound - 1,
+            Err(status) => return Err(status),
+        };
+        if !self.remove_page(rows.part(0, 0, 0), rows.part(first_kept, 0, 0)).await? {
+            (self.trimmed, self.trim_next) = (bound, None);
+        }
+        Ok(true)
+    }
+
+    /// Removes the first rows of a range. Whether there may be more.
+    async fn remove_page(&self, start: Bytes, end: Bytes) -> Result<bool, Status> {
+        let range = KeyRange { start: start.into(), end: end.into() };
+        let page = self.keyspace.host().scan(range, ScanDetail::Keys, KEYS.get(), self.progress.part_bytes);
+        let (rows, next) = page.await?;
+        if !rows.is_empty() {
+            probe!("an etcd applier removes history");
+            self.keyspace.write_as(self.name, rows.into_iter().map(|(key, _)| (key, Edit::Remove)).collect()).await?;
+        }
+        Ok(next.is_some())
+    }
+}
+
+/// The rows of one transaction, each with its last change.
+#[derive(Default)]
+struct Writes {
+    rows: BTreeMap<Bytes, Edit>,
+    bytes: usize,
+}
+
+impl Writes {
+    fn insert(&mut self, key: Bytes, edit: Edit) {
+        let key_bytes = key.len();
+        self.bytes += key_bytes + edit.bytes();
+        if let Some(replaced) = self.rows.insert(key, edit) {
+            self.bytes -= key_bytes + replaced.bytes();
+        }
+    }
+}

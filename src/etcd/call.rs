@@ -1,0 +1,97 @@
+//! The messages between nodes. Their field numbers never change, since builds meet in a rolling upgrade.
+
+use bytes::Bytes;
+use prost::{Message, Oneof};
+
+use crate::{
+    Code, Status,
+    proto::{Empty, LeaseGrantRequest, LeaseTimeToLiveRequest, TxnRequest, TxnResponse},
+    rows::Head,
+};
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Call {
+    #[prost(string, tag = 1)]
+    pub keyspace: String,
+    /// Milliseconds for which the caller still waits. No write begins later.
+    #[prost(uint64, tag = 2)]
+    pub timeout: u64,
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    pub command: Option<Command>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(crate) enum Command {
+    #[prost(message, tag = 3)]
+    Txn(TxnRequest),
+    #[prost(int64, tag = 4)]
+    Compact(i64),
+    #[prost(message, tag = 5)]
+    Grant(LeaseGrantRequest),
+    #[prost(int64, tag = 6)]
+    Revoke(i64),
+    #[prost(int64, tag = 7)]
+    KeepAlive(i64),
+    #[prost(message, tag = 8)]
+    TimeToLive(LeaseTimeToLiveRequest),
+    #[prost(message, tag = 9)]
+    Leases(Empty),
+    /// Makes sure that a sequencer runs, and waits a while for a revision after this one.
+    #[prost(int64, tag = 10)]
+    Follow(i64),
+    /// To any node: the URL at which it serves etcd's clients.
+    #[prost(message, tag = 11)]
+    Url(Empty),
+}
+
+impl Command {
+    /// Whether it may be sent again when its answer is lost.
+    pub fn may_repeat(&self) -> bool {
+        !matches!(self, Command::Txn(_) | Command::Compact(_) | Command::Grant(_) | Command::Revoke(_))
+    }
+
+    /// Whether it may add to the log.
+    pub fn may_log(&self) -> bool {
+        matches!(self, Command::Txn(_) | Command::Revoke(_))
+    }
+}
+
+/// The answer to any [`Command`], with the fields that this command has.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Reply {
+    /// Zero, or the code of a failure.
+    #[prost(uint32, tag = 1)]
+    pub code: u32,
+    /// The message of a failure, or a URL.
+    #[prost(string, tag = 2)]
+    pub text: String,
+    #[prost(int64, tag = 3)]
+    pub revision: i64,
+    #[prost(message, optional, tag = 4)]
+    pub txn: Option<TxnResponse>,
+    /// The lease that was granted, or all leases.
+    #[prost(int64, repeated, tag = 5)]
+    pub leases: Vec<i64>,
+    /// Seconds that a lease has left.
+    #[prost(int64, tag = 6)]
+    pub ttl: i64,
+    #[prost(int64, tag = 7)]
+    pub granted_ttl: i64,
+    #[prost(bytes = "bytes", repeated, tag = 8)]
+    pub keys: Vec<Bytes>,
+    #[prost(message, optional, boxed, tag = 9)]
+    pub head: Option<Box<Head>>,
+}
+
+impl Reply {
+    pub fn encode_outcome(outcome: Result<Reply, Status>) -> Bytes {
+        let failed =
+            |status: Status| Reply { code: status.code.0.into(), text: status.message.into(), ..Reply::default() };
+        outcome.unwrap_or_else(failed).encode_to_vec().into()
+    }
+
+    pub fn decode_outcome(message: Bytes) -> Result<Reply, Status> {
+        let reply = Reply::decode(message).map_err(|_| Status::TIMED_OUT)?;
+        if reply.code == 0 { Ok(reply) } else { Err(Status::new(Code(reply.code as u8), reply.text)) }
+    }
+}

@@ -1,0 +1,297 @@
+//! A keyspace as one node knows it: its head, and the tail of its log.
+//!
+//! Invariant: the known head is one that was committed, and within a generation it never goes back, unless a recovery
+//! of the cluster has lost commits.
+
+use std::sync::{
+    Arc, Mutex, MutexGuard,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    probe::probe,
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+};
+use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
+
+use crate::{
+    Host, Status,
+    counts::Counts,
+    host::{Limits, PAGE_ROWS},
+    inbox::Inbox,
+    log::{Batch, Tail},
+    proto::Event,
+    rows::{Head, Rows},
+};
+
+/// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
+const SYNC_PAGES: usize = 8;
+
+/// The state that the keyspaces of a node share.
+pub(crate) struct Shared {
+    pub host: Box<dyn Host>,
+    pub limits: Limits,
+    /// The number of keyspaces, which share the memory for tails equally.
+    pub keyspaces: AtomicUsize,
+    /// One for each watcher.
+    pub watchers: Arc<Semaphore>,
+    /// One for each streaming call.
+    pub streams: Arc<Semaphore>,
+    /// One for each watch stream that is reading rows of the log from the cluster.
+    pub log_readers: Semaphore,
+}
+
+struct Known {
+    /// `None` before the first sync.
+    head: Option<Head>,
+    tail: Tail,
+    /// When a head was last read or committed.
+    confirmed: Instant,
+}
+
+pub(crate) struct Keyspace {
+    pub shared: Arc<Shared>,
+    pub name: String,
+    pub rows: Rows,
+    known: Mutex<Known>,
+    /// Notified when the known head has another revision or generation.
+    pub advanced: Notify,
+    syncs_begun: AtomicU64,
+    /// The number and the result of the last sync.
+    last_sync: AsyncMutex<(u64, Result<Head, Status>)>,
+    /// Open watch streams on this node.
+    pub streams: AtomicUsize,
+    /// Notified when there is a first one.
+    pub first_stream: Notify,
+    pub counts: Counts,
+    pub inbox: Inbox,
+    /// Whether this node has begun to [follow](crate::routing::follow) it.
+    pub is_followed: AtomicBool,
+}
+
+impl Keyspace {
+    pub fn new(shared: Arc<Shared>, name: &str) -> Keyspace {
+        shared.keyspaces.fetch_add(1, SeqCst);
+        Keyspace {
+            name: name.to_owned(),
+            rows: Rows::of(name),
+            known: Mutex::new(Known { head: None, tail: Tail::default(), confirmed: shared.host.now() }),
+            advanced: Notify::new(),
+            syncs_begun: AtomicU64::new(0),
+            last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
+            streams: AtomicUsize::new(0),
+            first_stream: Notify::new(),
+            counts: Counts::default(),
+            inbox: Inbox::default(),
+            is_followed: AtomicBool::new(false),
+            shared,
+        }
+    }
+
+    pub fn host(&self) -> &dyn Host {
+        &*self.shared.host
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.shared.limits
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().expect("no holder panics")
+    }
+
+    pub fn tail_bytes(&self) -> usize {
+        self.limits().tail_bytes / self.shared.keyspaces.load(SeqCst)
+    }
+
+    /// The latest head that this node has seen. There may be a later one.
+    pub fn known(&self) -> Option<Head> {
+        self.lock().head.clone()
+    }
+
+    /// When a head was last read or committed.
+    pub fn confirmed(&self) -> Instant {
+        self.lock().confirmed
+    }
+
+    /// Takes a head that was committed, with the rows of the log that were read before it. `before` is the head that
+    /// was known before both were read.
+    pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
+        let (bytes_max, now) = (self.tail_bytes(), self.host().now());
+        let mut known = self.lock();
+        let generation = |head: Option<&Head>| head.map(|head| head.generation);
+        // Only a tool or a recovery makes a head that does not follow from an earlier one.
+        let is_new = before.is_none_or(|before| before.generation != head.generation || before.commits > head.commits);
+        if generation(known.head.as_ref()) != generation(before) {
+            return;
+        }
+        let has_advanced = is_new || known.head.as_ref().is_some_and(|known| known.revision < head.revision);
+        if is_new {
+            known.tail = Tail::after(head.applied);
+        } else {
+            batches.into_iter().for_each(|batch| known.tail.push(batch, bytes_max));
+        }
+        if is_new || known.head.as_ref().is_some_and(|known| known.commits < head.commits) {
+            known.head = Some(head.clone());
+        }
+        // No read of the newest revision needs the log before the mark.
+        if known.tail.end < head.applied {
+            known.tail = Tail::after(head.applied);
+        }
+        known.confirmed = now;
+        drop(known);
+        if has_advanced {
+            self.advanced.notify_waiters();
+        }
+    }
+
+    /// A head that is read after this call has begun. Concurrent calls share one read.
+    pub async fn sync(&self) -> Result<Head, Status> {
+        let begun_before = self.syncs_begun.load(SeqCst);
+        let mut last = self.last_sync.lock().await;
+        if last.0 <= begun_before {
+            let number = self.syncs_begun.fetch_add(1, SeqCst) + 1;
+            let result = Box::pin(self.read_head()).await;
+            *last = (number, result.and_then(demand_open));
+        }
+        last.1.clone()
+    }
+
+    /// Reads the head, and with it the rows of the log that the tail lacks.
+    async fn read_head(&self) -> Result<Head, Status> {
+        let head_key = self.rows.head();
+        let mut pages = 0;
+        loop {
+            let (before, end) = {
+                let known = self.lock();
+                (known.head.clone(), known.tail.end)
+            };
+            let (mut rows, mut has_all) = (Vec::new(), false);
+            if before.is_some() {
+                let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
+                let page = self.host().scan(range, ScanDetail::Values, PAGE_ROWS.get() + 1, self.limits().part_bytes);
+                let (found, next) = page.await?;
+                (rows, has_all) = (found, next.is_none());
+            }
+            let row = match rows.pop_if(|(key, _)| *key == head_key) {
+                Some((_, row)) => Some(row),
+                None if has_all => None,
+                None => self.host().get(head_key.clone()).await?,
+            };
+            let head = Head::read(row.as_ref())?;
+            let batches = rows.into_iter().map(|(_, row)| Batch::decode(row)).collect::<Result<_, _>>()?;
+            self.learn(before.as_ref(), &head, batches);
+            pages += 1;
+            if self.lock().tail.end >= head.revision || pages == SYNC_PAGES {
+                return Ok(head);
+            }
+        }
+    }
+
+    /// Whether a key of `range` is known to have an event after the mark of `head`.
+    pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
+        let known = self.lock();
+        known.is_of(head) && known.tail.has_event(range, head.applied)
+    }
+
+    /// Some rows of the log after `revision`, if the tail has the first of them.
+    pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<Batch>>> {
+        let known = self.lock();
+        let batches = known.tail.rows_after(revision, self.limits().part_bytes);
+        (known.is_of(head) && !batches.is_empty()).then_some(batches)
+    }
+
+    /// At least one row of the log, from the one that has the revision after `revision` on, without a gap. `head` shows
+    /// that this row was written. It fails with [`Status::COMPACTED`] if the row is gone.
+    pub async fn log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, Status> {
+        if let Some(batches) = self.cached_log(revision, head) {
+            return Ok(batches);
+        }
+        probe!("an etcd reader gets rows of the log that its node does not keep");
+        let range =
+            KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
+        let (rows, _) = self.host().scan(range, ScanDetail::Values, PAGE_ROWS.get(), self.limits().part_bytes).await?;
+        let mut batches: Vec<Arc<Batch>> = Vec::new();
+        for (_, row) in rows {
+            let batch = Batch::decode(row)?;
+            if batch.row.after > batches.last().map_or(revision, |before| before.row.last) {
+                break;
+            }
+            batches.push(batch);
+        }
+        if batches.is_empty() { Err(Status::COMPACTED) } else { Ok(batches) }
+    }
+
+    /// A staged part of `batch`.
+    pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Status> {
+        let row = self.host().get(self.rows.part(batch.row.after, batch.row.commits, number)).await?;
+        Batch::decode(row.ok_or(Status::COMPACTED)?)
+    }
+
+    /// Shows `visit` the events in `range` after `revision`, up to `head` and in order.
+    pub async fn visit_log(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        head: &Head,
+        mut visit: impl FnMut(&Event) + Send,
+    ) -> Result<(), Status> {
+        let mut visit_batch = |batch: &Batch| {
+            batch.events_in(range).filter(|event| event.subject().mod_revision > revision).for_each(&mut visit);
+        };
+        let mut done = revision;
+        while done < head.revision {
+            let batches = self.log(done, head).await?;
+            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+                for number in batch.parts_in(range) {
+                    visit_batch(&*self.part(batch, number).await?);
+                }
+                visit_batch(batch);
+                done = batch.row.last;
+            }
+        }
+        Ok(())
+    }
+
+    /// A transaction that makes `writes` if `sequencer` is the applier.
+    pub fn fenced(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
+        let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
+        let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect();
+        Program { conditions, then, otherwise: Vec::new() }
+    }
+
+    /// Writes and removes rows, unless another sequencer or a tool has taken over. Each write must be harmless while
+    /// `sequencer` is the applier, however late it comes, since a failure may hide that it still will.
+    pub async fn write_as(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Status> {
+        match self.host().transact(self.fenced(sequencer, writes)).await {
+            Ok(ran) if ran.is_then => Ok(()),
+            Ok(_) => Err(deposed()),
+            Err(status) if status == Status::TIMED_OUT => Err(Status::unavailable("a shard did not answer in time")),
+            Err(status) => Err(status),
+        }
+    }
+}
+
+impl Known {
+    fn is_of(&self, head: &Head) -> bool {
+        self.head.as_ref().is_some_and(|known| known.generation == head.generation)
+    }
+}
+
+/// The value of the applier row, or of the step row.
+pub(crate) fn number_value(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+pub(crate) fn deposed() -> Status {
+    Status::unavailable("another node has taken over the keyspace")
+}
+
+pub(crate) fn demand_open(head: Head) -> Result<Head, Status> {
+    if head.is_closed {
+        return Err(Status::unavailable("a restore, an import or a deletion of this keyspace is not finished"));
+    }
+    Ok(head)
+}

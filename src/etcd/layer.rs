@@ -1,0 +1,177 @@
+//! The keyspaces of a node, and which user has which.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, OnceLock, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::{join_all, select};
+use matrixkv_base::config::Config;
+use prost::Message;
+use tokio::sync::Semaphore;
+
+use crate::{
+    Caller, Code, Host, Status,
+    call::{Call, Command, Reply},
+    host::{Budget, Limits, Pool},
+    inbound::decode,
+    keyspace::{Keyspace, Shared},
+    proto::{Empty, Member, ResponseHeader},
+    routing,
+    rows::{self, Head},
+};
+
+/// Watch streams of a node that read rows of the log from the cluster at once.
+const LOG_READERS: usize = 4;
+/// The time for another node to name its URL.
+const URL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The etcd layer of a node. Each node has one, also without the port, since any may come to lead the shard of a head.
+pub struct Layer {
+    pub(crate) shared: Arc<Shared>,
+    keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
+    /// The user who has the keyspace of the time without users.
+    default_owner: OnceLock<Bytes>,
+    /// Where clients reach this node; empty without the port.
+    url: String,
+    /// The same of the other nodes, as they have named it last.
+    urls: Mutex<BTreeMap<u64, String>>,
+}
+
+/// A caller with its keyspace.
+pub(crate) struct Session {
+    pub caller: Box<dyn Caller>,
+    pub keyspace: Arc<Keyspace>,
+}
+
+impl Layer {
+    /// `url` is that of this node's port, if it has one.
+    pub fn new(host: Box<dyn Host>, config: &Config, url: Option<String>) -> Layer {
+        let limits = Limits::new(config);
+        let places = || Arc::new(Semaphore::new(limits.watchers));
+        let (watchers, streams, log_readers) = (places(), places(), Semaphore::new(LOG_READERS));
+        let shared = Arc::new(Shared { host, limits, keyspaces: 0.into(), watchers, streams, log_readers });
+        let (keyspaces, default_owner, urls) = Default::default();
+        Layer { shared, keyspaces, default_owner, url: url.unwrap_or_default(), urls }
+    }
+
+    fn keyspace(&self, name: &str) -> Arc<Keyspace> {
+        let mut keyspaces = self.keyspaces.lock().expect("no holder panics");
+        if let Some(keyspace) = keyspaces.get(name) {
+            return keyspace.clone();
+        }
+        keyspaces.entry(name.to_owned()).or_insert(Arc::new(Keyspace::new(self.shared.clone(), name))).clone()
+    }
+
+    /// Answers what another node has passed to [`Host::call`].
+    pub async fn answer(&self, message: Bytes) -> Bytes {
+        let outcome = async {
+            let mut budget = Budget::new(&*self.shared.host, Pool::Requests, usize::MAX);
+            budget.take(message.len())?;
+            let Call { keyspace, timeout, command } = decode(message)?;
+            match command.filter(|_| !keyspace.contains('\0')) {
+                None => Err(Status::unavailable("the node of the sequencer runs an older build")),
+                Some(Command::Url(_)) => Ok(Reply { text: self.url.clone(), ..Reply::default() }),
+                Some(command) => {
+                    routing::execute(&self.keyspace(&keyspace), command, Duration::from_millis(timeout)).await
+                }
+            }
+        };
+        Reply::encode_outcome(outcome.await)
+    }
+
+    pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
+        let mut keyspace = self.keyspace(caller.user());
+        if keyspace.known().is_none() || !keyspace.is_followed.load(SeqCst) {
+            self.shared.host.reserve().await?;
+        }
+        if !caller.user().is_empty() && keyspace.known().is_none_or(|head| head.is_unused()) {
+            keyspace = Box::pin(self.own_or_inherited(keyspace)).await?;
+        }
+        if !keyspace.is_followed.swap(true, SeqCst) {
+            let followed = keyspace.clone();
+            let follow = async move {
+                select(Box::pin(routing::follow(followed.clone())), followed.host().stopped()).await;
+            };
+            self.shared.host.spawn("follow an etcd keyspace", Box::pin(follow));
+        }
+        Ok(Session { caller, keyspace })
+    }
+
+    /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so
+    /// no user begins a keyspace while the one from the time without users has no owner.
+    async fn own_or_inherited(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
+        if self.default_owner.get().is_none()
+            && let Some(owner) = self.shared.host.get(rows::default_owner()).await?
+        {
+            self.default_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
+        }
+        match self.default_owner.get() {
+            Some(owner) if *owner == own.name => Ok(self.keyspace("")),
+            Some(_) => Ok(own),
+            None if !own.sync().await?.is_unused() || self.keyspace("").sync().await?.is_unused() => Ok(own),
+            None => Err(Status::new(
+                Code::FAILED_PRECONDITION,
+                "matrixkv: the keys from the time without users have no owner; name one with `matrixkv ctl etcd give USER`",
+            )),
+        }
+    }
+
+    /// The nodes that serve etcd's clients. One that does not answer stays in the list, as in etcd.
+    pub(crate) async fn members(&self) -> Vec<Member> {
+        let (host, nodes) = (&self.shared.host, self.shared.host.nodes());
+        let call = Bytes::from(Call { command: Some(Command::Url(Empty {})), ..Call::default() }.encode_to_vec());
+        let ask = async |id: u64| {
+            if id == host.identity().1 {
+                return Ok(self.url.clone());
+            }
+            Reply::decode_outcome(host.call(id, call.clone(), URL_TIMEOUT).await?).map(|reply| reply.text)
+        };
+        let answers = join_all(nodes.iter().map(|node| ask(node.id))).await;
+        let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
+        for (node, answer) in nodes.into_iter().zip(answers) {
+            urls.extend(answer.map(|url| (node.id, url)));
+            if let Some(url) = urls.get(&node.id).filter(|url| !url.is_empty()) {
+                members.push(Member {
+                    id: node.id,
+                    name: node.name,
+                    peer_urls: Vec::new(),
+                    client_urls: vec![url.clone()],
+                });
+            }
+        }
+        members
+    }
+}
+
+impl Shared {
+    /// The header of a response at `revision`. No term means anything for a keyspace.
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        let (cluster_id, member_id) = self.host.identity();
+        Some(ResponseHeader { cluster_id, member_id, revision, raft_term: 1 })
+    }
+}
+
+impl Session {
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        self.keyspace.shared.header(revision)
+    }
+
+    /// Ends a stream whose user was removed or changed.
+    pub fn demand_current(&self) -> Result<(), Status> {
+        if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
+    }
+
+    /// A sync that counts as a request of this kind.
+    pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+        let mut head = None;
+        let sync = async {
+            head = Some(self.keyspace.sync().await?);
+            Ok(Bytes::new())
+        };
+        self.caller.measure(kind, key.clone(), key.len(), Box::pin(sync)).await?;
+        Ok(head.expect("the sync has succeeded"))
+    }
+}

@@ -1,0 +1,123 @@
+//! The log of a keyspace in memory: a decoded row, and the latest rows.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+use matrixkv_base::types::KeyRange;
+use prost::Message;
+
+use crate::{
+    Status,
+    proto::Event,
+    rows::{LogRow, PartBounds},
+};
+
+/// Bytes of a key that the bounds of a part keep, so that a log row can name thousands of parts.
+const BOUND_BYTES: usize = 64;
+
+/// A row of the log, or one of its parts.
+pub(crate) struct Batch {
+    pub row: LogRow,
+    /// The places of its events, by their keys and then in order.
+    by_key: Vec<u32>,
+    /// Its memory.
+    pub bytes: usize,
+}
+
+impl Batch {
+    pub fn decode(value: Bytes) -> Result<Arc<Batch>, Status> {
+        let encoded = value.len();
+        let row = LogRow::decode(value).ok().filter(|row| row.events.iter().all(|event| event.kv.is_some()));
+        let row = row.ok_or_else(|| Status::torn("a row of the log is malformed"))?;
+        let mut by_key = Vec::from_iter(0..row.events.len() as u32);
+        by_key.sort_by_key(|place| &row.events[*place as usize].subject().key);
+        let bytes = encoded + size_of::<Batch>() + row.events.capacity() * size_of::<Event>();
+        Ok(Arc::new(Batch { row, by_key, bytes }))
+    }
+
+    fn event(&self, place: u32) -> &Event {
+        &self.row.events[place as usize]
+    }
+
+    fn places_in(&self, range: &KeyRange) -> &[u32] {
+        let first = self.by_key.partition_point(|place| self.event(*place).subject().key < range.start);
+        let rest = &self.by_key[first..];
+        let is_inside = |place: &u32| range.end.is_empty() || self.event(*place).subject().key < range.end;
+        if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
+    }
+
+    /// Its own events in `range`, in order.
+    pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
+        let mut places = self.places_in(range).to_vec();
+        places.sort_unstable();
+        places.into_iter().map(|place| self.event(place))
+    }
+
+    /// The numbers of its parts that may have events in `range`.
+    pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
+        let overlaps =
+            |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });
+        self.row.parts.iter().enumerate().filter(|(_, part)| overlaps(part)).map(|(number, _)| number).collect()
+    }
+}
+
+impl PartBounds {
+    /// Of a part with these events, of which there is at least one.
+    pub(crate) fn of(events: &[Event]) -> PartBounds {
+        let keys = || events.iter().map(|event| &event.subject().key[..]);
+        let short = |key: Option<&[u8]>| key.expect("no part is empty").iter().take(BOUND_BYTES).copied().collect();
+        let (start, last): (Vec<u8>, Vec<u8>) = (short(keys().min()), short(keys().max()));
+        PartBounds { start, end: KeyRange::of_prefix(&last).end }
+    }
+}
+
+/// The latest rows of the log, without a gap. It is only a cache: a reader that misses a row gets it from the cluster.
+#[derive(Default)]
+pub(crate) struct Tail {
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+    /// The revision after which the next row begins.
+    pub end: i64,
+}
+
+impl Tail {
+    /// An empty one, which continues after `revision`.
+    pub fn after(revision: i64) -> Tail {
+        Tail { end: revision, ..Tail::default() }
+    }
+
+    /// Appends `batch` if it is the next one, and drops the oldest rows beyond `bytes_max`.
+    pub fn push(&mut self, batch: Arc<Batch>, bytes_max: usize) {
+        if batch.row.after != self.end {
+            return;
+        }
+        self.end = batch.row.last;
+        self.bytes += batch.bytes;
+        self.batches.push_back(batch);
+        while self.bytes > bytes_max {
+            self.bytes -= self.batches.pop_front().expect("the bytes are theirs").bytes;
+        }
+    }
+
+    fn since(&self, revision: i64) -> impl Iterator<Item = &Arc<Batch>> {
+        self.batches.range(self.batches.partition_point(|batch| batch.row.last <= revision)..)
+    }
+
+    /// About `bytes_max` of the rows that follow `revision`; none if the first of them is not here.
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        for batch in self.since(revision) {
+            if rows.is_empty() && batch.row.after > revision || bytes >= bytes_max {
+                break;
+            }
+            bytes += batch.bytes;
+            rows.push(batch.clone());
+        }
+        rows
+    }
+
+    /// Whether a key of `range` is known to have an event after `revision`.
+    pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
+        self.since(revision).any(|batch| batch.row.after >= revision && !batch.places_in(range).is_empty())
+    }
+}

@@ -1,0 +1,79 @@
+//! The methods of the API, by their paths in gRPC and in the JSON gateway.
+
+use crate::{Code, Status, proto::*, schema::Field};
+
+type Fields = fn() -> &'static [Field];
+
+pub(crate) struct Route {
+    pub method: Method,
+    grpc: &'static str,
+    json: &'static [&'static str],
+    /// Its label in the metrics.
+    pub kind: &'static str,
+    pub request: Fields,
+    pub response: Fields,
+}
+
+macro_rules! methods {
+    ($($method:ident $grpc:literal $json:tt $kind:literal $request:ident $response:ident,)*) => {
+        #[derive(Clone, Copy, PartialEq, Eq)]
+        pub(crate) enum Method { $($method,)* }
+
+        const ROUTES: &[Route] = &[$(Route {
+            method: Method::$method,
+            grpc: $grpc,
+            json: &$json,
+            kind: $kind,
+            request: $request::fields,
+            response: $response::fields,
+        }),*];
+    };
+}
+
+methods! {
+    Range "KV/Range" ["kv/range"] "etcd_range" RangeRequest RangeResponse,
+    Put "KV/Put" ["kv/put"] "etcd_put" PutRequest PutResponse,
+    Txn "KV/Txn" ["kv/txn"] "etcd_txn" TxnRequest TxnResponse,
+    Delete "KV/DeleteRange" ["kv/deleterange"] "etcd_delete" DeleteRangeRequest DeleteRangeResponse,
+    Compact "KV/Compact" ["kv/compaction"] "etcd_compact" CompactionRequest HeaderResponse,
+    Watch "Watch/Watch" ["watch"] "etcd_watch" WatchRequest WatchResponse,
+    Grant "Lease/LeaseGrant" ["lease/grant"] "etcd_lease" LeaseGrantRequest LeaseResponse,
+    Revoke "Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"] "etcd_lease" LeaseId HeaderResponse,
+    KeepAlive "Lease/LeaseKeepAlive" ["lease/keepalive"] "etcd_lease" LeaseId LeaseResponse,
+    TimeToLive "Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"] "etcd_lease"
+        LeaseTimeToLiveRequest LeaseTimeToLiveResponse,
+    Leases "Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"] "etcd_lease" Empty LeaseLeasesResponse,
+    Status "Maintenance/Status" ["maintenance/status"] "etcd_status" Empty StatusResponse,
+    Alarm "Maintenance/Alarm" ["maintenance/alarm"] "etcd_status" AlarmRequest HeaderResponse,
+    Members "Cluster/MemberList" ["cluster/member/list"] "etcd_status" MemberListRequest MemberListResponse,
+    Authenticate "Auth/Authenticate" ["auth/authenticate"] "etcd_status" AuthenticateRequest AuthenticateResponse,
+}
+
+/// What to use in place of a call whose path has one of these words. The first that fits counts.
+const INSTEAD: &[(&[&str], &str)] = &[
+    (&["snapshot"], "use `matrixkv ctl backup`"),
+    (&["defragment"], "space returns by itself"),
+    (&["hash"], "use `matrixkv ctl verify`"),
+    (&["moveleader", "transfer-leadership"], "use `matrixkv ctl transfer-leader`"),
+    (&["downgrade"], "use `matrixkv ctl upgrade`"),
+    (&["lock", "election"], "use the lock and the election of your client's library, or `matrixkv ctl lock`"),
+    (&["auth"], "use `matrixkv ctl user`"),
+    (&["member"], "a node joins by its configuration, and leaves by `matrixkv ctl drain` and `ctl remove-store`"),
+];
+
+impl Route {
+    pub fn find(path: &str, is_grpc: bool) -> Result<&'static Route, Status> {
+        let found = if is_grpc {
+            path.strip_prefix("/etcdserverpb.").and_then(|name| ROUTES.iter().find(|route| route.grpc == name))
+        } else {
+            let name = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
+            name.and_then(|name| ROUTES.iter().find(|route| route.json.contains(&name)))
+        };
+        found.ok_or_else(|| {
+            let words = path.to_ascii_lowercase();
+            let instead = INSTEAD.iter().find(|(keys, _)| keys.iter().any(|key| words.contains(key)));
+            let instead = instead.map_or("this port serves the v3 API of etcd", |(_, instead)| instead);
+            Status::new(Code::UNIMPLEMENTED, format!("matrixkv: {path:.100} is not implemented; {instead}"))
+        })
+    }
+}

@@ -1,0 +1,340 @@
+//! Gives the writes of a keyspace their revisions. It evaluates a batch of commands at the head that it wrote last, and
+//! commits the log row with the next head, on the condition that the head is unchanged.
+//!
+//! Invariants:
+//! - any number of sequencers may run, and only the one whose name the head has can commit;
+//! - no result of an evaluation leaves before a commit or a read has shown the head unchanged. So that also confirms
+//!   range reads, errors and keep-alives;
+//! - after any failure of a commit it ends, and its successor takes over from the rows alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::Instant,
+    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
+};
+use prost::Message;
+
+use crate::{
+    Code, Status,
+    applier::{Applier, Progress},
+    call::{Command, Reply},
+    draft::Draft,
+    inbox::Job,
+    keyspace::{Keyspace, demand_open, deposed, number_value},
+    leases::Leases,
+    log::Batch,
+    proposal::Proposal,
+    rows::{Head, LogRow, lease_value},
+    view::View,
+};
+
+/// Commands of one commit, and as many expiries. Each may write the row of a lease, and a transaction has 1,024 keys.
+const COMMANDS_MAX: usize = 500;
+/// An idle sequencer looks at the head at this interval.
+const TICK: Duration = Duration::from_secs(1);
+/// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
+const COMMIT_TRIES: usize = 3;
+
+/// Passes `job` to the sequencer of `keyspace` on this node, which starts if none runs.
+pub(crate) fn submit(keyspace: &Arc<Keyspace>, job: Option<Job>) {
+    if keyspace.inbox.push(job) {
+        keyspace.host().spawn("etcd sequencer", Box::pin(run(keyspace.clone())));
+    }
+}
+
+async fn run(keyspace: Arc<Keyspace>) {
+    let mut jobs = VecDeque::new();
+    let why = match Sequencer::take_over(&keyspace).await {
+        Ok(mut sequencer) => {
+            log::debug!(keyspace = keyspace.name, "this node sequences an etcd keyspace");
+            let progress = sequencer.progress.clone();
+            let applier = Applier::new(&keyspace, &sequencer.head, &progress);
+            tokio::select! {
+                biased;
+                why = sequencer.serve(&mut jobs) => why,
+                never = applier.run() => match never {},
+            }
+        }
+        Err(why) => why,
+    };
+    log::debug!(keyspace = keyspace.name, %why, "this node no longer sequences an etcd keyspace");
+    // These jobs were in no commit, so their callers may try again.
+    let why = if why == Status::TIMED_OUT { deposed() } else { why };
+    keyspace.inbox.close(&mut jobs);
+    jobs.into_iter().for_each(|job| job.answer(Err(why.clone())));
+}
+
+struct Sequencer<'a> {
+    keyspace: &'a Keyspace,
+    head: Head,
+    /// The value of the head's row, if there is one.
+    head_row: Option<Bytes>,
+    /// The time up to which [`Head::checkpoint_age`] counts.
+    committed_at: Instant,
+    leases: Leases,
+    progress: Arc<Progress>,
+}
+
+impl<'a> Sequencer<'a> {
+    async fn take_over(keyspace: &'a Keyspace) -> Result<Sequencer<'a>, Status> {
+        keyspace.sync().await?;
+        let head_row = keyspace.host().get(keyspace.rows.head()).await?;
+        let head = demand_open(Head::read(head_row.as_ref())?)?;
+        probe!(head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
+        let (name, progress) = (keyspace.host().random(), Arc::new(Progress::new(keyspace, &head)));
+        let committed_at = keyspace.host().now();
+        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases: Leases::default(), progress };
+        let next = Head { sequencer: name, ..sequencer.next_head() };
+        let fence = [(keyspace.rows.applier(), name), (keyspace.rows.step(), 0)];
+        sequencer.commit(next, None, fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into()).await?;
+        sequencer.progress.abandon_parts(&sequencer.head);
+        sequencer.leases = Leases::load(keyspace).await?;
+        Ok(sequencer)
+    }
+
+    /// Works until it must end, and says why.
+    async fn serve(&mut self, jobs: &mut VecDeque<Job>) -> Status {
+        let host = self.keyspace.host();
+        let mut next_tick = host.now() + TICK;
+        loop {
+            host.let_others_run().await;
+            // The time comes first: a keep-alive that has arrived by then is among the jobs.
+            let now = host.now();
+            self.keyspace.inbox.move_to(jobs);
+            let is_behind = self.progress.is_behind();
+            let batch = take_batch(jobs, is_behind, now);
+            let expiry = self.leases.first_deadline().filter(|_| !is_behind);
+            let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
+                self.propose(batch, jobs, now).await
+            } else if now >= next_tick {
+                next_tick = now + TICK;
+                self.tick().await
+            } else {
+                let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
+                host.within(wake.since(now), self.keyspace.inbox.work.notified()).await;
+                Ok(())
+            };
+            if let Err(why) = outcome {
+                return why;
+            }
+        }
+    }
+
+    /// Publishes the mark and compacts while nothing is written, and notices a successor.
+    async fn tick(&mut self) -> Result<(), Status> {
+        let next = self.next_head();
+        let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
+        if essence(&next) == essence(&self.head) {
+            self.confirm().await
+        } else {
+            self.commit(next, None, Vec::new()).await
+        }
+    }
+
+    /// Evaluates and commits `batch`, and the expiries up to `now`. Jobs that must wait return to the front of `queue`.
+    async fn propose(
+        &mut self,
+        mut batch: VecDeque<Job>,
+        queue: &mut VecDeque<Job>,
+        now: Instant,
+    ) -> Result<(), Status> {
+        let draft = Draft::new(View::of_sequencer(self.keyspace, self.head.clone()));
+        let (lease_changes, compacted) = (BTreeMap::new(), self.head.compacted);
+        let mut proposal = Proposal { draft, leases: &mut self.leases, lease_changes, compacted };
+        // A keep-alive that has waited behind a slow commit still renews its lease.
+        let renewal = batch.iter().chain(&*queue).find(|job| matches!(job.command, Command::KeepAlive(_)));
+        let time = renewal.map_or(now, |job| job.arrived.min(now));
+        let expired = if self.progress.is_behind() { Ok(()) } else { expire(&mut proposal, time).await };
+        let done = if expired.is_ok() { evaluate(&mut proposal, &mut batch).await } else { Vec::new() };
+        batch.into_iter().rev().for_each(|job| queue.push_front(job));
+        expired?;
+        let Proposal { draft, lease_changes, compacted, .. } = proposal;
+        if draft.is_revision_open() {
+            let (has_parts, mut done) = (draft.has_parts(), done);
+            drop(draft);
+            let (job, failure) = done.pop().expect("it has opened the revision");
+            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
+            let outcome = self.abandon(has_parts).await;
+            job.answer(if outcome.is_ok() { failure } else { Err(deposed()) });
+            return outcome;
+        }
+        let outcome = match draft.into_row().await? {
+            None if lease_changes.is_empty() && compacted == self.head.compacted => self.confirm().await,
+            row => self.commit_changes(row, lease_changes, compacted).await,
+        };
+        for (job, result) in done {
+            job.answer(outcome.clone().and(result));
+        }
+        outcome
+    }
+
+    /// Gives up a draft. With parts its count of commits must be used up, or the next attempt would share their keys.
+    async fn abandon(&mut self, has_parts: bool) -> Result<(), Status> {
+        if !has_parts {
+            return self.confirm().await;
+        }
+        self.commit(self.next_head(), None, Vec::new()).await?;
+        self.progress.abandon_parts(&self.head);
+        Ok(())
+    }
+
+    /// Succeeds if the head is unchanged.
+    async fn confirm(&self) -> Result<(), Status> {
+        if self.keyspace.sync().await? == self.head { Ok(()) } else { Err(deposed()) }
+    }
+
+    /// The head of a commit that changes no key.
+    fn next_head(&self) -> Head {
+        let passed = self.keyspace.host().now().since(self.committed_at).as_millis() as u64;
+        let (commits, checkpoint_age) = (self.head.commits + 1, self.head.checkpoint_age + passed);
+        let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
+        let retention = self.keyspace.limits().retention;
+        if !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention {
+            probe!(next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
+            next.compacted = next.compacted.max(next.checkpoint);
+            (next.checkpoint, next.checkpoint_age) = (next.revision, 0);
+        }
+        next
+    }
+
+    async fn commit_changes(
+        &mut self,
+        row: Option<LogRow>,
+        leases: BTreeMap<i64, Option<i64>>,
+        compacted: i64,
+    ) -> Result<(), Status> {
+        let mut next = self.next_head();
+        next.revision = row.as_ref().map_or(next.revision, |row| row.last);
+        next.compacted = next.compacted.max(compacted);
+        let write = |(id, ttl): (&i64, &Option<i64>)| {
+            (self.keyspace.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
+        };
+        self.commit(next, row.map(|row| row.encode_to_vec().into()), leases.iter().map(write).collect()).await?;
+        let now = self.keyspace.host().now();
+        for (id, ttl) in leases {
+            match ttl {
+                Some(ttl) => self.leases.start(id, ttl, now),
+                None => self.leases.remove(id),
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the head with `next`, together with the log row that leads there and with `writes`.
+    async fn commit(&mut self, next: Head, row: Option<Bytes>, mut writes: Vec<(Bytes, Edit)>) -> Result<(), Status> {
+        assert!(
+            next.commits > self.head.commits && next.revision >= self.head.revision && next.applied <= next.revision
+        );
+        let (rows, next_row) = (&self.keyspace.rows, Bytes::from(next.encode_to_vec()));
+        let passed = self.keyspace.host().now().since(self.committed_at);
+        writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
+        writes.push((rows.head(), Edit::Put(next_row.clone())));
+        let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
+        let unchanged = if planted(Bug::EtcdCommitOnAnyHead) { Test::When(When::Always) } else { unchanged };
+        let program = Program {
+            conditions: vec![(rows.head(), unchanged)],
+            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
+            otherwise: vec![Step::Get(rows.head())],
+        };
+        self.swap_head(program, &next_row).await?;
+        // The tail decodes the row again, so that it keeps no buffer of a request.
+        let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
+        self.keyspace.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));
+        self.progress.committed(&next, batch.as_deref());
+        // Whole milliseconds only, or frequent commits would lose time.
+        self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
+        (self.head, self.head_row) = (next, Some(next_row));
+        Ok(())
+    }
+
+    async fn swap_head(&self, program: Program, next_row: &Bytes) -> Result<(), Status> {
+        let mut may_be_done = false;
+        for _ in 0..COMMIT_TRIES {
+            match self.keyspace.host().transact(program.clone()).await {
+                Ok(ran) if ran.is_then => return Ok(()),
+                Ok(_) if !may_be_done => {
+                    probe!("an etcd sequencer finds that another one has taken over");
+                    return Err(deposed());
+                }
+                Ok(ran) => {
+                    let is_own = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);
+                    probe!(is_own, "an etcd sequencer finds its commit whose answer was lost");
+                    return if is_own { Ok(()) } else { Err(Status::TIMED_OUT) };
+                }
+                Err(status) if status == Status::TIMED_OUT => may_be_done = true,
+                Err(status) if !may_be_done => return Err(status),
+                Err(_) => break,
+            }
+        }
+        Err(Status::TIMED_OUT)
+    }
+}
+
+/// The next jobs that may run. Writes stay in `jobs` while the applier is behind, and end when their time is over.
+fn take_batch(jobs: &mut VecDeque<Job>, is_behind: bool, now: Instant) -> VecDeque<Job> {
+    let (mut batch, mut held) = (VecDeque::new(), Vec::new());
+    while batch.len() < COMMANDS_MAX
+        && let Some(job) = jobs.pop_front()
+    {
+        // A late keep-alive still shows that the holder of its lease lives.
+        if (job.deadline <= now || job.reply.is_closed()) && !matches!(job.command, Command::KeepAlive(_)) {
+            job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
+        } else if is_behind && job.command.may_log() {
+            probe!("an etcd write waits for the applier");
+            held.push(job);
+        } else {
+            batch.push_back(job);
+        }
+    }
+    held.into_iter().rev().for_each(|job| jobs.push_front(job));
+    batch
+}
+
+/// Executes the first jobs of `batch`. It ends after one that fails and leaves its revision open.
+async fn evaluate(proposal: &mut Proposal<'_>, batch: &mut VecDeque<Job>) -> Vec<(Job, Result<Reply, Status>)> {
+    let (mut keys, mut done) = (BTreeSet::new(), Vec::new());
+    for job in batch.iter() {
+        if let Command::Txn(txn) = &job.command {
+            txn.add_keys(&mut keys);
+        }
+    }
+    // A job that needs a key which could not be read fails by itself.
+    let _ = proposal.draft.read_ahead(keys).await;
+    while let Some(job) = batch.pop_front() {
+        // Reads at a named revision see only what is committed.
+        let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.names_revision());
+        if proposal.draft.is_full() || must_be_first && (!done.is_empty() || proposal.draft.has_revisions()) {
+            batch.push_front(job);
+            break;
+        }
+        let outcome = proposal.execute(&job.command).await;
+        // After a wait for a shard the time of the other jobs may be over, which the next batch sees.
+        let has_waited = outcome.as_ref().is_err_and(|why| why.code == Code::UNAVAILABLE);
+        done.push((job, outcome));
+        if has_waited || proposal.draft.is_revision_open() {
+            break;
+        }
+    }
+    done
+}
+
+/// Revokes the leases that had expired at `time`.
+async fn expire(proposal: &mut Proposal<'_>, time: Instant) -> Result<(), Status> {
+    for id in proposal.leases.expired(time).take(COMMANDS_MAX).collect::<Vec<_>>() {
+        if proposal.draft.is_full() {
+            break;
+        }
+        probe!("an etcd lease expires");
+        Box::pin(proposal.revoke(id)).await?;
+    }
+    Ok(())
+}

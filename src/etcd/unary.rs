@@ -1,0 +1,180 @@
+//! The calls with one request and one response, and the stream of keep-alives.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use prost::Message;
+
+use crate::{
+    Code, Status,
+    call::{Command, Reply},
+    draft::Draft,
+    grpc::frame,
+    inbound::{Inbound, decode},
+    layer::{Layer, Session},
+    methods::{Method, Route},
+    proto::*,
+    routing,
+    serve::Outbound,
+    txn, validate,
+    view::View,
+};
+
+/// The version of etcd whose answers these are. Kubernetes asks for progress only from 3.5.13 on.
+pub(crate) const VERSION: &str = "3.5.21";
+/// A read of the newest revision begins again so often if a compaction overtakes it.
+const READ_TRIES: usize = 4;
+/// Keep-alives of one stream that are under way at once.
+const RENEWALS_AT_ONCE: usize = 64;
+
+/// Answers a call that needs no keyspace. Clients ask for these before they log in.
+pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) -> Result<Bytes, Status> {
+    let header = layer.shared.header(0);
+    if method == Method::Members {
+        decode::<MemberListRequest>(request)?;
+        return Ok(frame(&MemberListResponse { header, members: layer.members().await }));
+    }
+    // No quota and no hash can raise an alarm.
+    match decode::<AlarmRequest>(request)?.action {
+        0 => Ok(frame(&HeaderResponse { header })),
+        _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: there are no alarms to set; use `matrixkv ctl status`")),
+    }
+}
+
+impl Session {
+    /// Answers a call in the keyspace, with a framed response.
+    pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
+        let (bytes, mut op) = (request.len(), RequestOp::default());
+        let txn = match route.method {
+            Method::Txn => validate::check_size(&request).and_then(|()| decode(request))?,
+            Method::Range | Method::Put | Method::Delete => {
+                match route.method {
+                    Method::Range => op.request_range = Some(decode(request)?),
+                    Method::Put => op.request_put = Some(decode(request)?),
+                    _ => op.request_delete_range = Some(decode(request)?),
+                }
+                TxnRequest::of(op)
+            }
+            method => {
+                return self
+                    .caller
+                    .measure(route.kind, Bytes::new(), bytes, Box::pin(self.other(method, request)))
+                    .await;
+            }
+        };
+        self.caller.measure(route.kind, txn.first_key(), bytes, Box::pin(self.kv(route.method, txn, bytes))).await
+    }
+
+    async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
+        let limits = self.keyspace.limits();
+        validate::check(&txn, limits.key_bytes.saturating_sub(self.keyspace.rows.overhead()))?;
+        let mut response = if !txn.may_write() {
+            self.read(&txn).await?
+        } else if bytes > limits.request_bytes {
+            return Err(Status::TOO_LARGE);
+        } else {
+            Box::pin(self.change(Command::Txn(txn))).await?.txn.ok_or(Status::TIMED_OUT)?
+        };
+        let header = self.header(response.header.take().map_or(0, |header| header.revision));
+        let only =
+            if method == Method::Txn { ResponseOp::default() } else { response.responses.pop().unwrap_or_default() };
+        Ok(match (only.response_range, only.response_put, only.response_delete_range) {
+            (Some(range), ..) => frame(&RangeResponse { header, ..range }),
+            (_, Some(put), _) => frame(&PutResponse { header, ..put }),
+            (.., Some(delete)) => frame(&DeleteRangeResponse { header, ..delete }),
+            _ => frame(&TxnResponse { header, ..response }),
+        })
+    }
+
+    /// Runs a transaction that only reads, on this node.
+    async fn read(&self, txn: &TxnRequest) -> Result<TxnResponse, Status> {
+        for _ in 0..READ_TRIES {
+            match txn::run(&mut Draft::new(View::new(&self.keyspace)), txn, &|_| false).await {
+                Err(status) if status == Status::COMPACTED && !txn.names_revision() => {}
+                outcome => return outcome,
+            }
+        }
+        Err(Status::unavailable("compactions overtake this read; ask for fewer keys"))
+    }
+
+    async fn change(&self, command: Command) -> Result<Reply, Status> {
+        if !self.caller.may_write() {
+            return Err(Status::PERMISSION_DENIED);
+        }
+        routing::send(&self.keyspace, command).await
+    }
+
+    async fn other(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
+        Ok(match method {
+            Method::Compact => {
+                let reply = self.change(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
+                frame(&HeaderResponse { header: self.header(reply.revision) })
+            }
+            Method::Grant => {
+                let Reply { revision, leases, ttl, .. } = self.change(Command::Grant(decode(request)?)).await?;
+                frame(&LeaseResponse {
+                    header: self.header(revision),
+                    id: *leases.first().ok_or(Status::TIMED_OUT)?,
+                    ttl,
+                })
+            }
+            Method::Revoke => {
+                let reply = self.change(Command::Revoke(decode::<LeaseId>(request)?.id)).await?;
+                frame(&HeaderResponse { header: self.header(reply.revision) })
+            }
+            Method::TimeToLive => {
+                let request: LeaseTimeToLiveRequest = decode(request)?;
+                let (id, command) = (request.id, Command::TimeToLive(request));
+                let Reply { revision, ttl, granted_ttl, keys, .. } = routing::send(&self.keyspace, command).await?;
+                frame(&LeaseTimeToLiveResponse { header: self.header(revision), id, ttl, granted_ttl, keys })
+            }
+            Method::Leases => {
+                let Reply { revision, leases, .. } =
+                    routing::send(&self.keyspace, Command::Leases(decode(request)?)).await?;
+                let leases = leases.into_iter().map(|id| LeaseId { id }).collect();
+                frame(&LeaseLeasesResponse { header: self.header(revision), leases })
+            }
+            Method::Status => {
+                decode::<Empty>(request)?;
+                let head = self.keyspace.sync().await?;
+                frame(&StatusResponse {
+                    header: self.header(head.revision),
+                    leader: self.keyspace.host().leader_of(&self.keyspace.rows.head(), 0).unwrap_or_default(),
+                    raft_index: head.commits,
+                    raft_applied_index: head.commits,
+                    ..StatusResponse::of_any_node()
+                })
+            }
+            _ => unreachable!("the other methods have their own ways"),
+        })
+    }
+
+    /// Answers each keep-alive of a stream, in order.
+    pub async fn keep_alive(&self, requests: Inbound, out: &Outbound) -> Result<(), Status> {
+        let requests = stream::unfold(requests, async |mut requests| {
+            requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
+        });
+        let mut responses = Box::pin(requests.map(|request| self.renew(request)).buffered(RENEWALS_AT_ONCE));
+        while let Some(response) = responses.next().await {
+            out.send(response?).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
+        let (request, kind) = (request?, "etcd_lease");
+        self.demand_current()?;
+        let _in_flight = self.caller.admit(kind)?;
+        let renew = async {
+            let Reply { revision, ttl, .. } = self.change(Command::KeepAlive(request.id)).await?;
+            Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
+        };
+        self.caller.measure(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await
+    }
+}
+
+impl StatusResponse {
+    /// The part that says nothing about a keyspace.
+    pub(crate) fn of_any_node() -> StatusResponse {
+        StatusResponse { version: VERSION.into(), raft_term: 1, ..StatusResponse::default() }
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads a keyspace at one revision, from rows that may be older or newer than that.
+//!
+//! The order is the mark, the rows, the head, and then the log from the lower of mark and revision up to that head. A
+//! key without an event there had no change in all that time, so its row is right. Any other key has the contents after
+//! its last event up to the revision, or else those before its first later one.
+
+use std::{collections::BTreeMap, sync::OnceLock};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted::{Bug, planted},
+    probe::probe,
+    types::KeyRange,
+    wire::ScanDetail,
+};
+use prost::Message;
+
+use crate::{
+    Status,
+    keyspace::Keyspace,
+    proto::{Event, KeyValue},
+    rows::Head,
+};
+
+/// A read begins again so often if the log was trimmed under it.
+const TRIES: usize = 4;
+
+/// The first keys of a range, ascending.
+pub(crate) struct Page {
+    pub kvs: Vec<KeyValue>,
+    /// The start of the rest of the range, if there is one.
+    pub next: Option<Vec<u8>>,
+}
+
+/// The rows that a read needs.
+#[derive(Clone, Copy)]
+pub(crate) enum Want {
+    /// The one at the start of the range.
+    Key,
+    /// About so many.
+    Values(usize),
+    /// About so many, of which only the keys count.
+    Keys(usize),
+}
+
+/// Contents that replace those of rows; `None` for a key that is missing.
+pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
+
+pub(crate) struct View<'a> {
+    pub keyspace: &'a Keyspace,
+    /// The first read sets it, so that it needs only one sync.
+    head: OnceLock<Head>,
+    /// A sequencer needs no sync, since its commit shows that the head has not changed.
+    pub is_of_sequencer: bool,
+}
+
+impl<'a> View<'a> {
+    /// The keyspace at a moment after now.
+    pub fn new(keyspace: &'a Keyspace) -> View<'a> {
+        View { keyspace, head: OnceLock::new(), is_of_sequencer: false }
+    }
+
+    /// The keyspace at `head`. No result counts until the head is found unchanged.
+    pub fn of_sequencer(keyspace: &'a Keyspace, head: Head) -> View<'a> {
+        View { keyspace, head: head.into(), is_of_sequencer: true }
+    }
+
+    pub async fn head(&self) -> Result<&Head, Status> {
+        if let Some(head) = self.head.get() {
+            return Ok(head);
+        }
+        let head = self.keyspace.sync().await?;
+        Ok(self.head.get_or_init(|| head))
+    }
+
+    /// The first keys of `range`, at an earlier revision or at that of the view.
+    pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Status> {
+        for _ in 0..TRIES {
+            let before = match self.keyspace.known() {
+                _ if self.is_of_sequencer => self.head().await?.clone(),
+                Some(known) => known,
+                None => self.keyspace.sync().await?,
+            };
+            let mut page = self.rows(range, want, &before).await?;
+            let after = if self.is_of_sequencer { before.clone() } else { self.keyspace.sync().await? };
+            let own = self.head.get_or_init(|| after.clone());
+            if own.generation != after.generation {
+                return Err(Status::COMPACTED);
+            }
+            if before.generation != after.generation {
+                continue;
+            }
+            if planted(Bug::EtcdReadWithoutLog) {
+                return Ok(page);
+            }
+            let revision = revision.unwrap_or(own.revision);
+            match self.correct(&mut page, range, revision, before.applied, &after).await {
+                Err(status) if status == Status::COMPACTED && revision >= self.keyspace.sync().await?.compacted => {}
+                result => return result.map(|()| page),
+            }
+        }
+        Err(Status::torn("the log lacks a revision that is not compacted"))
+    }
+
+    /// The current rows as they are. `before` is a head from before now.
+    async fn rows(&self, range: &KeyRange, want: Want, before: &Head) -> Result<Page, Status> {
+        let Keyspace { rows, .. } = self.keyspace;
+        let (detail, rows_max) = match want {
+            // The log decides about this key, and the applier may be holding its row.
+            Want::Key if self.keyspace.has_recent_event(range, before) => {
+                return Ok(Page { kvs: Vec::new(), next: None });
+            }
+            Want::Key => {
+                let row = self.keyspace.host().get(rows.current(&range.start)).await?;
+                let kv = row.map(|row| decode(Bytes::copy_from_slice(&range.start), row)).transpose()?;
+                return Ok(Page { kvs: Vec::from_iter(kv), next: None });
+            }
+            Want::Values(rows_max) => (ScanDetail::Values, rows_max),
+            Want::Keys(rows_max) => (ScanDetail::Keys, rows_max),
+        };
+        let prefix = rows.current(&[]);
+        let end = if range.end.is_empty() { KeyRange::of_prefix(&prefix).end } else { rows.current(&range.end).into() };
+        let stored = KeyRange { start: rows.current(&range.start).into(), end };
+        let (found, next) =
+            self.keyspace.host().scan(stored, detail, rows_max, self.keyspace.limits().part_bytes).await?;
+        let kvs = found.into_iter().map(|(key, row)| decode(key.slice(prefix.len()..), row));
+        Ok(Page { kvs: kvs.collect::<Result<_, _>>()?, next: next.map(|next| next[prefix.len()..].to_vec()) })
+    }
+
+    /// Makes a page of rows right for `revision`. It ends the page early if the log has too much to add.
+    async fn correct(
+        &self,
+        page: &mut Page,
+        range: &KeyRange,
+        revision: i64,
+        mark: i64,
+        head: &Head,
+    ) -> Result<(), Status> {
+        let window = KeyRange { start: range.start.clone(), end: page.next.clone().unwrap_or(range.end.clone()) };
+        let mut overlay = Overlay { revision, bytes_max: self.keyspace.limits().part_bytes, ..Overlay::default() };
+        self.keyspace.visit_log(&window, mark.min(revision), head, |event| overlay.add(event)).await?;
+        if let Some(end) = overlay.end {
+            probe!("the log ends a page of an etcd read early");
+            page.kvs.retain(|kv| kv.key < end);
+            page.next = Some(end.into());
+        }
+        page.change(overlay.changes);
+        Ok(())
+    }
+}
+
+impl Page {
+    /// Applies changes of keys that lie within this page.
+    pub fn change(&mut self, changes: Changes) {
+        if !changes.is_empty() {
+            self.kvs.retain(|kv| !changes.contains_key(&kv.key));
+            self.kvs.extend(changes.into_values().flatten());
+            self.kvs.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+    }
+}
+
+fn decode(key: Bytes, row: Bytes) -> Result<KeyValue, Status> {
+    Ok(KeyValue { key, ..KeyValue::decode(row).map_err(|_| Status::torn("the row of a key is malformed"))? })
+}
+
+/// The contents at `revision` of the keys that have events.
+#[derive(Default)]
+struct Overlay {
+    revision: i64,
+    changes: Changes,
+    bytes: usize,
+    bytes_max: usize,
+    /// The keys from here on were dropped, to stay within `bytes_max`.
+    end: Option<Bytes>,
+}
+
+impl Overlay {
+    fn add(&mut self, event: &Event) {
+        let KeyValue { key, mod_revision, .. } = event.subject();
+        let is_later = *mod_revision > self.revision;
+        if self.end.as_ref().is_some_and(|end| key >= end) || is_later && self.changes.contains_key(key) {
+            return;
+        }
+        probe!(is_later, "an etcd read takes back a later change");
+        let contents = if is_later { event.prev_kv.as_ref() } else { event.after() };
+        // Slices would keep whole rows of the log in memory.
+        let key = Bytes::copy_from_slice(key);
+        let contents =
+            contents.map(|kv| KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..*kv });
+        let bytes = |key: &Bytes, kv: &Option<KeyValue>| key.len() + kv.as_ref().map_or(0, |kv| kv.value.len());
+        self.bytes += bytes(&key, &contents);
+        if let Some(replaced) = self.changes.insert(key.clone(), contents) {
+            self.bytes -= bytes(&key, &replaced);
+        }
+        while self.bytes > self.bytes_max && self.changes.len() > 1 {
+            let (key, dropped) = self.changes.pop_last().expect("there are two");
+            self.bytes -= bytes(&key, &dropped);
+            self.end = Some(key);
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! A watch stream. Its watchers follow the log, so they can resume on any node, and share the node's tail.
+//!
+//! Invariants:
+//! - a watcher gets each event once and in order, or is canceled;
+//! - a notification of progress follows all events up to its revision.
+
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::{
+    planted::{Bug, planted},
+    probe::probe,
+};
+
+use crate::{
+    Code, Status,
+    grpc::frame,
+    host::{Pool, holding},
+    inbound::Inbound,
+    keyspace::demand_open,
+    layer::Session,
+    proto::{DELETE, PUT, WatchCreateRequest, WatchRequest, WatchResponse},
+    rows::Head,
+    serve::Outbound,
+    validate::key_range,
+    watcher::Watcher,
+};
+
+/// The id in a response that concerns no single watcher.
+const NO_WATCHER: i64 = -1;
+/// A quiet watcher that has asked for it is told the revision at this interval.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// The interval at which the user and the contact with the cluster are checked.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A stream that demands a leader ends after so long without a head, so that its client tries another node.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// The pause after a failed read, and while there is no memory for events.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Bytes of responses after which the stream waits for its client, before it serves further watchers.
+const ROUND_BYTES: usize = 1 << 20;
+
+struct Stream<'a> {
+    session: &'a Session,
+    watchers: BTreeMap<i64, Watcher>,
+    next_id: i64,
+    generation: u64,
+    /// The client has asked for the progress of all watchers, when the keyspace had this revision.
+    progress_wanted: Option<i64>,
+    outbox: Vec<Bytes>,
+}
+
+impl Drop for Stream<'_> {
+    fn drop(&mut self) {
+        self.session.keyspace.streams.fetch_sub(1, SeqCst);
+        self.session.keyspace.host().count_watches(-(self.watchers.len() as i64), 0);
+    }
+}
+
+/// Serves a stream until it fails. It goes on after the last request.
+pub(crate) async fn serve(
+    session: &Session,
+    mut requests: Inbound,
+    out: &Outbound,
+    needs_leader: bool,
+) -> Result<(), Status> {
+    let (keyspace, host) = (&session.keyspace, session.keyspace.host());
+    let generation = keyspace.sync().await?.generation;
+    if keyspace.streams.fetch_add(1, SeqCst) == 0 {
+        keyspace.first_stream.notify_one();
+    }
+    let (watchers, outbox) = Default::default();
+    let mut stream = Stream { session, watchers, next_id: 0, generation, progress_wanted: None, outbox };
+    let (mut check, mut next_progress) = (host.sleep(CHECK_EVERY), host.now() + PROGRESS_EVERY);
+    let (mut has_requests, mut serves_oldest) = (true, false);
+    loop {
+        // It is made before the head is looked at, so that no revision passes unnoticed.
+        let advanced = pin!(keyspace.advanced.notified());
+        let head = demand_open(keyspace.known().expect("there was a sync"))?;
+        // Watchers that keep up take turns with those that begin far back.
+        serves_oldest = !serves_oldest;
+        let is_stalled = !stream.advance(&head, serves_oldest).await;
+        stream.report_progress(&head);
+        if host.now() >= next_progress {
+            next_progress = host.now() + PROGRESS_EVERY;
+            stream.notify_quiet(&head);
+        }
+        for response in stream.outbox.drain(..) {
+            out.send(response).await?;
+        }
+        let has_work = stream.watchers.values().any(|watcher| watcher.next <= head.revision);
+        let work = async {
+            match (is_stalled, has_work) {
+                (true, _) => host.sleep(PAUSE).await,
+                (false, true) => host.let_others_run().await,
+                (false, false) => advanced.await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = &mut check => {
+                check = host.sleep(CHECK_EVERY);
+                session.demand_current()?;
+                if needs_leader && host.now().since(keyspace.confirmed()) > SILENCE_MAX {
+                    return Err(Status::NO_LEADER);
+                }
+            }
+            request = requests.next::<WatchRequest>(), if has_requests => match request? {
+                Some(request) => stream.take(request).boxed().await?,
+                None => has_requests = false,
+            },
+            () = work => {}
+        }
+    }
+}
+
+impl Stream<'_> {
+    fn respond(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
+        self.outbox.push(frame(&WatchResponse { header: self.session.header(revision), watch_id, ..response }));
+    }
+
+    async fn take(&mut self, request: WatchRequest) -> Result<(), Status> {
+        let keyspace = &self.session.keyspace;
+        match (request.create_request, request.cancel_request, request.progress_request) {
+            (Some(create), None, None) => {
+                let head = self.session.measured_sync("etcd_watch", &create.key).await?;
+                self.drop_other_generation(&head);
+                match self.create(create, &head) {
+                    Ok(()) => {}
+                    Err(cancel_reason) => {
+                        let refusal =
+                            WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
+                        self.respond(NO_WATCHER, head.revision, refusal);
+                    }
+                }
+            }
+            (None, Some(cancel), None) => {
+                let revision = keyspace.known().map_or(0, |head| head.revision);
+                self.cancel(cancel.watch_id, revision, WatchResponse::default());
+            }
+            // Kubernetes reads a revision, and then asks whether its cache has reached it.
+            (None, None, Some(_)) => self.progress_wanted = Some(keyspace.sync().await?.revision),
+            _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
+        }
+        Ok(())
+    }
+
+    /// The error is the reason of the refusal.
+    fn create(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
+        let keyspace = &self.session.keyspace;
+        let key = if request.key.is_empty() { &[0][..] } else { &request.key };
+        let range = key_range(key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
+        if range.start.len().max(range.end.len()) > keyspace.limits().key_bytes {
+            return Err("matrixkv: the key is too long (limits.key-bytes-max)".into());
+        }
+        if request.watch_id < 0 || request.filters.iter().any(|filter| ![PUT, DELETE].contains(filter)) {
+            return Err("matrixkv: the watch has a negative id or an unknown filter".into());
+        }
+        if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
+        }
+        let place = keyspace.shared.watchers.clone().try_acquire_owned();
+        let _place = place.map_err(|_| "matrixkv: this node has too many watchers (limits.watchers-max)")?;
+        let mut id = request.watch_id;
+        if id == 0 {
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("watchers are few");
+            self.next_id = id + 1;
+        }
+        let next = if request.start_revision == 0 { head.revision + 1 } else { request.start_revision };
+        // The keys are slices of a buffer of the connection.
+        (request.key, request.range_end) = Default::default();
+        request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
+        // The first revision has no events.
+        self.watchers.insert(id, Watcher { id, request, range, next: next.max(2), is_quiet: true, _place });
+        keyspace.host().count_watches(1, 0);
+        self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
+        if next < head.compacted {
+            self.cancel_as_compacted(id, head, head.compacted, String::new());
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
+        if self.watchers.remove(&id).is_some() {
+            self.session.keyspace.host().count_watches(-1, 0);
+            self.respond(id, revision, WatchResponse { canceled: true, ..response });
+        }
+    }
+
+    /// That makes a client read the keys again. `compact_revision` is the first revision at which a watch can begin.
+    fn cancel_as_compacted(&mut self, id: i64, head: &Head, compact_revision: i64, cancel_reason: String) {
+        probe!("an etcd watcher is told that its revision is compacted");
+        self.cancel(id, head.revision, WatchResponse { compact_revision, cancel_reason, ..WatchResponse::default() });
+    }
+
+    /// Cancels all watchers if a tool has replaced the contents of the keyspace.
+    fn drop_other_generation(&mut self, head: &Head) {
+        if self.generation != head.generation {
+            self.generation = head.generation;
+            for id in Vec::from_iter(self.watchers.keys().copied()) {
+                self.cancel_as_compacted(id, head, head.revision, "matrixkv: the keyspace was replaced".into());
+            }
+        }
+    }
+
+    /// Serves some rows of the log to the watchers that are next to them. False if it must pause.
+    async fn advance(&mut self, head: &Head, serves_oldest: bool) -> bool {
+        self.drop_other_generation(head);
+        let behind = self.watchers.values().map(|watcher| watcher.next).filter(|next| *next <= head.revision);
+        let Some(first) = (if serves_oldest { behind.min() } else { behind.max() }) else { return true };
+        let keyspace = Arc::clone(&self.session.keyspace);
+        let (mut ended, mut has_all) = (Vec::new(), true);
+        let batches = match keyspace.cached_log(first - 1, head) {
+            Some(batches) => Ok(batches),
+            None => {
+                let _reading = keyspace.shared.log_readers.acquire().await;
+                // The rows count only if no tool has replaced the keyspace meanwhile.
+                let batches = keyspace.log(first - 1, head).await;
+                if !keyspace.sync().await.is_ok_and(|after| after.generation == head.generation) {
+                    return false;
+                }
+                batches
+            }
+        };
+        match batches {
+            Ok(mut batches) => {
+                // A notification of progress names the head, and must not be behind the events either.
+                batches.retain(|batch| batch.row.after < head.revision);
+                let last = batches.last().map_or(first, |batch| batch.row.last);
+                let (header, mut bytes) = (self.session.header(0).unwrap_or_default(), 0);
+                for watcher in self.watchers.values_mut().filter(|watcher| (first..=last).contains(&watcher.next)) {
+                    let responses = match watcher.responses(&keyspace, &batches, &header).await {
+                        Ok(responses) => responses,
+                        Err(why) => {
+                            ended.push((watcher.id, last + 1, why));
+                            continue;
+                        }
+                    };
+                    if responses.events > 0 {
+                        let Some(permit) = keyspace.host().memory(Pool::Events, responses.bytes) else {
+                            has_all = false;
+                            break;
+                        };
+                        let mut frames = responses.frames;
+                        let last_frame = frames.pop().map(|frame| holding(frame, permit));
+                        self.outbox.extend(frames.into_iter().chain(last_frame));
+                        keyspace.host().count_watches(0, responses.events);
+                        (watcher.is_quiet, bytes) = (false, bytes + responses.bytes);
+                    }
+                    watcher.next = last + 1;
+                    if bytes >= ROUND_BYTES {
+                        break;
+                    }
+                }
+            }
+            Err(why) => {
+                let waiting = self.watchers.values().filter(|watcher| watcher.next == first);
+                ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
+            }
+        }
+        for (id, resume_at, why) in ended {
+            if why.code == Code::UNAVAILABLE {
+                has_all = false;
+            } else {
+                let head = keyspace.known().unwrap_or_else(|| head.clone());
+                let reason = if why == Status::COMPACTED { String::new() } else { why.message.into() };
+                self.cancel_as_compacted(id, &head, resume_at.max(head.compacted), reason);
+            }
+        }
+        has_all
+    }
+
+    /// Answers a request for progress, once all watchers have got the events up to `head`.
+    fn report_progress(&mut self, head: &Head) {
+        // A client resumes after the reported revision, which must not be before the start of one of its watchers.
+        let has_all = self.watchers.values().all(|watcher| watcher.next == head.revision + 1);
+        let has_all = if planted(Bug::EtcdProgressEarly) { true } else { has_all };
+        if self.progress_wanted.take_if(|wanted| has_all && *wanted <= head.revision).is_some()
+            && !self.watchers.is_empty()
+        {
+            probe!("an etcd watch stream reports its progress");
+            self.respond(NO_WATCHER, head.revision, WatchResponse::default());
+        }
+    }
+
+    fn notify_quiet(&mut self, head: &Head) {
+        let mut quiet = Vec::new();
+        for watcher in self.watchers.values_mut() {
+            if watcher.request.progress_notify && watcher.is_quiet && watcher.next == head.revision + 1 {
+                quiet.push(watcher.id);
+            }
+            watcher.is_quiet = true;
+        }
+        quiet.into_iter().for_each(|id| self.respond(id, head.revision, WatchResponse::default()));
+    }
+}

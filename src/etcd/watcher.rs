@@ -1,0 +1,117 @@
+//! One watcher of a stream: its position in the log, and the responses that carry its events.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use matrixkv_base::{probe::probe, types::KeyRange};
+use prost::{Message, encoding::message};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{
+    Status,
+    grpc::{PREFIX_BYTES, frame_in_place},
+    keyspace::Keyspace,
+    log::Batch,
+    proto::{Event, ResponseHeader, WatchCreateRequest, WatchResponse},
+};
+
+/// The number of [`WatchResponse::events`].
+const EVENTS_FIELD: u32 = 11;
+/// A response with so many bytes ends at the next revision. Most clients take 4 MiB at most.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+pub(crate) struct Watcher {
+    pub id: i64,
+    pub request: WatchCreateRequest,
+    pub range: KeyRange,
+    /// It has got all events before this revision.
+    pub next: i64,
+    /// Whether it has got no event since the last notification of progress was due.
+    pub is_quiet: bool,
+    pub _place: OwnedSemaphorePermit,
+}
+
+/// The framed responses with the events of some rows of the log.
+#[derive(Default)]
+pub(crate) struct Responses {
+    pub frames: Vec<Bytes>,
+    pub events: u64,
+    pub bytes: usize,
+    /// The response that is being filled, which begins with the room for its prefix.
+    open: Vec<u8>,
+    /// Of its last event.
+    revision: i64,
+    revision_bytes: usize,
+}
+
+impl Watcher {
+    /// The responses for the events of `batches` that it has not got.
+    pub async fn responses(
+        &self,
+        keyspace: &Keyspace,
+        batches: &[Arc<Batch>],
+        header: &ResponseHeader,
+    ) -> Result<Responses, Status> {
+        let mut responses = Responses::default();
+        for batch in batches.iter().filter(|batch| batch.row.last >= self.next) {
+            for number in batch.parts_in(&self.range) {
+                let _reading = keyspace.shared.log_readers.acquire().await;
+                let part = keyspace.part(batch, number).await?;
+                self.add(&mut responses, &part, keyspace, header)?;
+            }
+            self.add(&mut responses, batch, keyspace, header)?;
+        }
+        self.end(&mut responses, header, false);
+        Ok(responses)
+    }
+
+    fn add(
+        &self,
+        responses: &mut Responses,
+        batch: &Batch,
+        keyspace: &Keyspace,
+        header: &ResponseHeader,
+    ) -> Result<(), Status> {
+        let is_wanted =
+            |event: &&Event| event.subject().mod_revision >= self.next && !self.request.filters.contains(&event.kind);
+        for event in batch.events_in(&self.range).filter(is_wanted) {
+            let bare;
+            let event = if self.request.prev_kv {
+                event
+            } else {
+                bare = Event { kind: event.kind, kv: event.kv.clone(), prev_kv: None };
+                &bare
+            };
+            let (revision, bytes) = (event.subject().mod_revision, message::encoded_len(EVENTS_FIELD, event));
+            let is_same = revision == responses.revision;
+            if !is_same && responses.open.len() + bytes > RESPONSE_BYTES {
+                self.end(responses, header, false);
+            } else if self.request.fragment && responses.open.len() + bytes > keyspace.limits().request_bytes {
+                probe!("the events of an etcd revision come in fragments");
+                self.end(responses, header, true);
+            }
+            responses.revision_bytes = if is_same { responses.revision_bytes + bytes } else { bytes };
+            if responses.revision_bytes > keyspace.limits().answer_bytes {
+                return Err(Status::exhausted(format_args!(
+                    "the events of revision {revision} are too many for one watcher (limits.memory-max); read the keys again"
+                )));
+            }
+            responses.open.resize(responses.open.len().max(PREFIX_BYTES), 0);
+            message::encode(EVENTS_FIELD, event, &mut responses.open);
+            (responses.revision, responses.events) = (revision, responses.events + 1);
+        }
+        Ok(())
+    }
+
+    /// Ends the open response, if it has an event. The order of fields is free, so the others follow the events.
+    fn end(&self, responses: &mut Responses, header: &ResponseHeader, fragment: bool) {
+        let mut open = std::mem::take(&mut responses.open);
+        if !open.is_empty() {
+            // Some clients resume after the revision of the header, so it must not be ahead of the events.
+            let header = Some(ResponseHeader { revision: responses.revision, ..header.clone() });
+            WatchResponse { header, watch_id: self.id, fragment, ..WatchResponse::default() }.encode_raw(&mut open);
+            responses.bytes += open.len();
+            responses.frames.push(frame_in_place(open));
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! A node, as the etcd layer uses it. Its rows pass no check of a user, and do not count as requests of clients.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use matrixkv_etcd::{Code, Host, Node, Pending, Permit, Pool, RowPage, Status};
+
+use crate::{
+    client::Failure,
+    env::Env,
+    front::{self, Front, Tally},
+    router::{Answer, CallError, Origin, no_page},
+    types::{Instant, KeyRange, StoreId},
+    wire::{EtcdMessage, Forwarded, Op, Program, Ran, Response, ScanDetail},
+};
+
+pub(super) struct NodeHost<E: Env>(Front<E>);
+
+impl<E: Env> NodeHost<E> {
+    pub fn new(front: Front<E>) -> Self {
+        NodeHost(front)
+    }
+}
+
+fn status_of(failure: Failure) -> Status {
+    match failure {
+        Failure::Unknown(_) => Status::TIMED_OUT,
+        Failure::NotNow(why) => Status::unavailable(why),
+        failure => Status::new(Code::FAILED_PRECONDITION, format!("matrixkv: {failure}")),
+    }
+}
+
+impl<E: Env> Host for NodeHost<E> {
+    fn now(&self) -> Instant {
+        self.0.env.now()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.0.env.sleep(duration).boxed()
+    }
+
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
+        self.0.env.spawn(name, task);
+    }
+
+    fn let_others_run(&self) -> BoxFuture<'_, ()> {
+        self.0.env.let_others_run().boxed()
+    }
+
+    fn random(&self) -> u64 {
+        self.0.router.rng().id()
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        self.0.stop.raised().boxed()
+    }
+
+    fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+        let pool = match pool {
+            Pool::Requests => front::Pool::Requests,
+            Pool::Answers => front::Pool::Answers,
+            Pool::Events => front::Pool::Pipelines,
+        };
+        let mut tally = Tally::default();
+        self.0.memory.resize(pool, &mut tally, bytes).ok()?;
+        Some(Box::new(tally))
+    }
+
+    fn count_watches(&self, watchers: i64, events: u64) {
+        self.0.count_watches(watchers, events);
+    }
+
+    fn reserve(&self) -> Pending<'_, ()> {
+        let failed =
+            |failure| if let Failure::Unknown(why) = failure { Status::unavailable(why) } else { status_of(failure) };
+        async move { self.0.router.reserve().await.map_err(failed) }.boxed()
+    }
+
+    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
+        let value = |answer: Result<Answer, Failure>| match answer.map_err(status_of)? {
+            Answer::Found(found, _) => Ok(found.map(|found| found.value)),
+            _ => Err(Status::unavailable("a read got a reply of an unexpected type")),
+        };
+        self.0.router.execute(Op::get(key)).map(value).boxed()
+    }
+
+    fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
+        let rows = |answer: Result<Answer, Failure>| match answer.map_err(status_of)? {
+            Answer::Rows { rows, next } => Ok((rows, next)),
+            _ => Err(status_of(no_page())),
+        };
+        self.0.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
+    }
+
+    fn transact(&self, program: Program) -> Pending<'_, Ran> {
+        self.0.transact_for_layer(program).map(|ran| ran.map_err(status_of)).boxed()
+    }
+
+    fn identity(&self) -> (u64, u64) {
+        (self.0.router.cluster().0, self.0.router.store().0)
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        let address_book = self.0.router.address_book();
+        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        stores.map(|store| Node { id: store.id.0, name: store.name.clone() }).collect()
+    }
+
+    fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64> {
+        self.0.router.guess_leader(key, failures).map(|store| store.0)
+    }
+
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
+        let reply = move |response| match response {
+            Ok(Response::Etcd(EtcdMessage(reply))) => Ok(reply),
+            Err(CallError::NotSent) | Ok(Response::NotForwarded) => {
+                Err(Status::unavailable(format_args!("{} cannot be reached", StoreId(node))))
+            }
+            _ => Err(Status::TIMED_OUT),
+        };
+        self.0.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+    }
+}
