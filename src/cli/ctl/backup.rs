@@ -54,7 +54,8 @@ fn verify<E: Env>(env: &E, args: &BackupArgs) -> Result<(), String> {
     backup.verify(env.disk())?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
-    print_line!("the backup is sound, and has {} keys in {}", backup.rows, folders.join(" + "));
+    print_line!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
+    print_keyspaces(&backup);
     Ok(())
 }
 
@@ -74,13 +75,20 @@ async fn copy<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> Result<()
     bar.finish_and_clear();
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-    let (rows, shards, took) = (backup.rows, backup.shards(), env.now().since(began));
+    let (rows, shards, took) = (backup.keys(), backup.shards(), env.now().since(began));
     let increment = args.since.last().map_or_else(String::new, |base| {
         format!(", as {} of changes since {}", BinaryBytes(backup.bytes), shown(base))
     });
     let bytes = BinaryBytes(bytes);
     print_line!("{rows} keys of {shards} shards are in {} ({bytes} in {took:.1?}){increment}", folder.display());
+    print_keyspaces(&backup);
     Ok(())
+}
+
+fn print_keyspaces(backup: &Backup) {
+    if backup.has_keyspaces() {
+        print_line!("it also has the keyspaces of etcd's API, in {} rows", backup.rows - backup.keys());
+    }
 }
 
 fn shown(folder: &Path) -> String {

@@ -79,11 +79,14 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], args: RestoreArgs
     let restored = async {
         let backup = open(env, &args.dirs)?;
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-        let keys = selection.as_ref().map_or(Ok(backup.rows), |selection| selection.count(env.disk(), &backup))?;
+        let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(env.disk(), &backup))?;
+        if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
+            eprintln!("matrixkv: the keyspaces of etcd's API are left out; only a whole restore brings them back");
+        }
         let restore = Restore { env, nodes, backup, keys, args };
         match selection {
             Some(_) if keys == 0 => {
-                eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.rows);
+                eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.keys());
                 Ok(End::Missing)
             }
             selection if restore.args.dry_run => restore.preview(selection).await,

@@ -16,15 +16,17 @@ use super::{
 use crate::{
     api::{
         cluster::Prophet,
-        export::{ExportedMetadata, Next, Page},
+        export::{ETCD_ROWS, ExportedMetadata, Next, Page},
         keys::Cut,
     },
     client::{
         Client,
         http::{Answer, RequestError, host_of, reason},
+        key_path,
         tool::parse,
     },
     env::{Disk, Env},
+    etcd_layer::rows::RESERVED,
     http::{export, rows::unescape},
     probe::probe,
     types::{ClusterId, Instant},
@@ -318,6 +320,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             };
             let keys = page.rows.bytes().filter(|byte| *byte == b'\n').count();
             writer.add(&lines, keys, page.ttls.is_some()).map_err(Trouble::Disk)?;
+            writer.count_etcd_rows(&page.rows);
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
             page = self.page(&from, Some(&view)).await?;
         }
@@ -346,6 +349,14 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if must_be_fresh && !metadata.fresh {
             return Err(Trouble::Nodes("Prophet does not answer".into()));
         }
+        if self.source.cut().is_none() {
+            // Only a reserved range has a key that an administrator may not read.
+            let answer = self.ask("GET", &key_path(RESERVED)).await?;
+            if answer.status == 503 {
+                return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
+            }
+            self.backup.lacks_etcd_rows = answer.status == 403;
+        }
         Ok(Exported::Metadata(metadata))
     }
 
@@ -373,15 +384,17 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     /// Asks for a page. `cut` is empty, or the parameter that names a cut.
     async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
         let bytes_max = self.pace.page_bytes;
+        // The rows of a keyspace fit together only if they are of one moment.
+        let header = (!cut.is_empty()).then_some(ETCD_ROWS);
         let path = export::path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
             let path = export::path_without_key(view, bytes_max) + cut;
-            let answer = self.client.request("POST", &path, None, &unescape(from).unwrap_or_default()).await?;
+            let answer = self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await?;
             if !matches!(answer.status, 404 | 405) {
                 return Ok(answer);
             }
         }
-        self.ask("GET", &path).await
+        self.client.request("GET", &path, header, &[]).await
     }
 
     /// Reads a page, and waits as long as the rate demands.

@@ -8,12 +8,14 @@
 //! - a backup that lacks a part of its cluster reports that, when it is made and when it is restored;
 //! - a restore writes no key of a protected cluster into a new one that has no users, and it removes or changes no user
 //!   that a cluster has;
+//! - a keyspace of the etcd layer is restored from one moment and wholly, or serves nothing;
 //! - no write of a restore or a load takes effect after its end, unless its result says so.
 
 mod chain;
 mod changes;
 mod copy;
 mod groups;
+mod keyspaces;
 mod layout;
 mod load;
 mod metadata;
@@ -21,10 +23,12 @@ mod pairs;
 mod parts;
 mod records;
 mod restore;
+mod restore_keyspaces;
 mod rows;
 mod undo;
 
 pub use copy::{Copied, Moments, Pace, Progress, back_up, back_up_since};
+pub use keyspaces::{Closed, Keyspace, Keyspaces};
 pub use load::{Sums, Tries, load};
 pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};

@@ -19,7 +19,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::{
     api::export::Metadata,
     env::{Disk, File, Lock},
-    http::rows::FIRST_LINE,
+    etcd_layer::rows::{RESERVATION, RESERVED},
+    http::rows::{FIRST_LINE, escape},
 };
 
 /// The last line begins with this.
@@ -34,6 +35,10 @@ const METADATA: &str = "# metadata ";
 const UNTIMED: &str = "# without lifetimes";
 /// The cluster has users, but did not export them.
 const PROTECTED: &str = "# protected";
+/// The number of the etcd layer's rows in the range of the file follows. They are the last ones.
+const ETCD_ROWS: &str = "# etcd rows ";
+/// The cluster has reserved the range of the etcd layer, and the backup has left that out.
+const WITHOUT_ETCD: &str = "# without etcd";
 
 /// The first line of each file of an increment.
 pub const INCREMENT: &str = "# matrixkv increment";
@@ -75,6 +80,9 @@ pub struct Backup {
     pub(super) end: String,
     /// The number of keys; in an increment also those that have not changed.
     pub rows: usize,
+    /// Those of `rows` that belong to the etcd layer, with the row that reserves its range.
+    etcd_rows: usize,
+    pub(super) lacks_etcd_rows: bool,
     /// The bytes of its own files.
     pub bytes: u64,
     pub(super) cluster: Option<u64>,
@@ -184,12 +192,31 @@ impl Backup {
         self.cut.is_some()
     }
 
+    /// The number of the keys of clients.
+    pub fn keys(&self) -> usize {
+        self.rows - self.etcd_rows
+    }
+
+    /// The end of those keys; empty for the end of all keys.
+    pub(super) fn end_of_keys(&self) -> &'static [u8] {
+        if self.etcd_rows > 0 { RESERVED } else { &[] }
+    }
+
+    /// Whether it has keyspaces of the etcd layer that can be restored.
+    pub fn has_keyspaces(&self) -> bool {
+        self.etcd_rows > 1 && self.is_of_one_moment()
+    }
+
     /// A sentence for each part of its cluster that the backup lacks, or has in an older state.
     pub fn gaps(&self) -> Vec<&'static str> {
         let gaps = [
             (
                 !self.is_of_one_moment(),
                 "the backup is per shard: each file shows a moment of its own, and may have a part of a transaction",
+            ),
+            (
+                self.lacks_etcd_rows || self.etcd_rows > 0 && !self.is_of_one_moment(),
+                "the backup leaves out the keyspaces of etcd's API, since only a backup of one moment keeps them whole",
             ),
             (self.lacks_lifetimes, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
             (
@@ -247,6 +274,8 @@ impl Backup {
         self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
         self.lacks_users = after(PROTECTED).is_some();
         self.lacks_lifetimes |= cluster.is_none() || after(UNTIMED).is_some();
+        self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
+        self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
         self.add_cut(after(CUT));
         self.rows += after(KEYS).map_or(Ok(pairs.len()), str::parse).ok()?;
         self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
@@ -258,6 +287,7 @@ impl Backup {
         let is_same_link = digest(&self.since) == digest(&since) || self.files.is_empty();
         self.since = since;
         let is_same_cluster = std::mem::replace(&mut self.cluster, cluster) == cluster || self.files.is_empty();
+        let is_sound = is_sound && self.etcd_rows <= self.rows;
         (is_sound && is_same_cluster && is_same_link && of_increment.is_some() == self.since.is_some()).then_some(())
     }
 }
@@ -279,6 +309,9 @@ pub(super) struct Writer<F: File> {
     /// The rows in the file, and the keys in its range.
     rows: usize,
     keys: usize,
+    etcd_rows: usize,
+    /// Whether the export has passed the row that reserves the range of the etcd layer.
+    is_in_etcd_rows: bool,
     lacks_lifetimes: bool,
     cluster: u64,
     cut: Option<String>,
@@ -303,6 +336,8 @@ impl<F: File> Writer<F> {
             sum,
             rows: 0,
             keys: 0,
+            etcd_rows: 0,
+            is_in_etcd_rows: backup.etcd_rows > 0,
             lacks_lifetimes: false,
             cluster,
             cut: cut.map(String::from),
@@ -334,6 +369,15 @@ impl<F: File> Writer<F> {
         self.write(lines)
     }
 
+    /// Counts the rows of the etcd layer among the `lines` of an exported page.
+    pub fn count_etcd_rows(&mut self, lines: &str) {
+        let first = format!("{}\t{}", escape(RESERVED), escape(RESERVATION));
+        for line in lines.split_terminator('\n') {
+            self.is_in_etcd_rows |= line == first;
+            self.etcd_rows += usize::from(self.is_in_etcd_rows);
+        }
+    }
+
     /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
     pub fn finish(mut self, disk: &impl Disk, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
         backup.lacks_users = matches!(last, Some(Exported::Nothing { has_users: true }));
@@ -343,6 +387,8 @@ impl<F: File> Writer<F> {
             backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
             self.lacks_lifetimes.then(|| format!("{UNTIMED}\n")),
             backup.lacks_users.then(|| format!("{PROTECTED}\n")),
+            (self.etcd_rows > 0).then(|| format!("{ETCD_ROWS}{}\n", self.etcd_rows)),
+            backup.lacks_etcd_rows.then(|| format!("{WITHOUT_ETCD}\n")),
             json.map(|json| format!("{METADATA}{json}\n")),
         ];
         self.write(&comments.into_iter().flatten().collect::<String>())?;
@@ -354,6 +400,7 @@ impl<F: File> Writer<F> {
         backup.add_cut(self.cut.as_deref());
         backup.files.push(path);
         backup.rows += self.keys;
+        backup.etcd_rows += self.etcd_rows;
         backup.bytes += self.length;
         backup.lacks_lifetimes |= self.lacks_lifetimes;
         backup.cluster = Some(self.cluster);

@@ -1,5 +1,5 @@
-//! Writes a backup into a cluster: first its users, then its settings, then its keys. So no key is ever open to
-//! strangers, and a cluster with keys of an earlier try has all the rest.
+//! Writes a backup into a cluster: first its users, then its settings, then its keys and keyspaces. So no key is ever
+//! open to strangers, and a cluster with keys of an earlier try has all the rest.
 //!
 //! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
 //! was removed since the backup.
@@ -7,17 +7,23 @@
 use std::sync::Arc;
 
 use super::{
+    keyspaces::{Keyspace, Keyspaces},
     layout::Layout,
     load::{Present, Sums, Tries, write_pairs},
     metadata::Administrator,
     pairs::Pairs,
     parts::Backup,
+    restore_keyspaces,
     rows::Rows,
 };
 use crate::{
-    api::{cluster::Prophet, keys::Scanned, users::Users},
-    client::tool::Tool,
+    api::{cluster::Prophet, export::ETCD_ROWS, keys::Scanned, users::Users},
+    client::{
+        Failure, page,
+        tool::{Request, Tool, parse},
+    },
     env::Env,
+    etcd_layer::rows::{RESERVATION, RESERVED},
     http::rows::unescape,
 };
 
@@ -38,9 +44,9 @@ pub struct RestoreOptions {
 pub struct Restored {
     /// The outcomes of the keys.
     pub sums: Sums,
-    /// Sentences about users and settings, for the administrator.
+    /// Sentences about users, settings and keyspaces, for the administrator.
     pub notes: Vec<String>,
-    /// Sentences about users and settings that the cluster has refused.
+    /// Sentences about users, settings and keyspaces that the cluster has refused.
     pub refused: Vec<String>,
 }
 
@@ -55,7 +61,7 @@ pub async fn restore<E: Env>(
     let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
     tool.reach().await?;
     let mut admin = Administrator { tool, timeout: tries.give_up, notes: Vec::new(), refused: Vec::new() };
-    let has_keys = !admin.get::<Scanned>("/scan?limit=1").await?.rows.is_empty();
+    let has_keys = has_keys(&admin.tool).await.map_err(|failure| failure.to_string())?;
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
                    replace those of the same keys, and --prefix brings back only some keys";
@@ -91,7 +97,16 @@ pub async fn restore<E: Env>(
         if let Some(metadata) = metadata.filter(|_| gets_settings) {
             admin.set_settings(&metadata.settings).await?;
         }
-        write_keys(&admin.tool, backup, tries.in_flight, on_key).await
+        let sums = write_keys(&admin.tool, backup, tries.in_flight, on_key).await?;
+        if !sums.has_given_up {
+            for outcome in restore_keyspaces::restore(&admin.tool, backup).await? {
+                match outcome {
+                    Ok(note) => admin.notes.push(note),
+                    Err(why) => admin.refused.push(why),
+                }
+            }
+        }
+        Ok(sums)
     };
     let mut sums = written.await;
     if must_protect {
@@ -101,6 +116,17 @@ pub async fn restore<E: Env>(
             sums.map_err(|why| format!("{why}. Another try may need the token of one of the backup's administrators"));
     }
     Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
+}
+
+/// Whether clients of any protocol have keys in the cluster.
+async fn has_keys<E: Env>(tool: &Tool<E>) -> Result<bool, Failure> {
+    let answer = tool.read(Request { headers: &[ETCD_ROWS], ..Request::get("/scan?limit=1") }).await?;
+    let is_empty = parse::<Scanned>(&answer).map_err(Failure::Invalid)?.rows.is_empty();
+    let first = page(&answer.body).and_then(|page| page.rows.into_iter().next());
+    if first.is_some_and(|(key, value)| key == RESERVED && value == RESERVATION) {
+        return Ok(!Keyspaces::of(tool).await?.list().await?.iter().all(Keyspace::is_free));
+    }
+    Ok(!is_empty)
 }
 
 /// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
@@ -123,8 +149,10 @@ async fn write_keys<E: Env>(
     if let Some(layout) = &mut layout {
         layout.prepare(tool, &pieces).await;
     }
+    let end = backup.end_of_keys();
+    let starts = &starts[..starts.partition_point(|start| end.is_empty() || **start < *end)];
     let firsts: Vec<_> = starts.chunks(starts.len().div_ceil(READERS)).map(|files| &files[0][..]).collect();
-    let ends = firsts.iter().skip(1).copied().chain([&[][..]]);
+    let ends = firsts.iter().skip(1).copied().chain([end]);
     let mut readers: Vec<_> =
         firsts.iter().map(|first| Rows::new(tool.env().disk(), backup, first)).zip(ends).collect();
     let mut sums = Sums::default();

@@ -1,5 +1,6 @@
 //! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. It removes no
-//! key, touches none outside its selection, and leaves users and settings alone.
+//! key, touches none outside its selection, and leaves users and settings alone. It leaves out the rows of the etcd
+//! layer too, since a part of them is no keyspace.
 
 use std::sync::{Arc, Mutex};
 
@@ -59,9 +60,14 @@ impl Selection {
         Selection { new_prefix: Some(prefix.into()), ..self }
     }
 
+    /// The end of its keys in `backup`; empty for the end of all keys.
+    fn end(&self, backup: &Backup) -> &[u8] {
+        [&self.range.end[..], backup.end_of_keys()].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default()
+    }
+
     /// The next selected keys of `rows` under their new names; `None` after the last.
-    fn batch<D: Disk>(&self, rows: &mut Rows<'_, D>) -> Result<Option<Pairs>, String> {
-        let pairs = rows.batch(&self.range.end)?;
+    fn batch<D: Disk>(&self, backup: &Backup, rows: &mut Rows<'_, D>) -> Result<Option<Pairs>, String> {
+        let pairs = rows.batch(self.end(backup))?;
         let pairs = match &self.new_prefix {
             Some(new) => {
                 pairs.into_iter().map(|(key, entry)| ([new, &key[self.prefix_bytes..]].concat(), entry)).collect()
@@ -74,7 +80,8 @@ impl Selection {
     /// The number of its keys in `backup`.
     pub fn count(&self, disk: &impl Disk, backup: &Backup) -> Result<usize, String> {
         let (mut rows, mut count) = (Rows::new(disk, backup, &self.range.start), 0);
-        while rows.next_if(|key| self.range.contains(key))?.is_some() {
+        let end = self.end(backup);
+        while rows.next_if(|key| end.is_empty() || key < end)?.is_some() {
             count += 1;
         }
         Ok(count)
@@ -101,7 +108,7 @@ impl Selection {
         let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
         let mut layout = Layout::read(&tool).await;
         while !sums.has_given_up
-            && let Some(pairs) = self.batch(&mut rows)?
+            && let Some(pairs) = self.batch(backup, &mut rows)?
         {
             sums = write_pairs(&tool, pairs, present, layout.as_mut(), tries.in_flight, sums, on_key.clone()).await;
         }
@@ -120,7 +127,7 @@ impl Selection {
         let tool = Tool::new(env, nodes, tries.give_up);
         tool.reach().await?;
         let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(env.disk(), backup, &self.range.start));
-        while let Some(pairs) = self.batch(&mut rows)? {
+        while let Some(pairs) = self.batch(backup, &mut rows)? {
             let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
             let take = || work.lock().expect("no holder panics").next();
             let worker = async |_| {

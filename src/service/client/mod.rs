@@ -25,6 +25,7 @@ pub use election::Leaders;
 pub use failure::Failure;
 pub use keys::Keys;
 pub use lock::Lock;
+pub(crate) use program::failure;
 #[doc(hidden)]
 pub use program::page;
 pub use program::{Client, Page};

@@ -270,7 +270,7 @@ fn is_written(answer: Result<Answer, RequestError>) -> Result<bool, Failure> {
 }
 
 /// An answer that says why a request was not done, or may not have been.
-pub(super) fn failure(answer: &Answer) -> Failure {
+pub(crate) fn failure(answer: &Answer) -> Failure {
     let why = reason(answer.status, &answer.body);
     match answer.status {
         401 => Failure::Unauthenticated(why),

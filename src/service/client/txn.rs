@@ -105,6 +105,11 @@ impl Txn {
         self
     }
 
+    /// The body of its request.
+    pub(crate) fn body(&self) -> Vec<u8> {
+        serde_json::to_vec(&self.0).expect("a transaction is JSON")
+    }
+
     fn may_write(&self) -> bool {
         self.0.then.iter().chain(&self.0.otherwise).any(|step| step.op != StepKind::Get)
     }
@@ -172,7 +177,7 @@ impl Step {
 impl<E: Env> Client<E> {
     /// Sends one transaction. It waits for other transactions on its keys, so contention does not make it fail.
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Failure> {
-        let body = serde_json::to_vec(&txn.0).expect("a transaction is JSON");
+        let body = txn.body();
         let request = Request { method: "POST", path: "/txn", headers: &[], body: &body, key: None };
         if txn.may_write() {
             return self.send_write(request, transacted).await;
