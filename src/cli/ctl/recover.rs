@@ -22,6 +22,7 @@ use crate::{
     cli::out::print_line,
     client::http::Answer,
     env::Env,
+    etcd_layer::rows::RESERVED,
 };
 
 /// The time for replicas to catch up, while the preview depends on them.
@@ -96,6 +97,16 @@ impl Toll {
         self.recovered
             .iter()
             .for_each(|(start, end)| print_line!("  those that read or wrote a key {}", span(start, end)));
+        if self.reaches_etcd_rows() {
+            print_line!("if etcd's API is in use, its keyspaces may be torn and their revisions go back:");
+            print_line!("  `ctl etcd delete` them afterwards, and restore them from a backup");
+        }
+    }
+
+    /// Whether a recovered shard has a part of the etcd layer's range, whose first key is shown as lossy text.
+    fn reaches_etcd_rows(&self) -> bool {
+        let reserved = String::from_utf8_lossy(RESERVED);
+        self.recovered.iter().any(|(_, end)| end.is_empty() || end.starts_with(&*reserved))
     }
 }
 
