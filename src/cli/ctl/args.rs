@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{backup::BackupArgs, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
+use super::{backup::BackupArgs, etcd::EtcdCommand, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
 use crate::cli::values;
 
 /// The options of `ctl`.
@@ -264,6 +264,12 @@ pub enum CtlCommand {
         /// The command.
         #[command(subcommand)]
         command: UserCommand,
+    },
+    /// The keyspaces of etcd's API
+    Etcd {
+        /// The command.
+        #[command(subcommand)]
+        command: EtcdCommand,
     },
     /// Show Prophet's members and leader, or take one out
     Prophet {

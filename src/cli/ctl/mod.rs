@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod bench;
 mod csv;
+mod etcd;
 mod file;
 mod goal;
 mod keys;
@@ -244,6 +245,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             print_answer(get("/operators").await, |operators| show::operators(operators, &names))
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
+        CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,
         CtlCommand::Top { once } => top::top(env, nodes, once).await,
         CtlCommand::Upgrade { finish: false, .. } => upgrade::show(env, nodes).await,
         CtlCommand::Upgrade { wait, .. } => upgrade::finish(env, nodes, Duration::from_secs(wait.seconds)).await,

@@ -109,6 +109,13 @@ impl Tls {
         Ok(Tls { files: Arc::new(files), clients_need_certificate, hosts, present: Arc::new(RwLock::new(present)) })
     }
 
+    /// Asks for HTTP/2 in each handshake, as servers of gRPC demand. [`Self::keep_fresh`] would undo that.
+    #[doc(hidden)]
+    pub fn for_http2(self) -> Tls {
+        Arc::make_mut(&mut self.present.write().expect("no holder panics").dial).alpn_protocols = vec![b"h2".into()];
+        self
+    }
+
     /// Reads the files again whenever they have changed. Never returns.
     pub async fn keep_fresh(self) {
         let mut reported_end = None;

@@ -1,0 +1,120 @@
+//! `ctl etcd import`: copies the keys and leases of an etcd, without its history.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::source::{EDGE, Endpoint, Source};
+use crate::{
+    backup::{Closed, Keyspace, Keyspaces},
+    cli::{ctl::file, out::print_line},
+    client::Failure,
+    env::Env,
+    etcd_layer::{
+        proto::RangeResponse,
+        rows::{Head, current_value, lease_value},
+    },
+};
+
+/// Keys in the first page and in any page. etcd limits no bytes, so the limit follows the size of the page before.
+const FIRST_PAGE_KEYS: usize = 16;
+const PAGE_KEYS_MAX: usize = 2000;
+const PAGE_BYTES: usize = 8 << 20;
+/// Leases whose TTLs are asked at once.
+const LEASES_AT_ONCE: usize = 32;
+
+/// The state of the source, which must last until the import is complete. A grant does not raise the revision.
+#[derive(PartialEq)]
+struct State {
+    revision: i64,
+    leases: BTreeSet<i64>,
+}
+
+impl State {
+    async fn of(source: &Source) -> Result<State, Failure> {
+        Ok(State { revision: source.revision().await?, leases: source.leases().await? })
+    }
+}
+
+fn changed() -> Failure {
+    Failure::NotNow("the source has changed during the import: stop its clients, and let their short leases end".into())
+}
+
+pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, from: Endpoint) -> Result<(), Failure> {
+    let source = Source::open(from).await?;
+    let state = State::of(&source).await?;
+    // A user who may not read all keys fails here, before the keyspace is closed.
+    source.page(EDGE, 1, state.revision).await?;
+    let mut closed = keyspaces.close(name).await?;
+    let (title, revision) = (Keyspace::title_of(name), state.revision);
+    let copied = async {
+        copy_leases(&source, &state, &mut closed).await?;
+        let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
+        if State::of(&source).await? != state {
+            return Err(changed());
+        }
+        closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
+        Ok(keys)
+    };
+    let keys = copied.await.inspect_err(|_| {
+        eprintln!("matrixkv: the keyspace {title} serves nothing until an import is complete, or `ctl etcd delete`");
+    })?;
+    print_line!("{keys} keys and {} leases are in the keyspace {title}, at revision {revision}", state.leases.len());
+    Ok(())
+}
+
+async fn copy_leases<E: Env>(source: &Source, state: &State, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
+    let rows = &closed.rows;
+    let row = async |id: &i64| {
+        let ttl = source.granted_ttl(*id).await?.ok_or_else(changed)?;
+        Ok::<_, Failure>((rows.lease(*id), Some(lease_value(*id, ttl))))
+    };
+    let changes: Vec<_> = stream::iter(&state.leases).map(|id| row(id)).buffered(LEASES_AT_ONCE).try_collect().await?;
+    closed.write(&changes).await
+}
+
+/// Returns their number.
+async fn copy_keys<E: Env>(
+    source: &Source,
+    state: &State,
+    keyspaces: &Keyspaces<'_, E>,
+    name: &str,
+    closed: &mut Closed<'_, E>,
+) -> Result<usize, Failure> {
+    let bar = file::spinner("importing");
+    let (mut start, mut limit, mut keys, mut longest) = (EDGE, FIRST_PAGE_KEYS, 0, 0);
+    loop {
+        let RangeResponse { header, kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
+        if header.is_some_and(|header| header.revision != state.revision) {
+            return Err(changed());
+        }
+        let (mut changes, mut bytes) = (Vec::new(), 1);
+        for kv in &kvs {
+            if kv.key.len() > longest {
+                keyspaces.check_length(name, &kv.key).await?;
+                longest = kv.key.len();
+            }
+            bytes += kv.key.len() + kv.value.len();
+            changes.push((closed.rows.current(&kv.key), Some(current_value(kv))));
+        }
+        for kv in kvs.iter().filter(|kv| kv.lease != 0) {
+            if !state.leases.contains(&kv.lease) {
+                return Err(changed());
+            }
+            changes.push((closed.rows.attachment(kv.lease, &kv.key), Some(Bytes::new())));
+        }
+        closed.write(&changes).await?;
+        keys += kvs.len();
+        bar.set_message(format!("{keys} keys are imported"));
+        bar.tick();
+        if !more {
+            bar.finish_and_clear();
+            return Ok(keys);
+        }
+        let last =
+            kvs.last().ok_or_else(|| Failure::NotNow("the source has sent an empty page before the last".into()))?;
+        start = [&last.key[..], b"\0"].concat().into();
+        limit = (kvs.len() * PAGE_BYTES / bytes).clamp(1, PAGE_KEYS_MAX.min(2 * limit));
+    }
+}

@@ -1,0 +1,157 @@
+//! `ctl etcd`: the keyspaces of etcd's API.
+
+mod import;
+mod source;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use self::source::SourceArgs;
+use super::{End, failed, show, usage};
+use crate::{
+    api::users::Users,
+    backup::{Keyspace, Keyspaces},
+    cli::out::{self, print_line},
+    client::{Failure, tool::Tool},
+    env::Env,
+    text::printable,
+};
+
+/// The time after which a request to the cluster is given up.
+const GIVE_UP: Duration = Duration::from_secs(60);
+
+/// The commands about keyspaces.
+#[derive(Debug, Subcommand)]
+pub enum EtcdCommand {
+    /// Show the keyspaces with their revisions. The one that is used without users is called "default"
+    List,
+    /// Copy the keys and leases of an etcd into an unused keyspace, with their revisions. Stop its clients first: the
+    /// import fails if it changes meanwhile
+    Import {
+        /// The etcd.
+        #[command(flatten)]
+        source: SourceArgs,
+        /// The user whose keyspace gets them. Without it, the keyspace "default"
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
+    },
+    /// Let USER inherit the keyspace "default", which was used before the cluster had users. That is for good
+    Give {
+        /// The name of the user.
+        user: String,
+    },
+    /// Remove all keys, leases and revisions of KEYSPACE. Says first what is lost
+    Delete {
+        /// Its name, as `etcd list` shows it
+        keyspace: String,
+        /// Do it
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand) -> End {
+    let tool = Tool::new(env, nodes, GIVE_UP);
+    if let Err(why) = tool.reach().await {
+        return failed(&Failure::NotNow(why));
+    }
+    let running = async {
+        let keyspaces = Keyspaces::of(&tool).await?;
+        match command {
+            EtcdCommand::List => list(&keyspaces).await,
+            EtcdCommand::Import { source, user } => {
+                let source = match source.checked() {
+                    Ok(source) => source,
+                    Err(why) => return Ok(usage(&why)),
+                };
+                let name = match user {
+                    Some(user) if !is_user(&tool, &user).await? => return Ok(End::Missing),
+                    Some(user) => keyspace_of(&keyspaces, user).await?,
+                    None => String::new(),
+                };
+                import::import(&keyspaces, &name, source).await.map(|()| End::Done)
+            }
+            EtcdCommand::Give { user } if !is_user(&tool, &user).await? => Ok(End::Missing),
+            EtcdCommand::Give { user } => {
+                keyspaces.give(&user).await?;
+                print_line!("the keyspace {} belongs to {user}", Keyspace::title_of(""));
+                Ok(End::Done)
+            }
+            EtcdCommand::Delete { keyspace, yes } => delete(&keyspaces, &keyspace, yes).await,
+        }
+    };
+    running.await.unwrap_or_else(|failure| {
+        eprintln!("matrixkv: {}", printable(&failure.to_string()));
+        if matches!(failure, Failure::Unknown(_)) { End::Unknown } else { End::NotDone }
+    })
+}
+
+/// Says so if the cluster has no such user.
+async fn is_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<bool, Failure> {
+    let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
+    let is_known = users.iter().any(|user| user.name == name);
+    if !is_known {
+        eprintln!("matrixkv: there is no user {name:?}; `ctl user add` adds one");
+    }
+    Ok(is_known)
+}
+
+/// The keyspace that the clients of `user` get.
+async fn keyspace_of<E: Env>(keyspaces: &Keyspaces<'_, E>, user: String) -> Result<String, Failure> {
+    let inherits = keyspaces.default_owner().await?.as_ref() == Some(&user) && keyspaces.read(&user).await?.is_unused();
+    Ok(if inherits { String::new() } else { user })
+}
+
+fn state(keyspace: &Keyspace) -> &'static str {
+    match keyspace.head() {
+        None => "damaged",
+        Some(head) if head.is_closed => "closed",
+        Some(head) if head.is_unused() => "unused",
+        Some(_) => "serving",
+    }
+}
+
+async fn list<E: Env>(keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
+    let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
+    let mut table = show::table(&["keyspace", "user", "revision", "compacted", "state"]);
+    let mut objects = Vec::<Value>::new();
+    for keyspace in &all {
+        let user = if keyspace.name.is_empty() { default_owner.as_deref() } else { Some(keyspace.name.as_str()) };
+        let (revision, compacted) = keyspace.head().map(|head| (head.revision, head.compacted)).unzip();
+        let (name, state) = (keyspace.title(), state(keyspace));
+        objects
+            .push(json!({ "name": name, "user": user, "revision": revision, "compacted": compacted, "state": state }));
+        let [revision, compacted] =
+            [revision, compacted].map(|number| number.map(|it| it.to_string()).unwrap_or_default());
+        table.add_row([printable(name), printable(user.unwrap_or_default()), revision, compacted, state.into()]);
+    }
+    if out::is_json() {
+        out::print(json!({ "keyspaces": objects }));
+    } else if all.is_empty() {
+        out::print("no keyspace has been used");
+    } else {
+        out::print(table);
+    }
+    Ok(End::Done)
+}
+
+async fn delete<E: Env>(keyspaces: &Keyspaces<'_, E>, title: &str, is_sure: bool) -> Result<End, Failure> {
+    let Some(keyspace) = keyspaces.list().await?.into_iter().find(|keyspace| keyspace.title() == title) else {
+        eprintln!("matrixkv: there is no keyspace {title:?}; `ctl etcd list` shows them");
+        return Ok(End::Missing);
+    };
+    let revision = keyspace.head().map_or_else(String::new, |head| format!(", at revision {}", head.revision));
+    print_line!("to be deleted: the keyspace {title} ({}{revision})", state(&keyspace));
+    if !is_sure {
+        let why = "nothing is changed yet; with --yes its keys and leases are gone for good. Stop its clients first, \
+                   since its revisions begin again at 1";
+        return Err(Failure::Invalid(why.into()));
+    }
+    keyspaces.delete(&keyspace.name).await.inspect_err(|_| {
+        eprintln!("matrixkv: the keyspace may be closed; the same command goes on with the deletion");
+    })?;
+    print_line!("the keyspace {title} is empty");
+    Ok(End::Done)
+}

@@ -1,0 +1,147 @@
+//! The etcd from which `ctl etcd import` reads.
+
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use clap::Args;
+
+use crate::{
+    cli::values,
+    client::Failure,
+    env::{
+        Env,
+        real::{RealEnv, Tls, TlsFiles},
+        within,
+    },
+    etcd_layer::{
+        Message, Spawner,
+        client::Connection,
+        proto::{
+            AuthenticateRequest, AuthenticateResponse, Empty, LeaseLeasesResponse, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+        },
+    },
+    text::expand_home,
+};
+
+/// etcd's port for clients.
+const PORT: u16 = 2379;
+/// The time for one answer.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// As a key, the first of all keys. As the end of a range, the end of all keys.
+pub(super) const EDGE: Bytes = Bytes::from_static(b"\0");
+
+/// The options that name the source.
+#[derive(Debug, Args)]
+pub struct SourceArgs {
+    /// The client URL of one member of the etcd
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Certificate of its authority, in PEM, for https://
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Certificate of this client, if the etcd wants one
+    #[arg(long, value_name = "FILE", requires_all = ["from_ca", "from_key"])]
+    from_cert: Option<PathBuf>,
+    /// Private key of this certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// A user of the etcd who may read all keys
+    #[arg(long, value_name = "NAME", requires = "from_password")]
+    from_user: Option<String>,
+    /// The password of this user; file:PATH reads it from a file
+    #[arg(long, value_name = "PASSWORD", requires = "from_user", allow_hyphen_values = true)]
+    from_password: Option<String>,
+}
+
+/// The way to a source.
+pub(super) struct Endpoint {
+    address: String,
+    tls: Option<Tls>,
+    login: Option<AuthenticateRequest>,
+}
+
+impl SourceArgs {
+    /// An error is a mistake in the options.
+    pub(super) fn checked(self) -> Result<Endpoint, String> {
+        let (scheme, rest) = self.from.trim().split_once("://").unwrap_or(("", self.from.trim()));
+        match (scheme.to_ascii_lowercase().as_str(), self.from_ca.is_some()) {
+            ("", _) | ("http", false) | ("https", true) => {}
+            ("http", true) => return Err("--from-ca needs https:// in --from".into()),
+            ("https", false) => return Err("--from: https:// needs --from-ca, the certificate of its authority".into()),
+            _ => return Err("--from: expected host:port, http://host:port or https://host:port".into()),
+        }
+        let host = rest.trim_end_matches('/');
+        if host.is_empty() || host.contains(['/', '?', ' ', ',', '@']) {
+            return Err("--from: expected the URL of one member, without a path or a user".into());
+        }
+        let address = if host.contains(':') && !host.ends_with(']') { host.into() } else { format!("{host}:{PORT}") };
+        let [ca, cert, key] =
+            [self.from_ca, self.from_cert, self.from_key].map(|path| path.as_deref().map(expand_home));
+        let tls = ca.map(|ca| Tls::read(TlsFiles { ca, own: cert.zip(key) }, true)).transpose()?;
+        let password = self.from_password.as_deref().map(values::token).transpose()?;
+        let login = self.from_user.zip(password).map(|(name, password)| AuthenticateRequest { name, password });
+        Ok(Endpoint { address, tls: tls.map(Tls::for_http2), login })
+    }
+}
+
+/// A connection to the source. It only reads.
+pub(super) struct Source {
+    /// A world of its own, since the source has other certificates than the cluster.
+    env: RealEnv,
+    address: String,
+    connection: Connection,
+}
+
+impl Source {
+    pub async fn open(Endpoint { address, tls, login }: Endpoint) -> Result<Source, Failure> {
+        let env = RealEnv::connected(None, tls);
+        let socket = env.connect(&address).await.map_err(|error| Failure::NotNow(error.to_string()))?;
+        let of_tasks = env.clone();
+        let spawner = Spawner(Arc::new(move |task| of_tasks.spawn("etcd client", task)));
+        let connection = Connection::open(Box::new(socket), &address, spawner).await;
+        let connection = connection.map_err(|status| Failure::NotNow(format!("{address}: {status}")))?;
+        let mut source = Source { env, address, connection };
+        if let Some(login) = login {
+            let AuthenticateResponse { token, .. } = source.call("Auth/Authenticate", &login).await?;
+            let token =
+                token.try_into().map_err(|_| Failure::NotNow("the source has sent a malformed token".into()))?;
+            source.connection.token = Some(token);
+        }
+        Ok(source)
+    }
+
+    /// The present revision.
+    pub async fn revision(&self) -> Result<i64, Failure> {
+        let request = RangeRequest { key: EDGE, count_only: true, ..RangeRequest::default() };
+        let RangeResponse { header, .. } = self.call("KV/Range", &request).await?;
+        let revision = header.map(|header| header.revision).filter(|revision| *revision > 0);
+        revision.ok_or_else(|| Failure::NotNow(format!("{} names no revision", self.address)))
+    }
+
+    /// Up to `limit` keys from `key` on, as of `revision`.
+    pub async fn page(&self, key: Bytes, limit: i64, revision: i64) -> Result<RangeResponse, Failure> {
+        self.call("KV/Range", &RangeRequest { key, range_end: EDGE, limit, revision, ..RangeRequest::default() }).await
+    }
+
+    /// The ids of all leases.
+    pub async fn leases(&self) -> Result<BTreeSet<i64>, Failure> {
+        let LeaseLeasesResponse { leases, .. } = self.call("Lease/LeaseLeases", &Empty {}).await?;
+        Ok(leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// The seconds for which a lease was granted; `None` if it is gone.
+    pub async fn granted_ttl(&self, id: i64) -> Result<Option<i64>, Failure> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let LeaseTimeToLiveResponse { granted_ttl, .. } = self.call("Lease/LeaseTimeToLive", &request).await?;
+        Ok((granted_ttl > 0).then_some(granted_ttl))
+    }
+
+    async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Failure> {
+        let failed = |why: String| Failure::NotNow(format!("{method} at {}: {why}", self.address));
+        let answer = within(&self.env, TIMEOUT, self.connection.call(method, request)).await;
+        answer
+            .ok_or_else(|| failed(format!("no answer within {TIMEOUT:?}")))?
+            .map_err(|status| failed(status.to_string()))
+    }
+}
