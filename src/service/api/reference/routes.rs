@@ -123,6 +123,15 @@ impl Route<'_> {
         )
     }
 
+    fn reaches_etcd_rows(self) -> Self {
+        self.optional(
+            "header",
+            "Etcd-Rows",
+            json!({ "type": "string", "enum": ["true"] }),
+            "For `ctl`: an administrator reaches the rows of etcd's keyspaces too. A write reserves their range first.",
+        )
+    }
+
     fn command(self, done: &str) -> Self {
         self.needs(Role::Admin).answers::<Outcome>(200, done).fails(&[504])
     }
@@ -153,6 +162,7 @@ fn text_keys(api: &mut Description) {
         .optional("query", "count-only", flag(), "Gives only `count`, the number of keys before `next`.")
         .optional("query", "consistent", flag(), "Shows one moment of all shards.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
+        .reaches_etcd_rows()
         .answers::<Scanned>(200, "A page.");
 }
 
@@ -217,6 +227,7 @@ fn transactions(api: &mut Description) {
         .details("Transactions are strictly serializable. The user needs the rights for the keys of both branches.")
         .needs(Role::Client)
         .once("A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.")
+        .reaches_etcd_rows()
         .takes(Transaction::parse(example.as_bytes()).unwrap())
         .answers::<Transacted>(200, "The steps of one branch are done.")
         .fails(&[504]);
@@ -402,6 +413,7 @@ fn backups(api: &mut Description) {
             .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
             .optional("query", "cut", text(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
             .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
+            .reaches_etcd_rows()
             .answers::<Page>(200, "A page.")
     }
     api.group("Backups", "`matrixkv ctl backup` reads these routes.");
