@@ -30,7 +30,7 @@ fn send(node: &Node, headers: &str, parts: &[Value]) -> impl Iterator<Item = Val
 }
 
 /// The answers in the order of their parts.
-fn batch(node: &Node, headers: &str, parts: &[Value]) -> Vec<Value> {
+pub fn batch(node: &Node, headers: &str, parts: &[Value]) -> Vec<Value> {
     let mut lines: Vec<_> = send(node, headers, parts).collect();
     lines.sort_by_key(|line| line["part"].as_u64());
     assert!(lines.iter().map(|line| &line["part"]).eq(&Vec::from_iter(0..parts.len())), "{lines:?}");

@@ -28,6 +28,7 @@ mod image;
 mod increments;
 #[path = "../support/init.rs"]
 mod init;
+mod keyspaces;
 mod late_writes;
 mod limits;
 mod locks;
@@ -56,6 +57,7 @@ mod redis_limits;
 mod redis_replies;
 mod rejoining;
 mod releases;
+mod reserved;
 mod security;
 mod sessions;
 mod settings;

@@ -52,7 +52,7 @@ impl Stream {
         Stream::of(send(node, &format!("GET /watch?{query}"), "", ""))
     }
 
-    fn resume(node: &Node, token: &str) -> Stream {
+    pub fn resume(node: &Node, token: &str) -> Stream {
         Stream::of(send(node, "POST /watch", "", &json!({ "token": token }).to_string()))
     }
 
@@ -103,7 +103,7 @@ impl Stream {
         })
     }
 
-    fn token(&self) -> String {
+    pub fn token(&self) -> String {
         self.position.token().unwrap()
     }
 }

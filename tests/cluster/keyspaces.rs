@@ -1,0 +1,191 @@
+//! `ctl` and the keyspaces of the etcd layer: backups, restores, imports, inheritance and deletion.
+
+use std::{
+    io::{Read, Write, copy},
+    net::{TcpListener, TcpStream},
+    thread,
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use serde_json::{Value, json};
+
+use crate::{
+    support::{Folder, Line, Node, Plan, ctl, done, next_host, single, within},
+    users::add,
+};
+
+fn etcd_address(node: &Node) -> String {
+    format!("{}:2479", node.plan.host)
+}
+
+fn start_with_etcd(plan: Plan) -> Node {
+    let config = format!("{}\n[etcd]\naddr = \"{}:2479\"\n", plan.config, plan.host);
+    let mut node = Plan { config, ..plan }.start();
+    node.wait_until_ready();
+    within("it serves etcd's API", || call(&etcd_address(&node), "kv/range", json!({ "key": "AA==" })).is_ok());
+    node
+}
+
+fn with_etcd(folder: &Folder, before: &str) -> Node {
+    start_with_etcd(Plan::member(&folder.0, &next_host(), "", before))
+}
+
+/// A call of the JSON gateway.
+fn call(address: &str, path: &str, body: Value) -> Result<Value, String> {
+    let (mut line, body) = (Line::open(address), body.to_string());
+    line.send(
+        format!("POST /v3/{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
+    let answer = line.answer();
+    if answer.status == 200 { Ok(serde_json::from_str(&answer.body).unwrap()) } else { Err(answer.body) }
+}
+
+fn put(node: &Node, key: &str, value: &[u8], lease: i64) {
+    let [key, value] = [key.as_bytes(), value].map(|bytes| BASE64_STANDARD.encode(bytes));
+    call(&etcd_address(node), "kv/put", json!({ "key": key, "value": value, "lease": lease })).unwrap();
+}
+
+fn grant(address: &str, id: i64) {
+    call(address, "lease/grant", json!({ "ID": id, "TTL": 600 })).unwrap();
+}
+
+/// The revision, and all keys with theirs.
+fn contents(node: &Node) -> Result<(i64, Value), String> {
+    let all = call(&etcd_address(node), "kv/range", json!({ "key": "AA==", "range_end": "AA==" }))?;
+    Ok((all["header"]["revision"].as_str().unwrap().parse().unwrap(), all["kvs"].clone()))
+}
+
+/// Waits until the node has dropped what it had cached.
+fn serves(node: &Node, revision: i64, keys: &Value) {
+    within("it serves the new contents", || contents(node).is_ok_and(|found| found == (revision, keys.clone())));
+}
+
+fn listed(node: &Node, more: &[&str]) -> Value {
+    serde_json::from_str::<Value>(&done(node, &[more, &["-o", "json", "etcd", "list"]].concat())).unwrap()["keyspaces"]
+        .clone()
+}
+
+fn fails(node: &Node, arguments: &[&str], code: i32, why: &str) {
+    let (actual, out, error) = ctl(node, arguments);
+    assert!(actual == code && error.contains(why), "{arguments:?}: {actual}: {out}{error}");
+}
+
+/// Revoking the lease 7 removes the key `leased`.
+fn has_lease(node: &Node) {
+    let address = etcd_address(node);
+    assert_eq!(call(&address, "lease/timetolive", json!({ "ID": 7 })).unwrap()["grantedTTL"], "600");
+    call(&address, "lease/revoke", json!({ "ID": 7 })).unwrap();
+    assert!(!contents(node).unwrap().1.to_string().contains(&BASE64_STANDARD.encode("leased")));
+}
+
+#[test]
+fn a_restore_brings_a_keyspace_back_wholly_or_not_at_all() {
+    let folder = Folder::new();
+    let paths = ["full", "increment", "per-shard"].map(|name| folder.0.join(name).display().to_string());
+    let [full, increment, per_shard] = paths.each_ref().map(String::as_str);
+    let old = with_etcd(&folder, "");
+    assert!(old.writes("plain", "1"));
+    put(&old, "long", &[0xfe; 300 << 10], 0);
+    assert!(done(&old, &["backup", full]).contains("1 keys of"));
+    grant(&etcd_address(&old), 7);
+    put(&old, "leased", b"2", 7);
+    assert!(done(&old, &["backup", increment, "--since", full]).contains("keyspaces"));
+    fails(&old, &["backup", per_shard, "--per-shard"], 0, "leaves out the keyspaces");
+    let (revision, keys) = contents(&old).unwrap();
+
+    let new = single(&folder, "");
+    fails(&new, &["restore", per_shard], 0, "leaves out the keyspaces");
+    fails(&new, &["restore", increment, "--start", "a"], 0, "only a whole restore");
+    assert_eq!((listed(&new, &[]), done(&new, &["scan"])), (json!([]), "plain\t1\n".into()));
+    assert!(done(&new, &["restore", increment, "--overwrite"]).contains("1 of 1 keys"));
+    let new = start_with_etcd(new.kill());
+    serves(&new, revision + 1_000_000_000, &keys);
+    has_lease(&new);
+
+    // A keyspace that is in use stays, and counts as keys of its cluster.
+    done(&old, &["delete", "plain"]);
+    fails(&old, &["restore", full], 1, "the cluster has keys");
+    fails(&old, &["restore", full, "--overwrite"], 1, "is in use");
+    fails(&old, &["etcd", "delete", "default"], 1, "--yes");
+    fails(&old, &["etcd", "delete", "other", "--yes"], 4, "no keyspace");
+    assert_eq!(contents(&old).unwrap(), (revision, keys.clone()));
+    done(&old, &["etcd", "delete", "default", "--yes"]);
+    serves(&old, 1, &Value::Null);
+    done(&old, &["restore", increment, "--overwrite"]);
+    serves(&old, revision + 1_000_000_000, &keys);
+}
+
+/// Relays one connection to `source`, and calls `change` before the first value `trigger` passes.
+fn relay(source: &Node, change: impl FnOnce(&str) + Send + 'static) -> String {
+    let (listener, target) = (TcpListener::bind((next_host(), 0)).unwrap(), etcd_address(source));
+    let address = listener.local_addr().unwrap().to_string();
+    thread::spawn(move || {
+        let (mut client, mut server) = (listener.accept().unwrap().0, TcpStream::connect(&target).unwrap());
+        let mut ends = (client.try_clone().unwrap(), server.try_clone().unwrap());
+        thread::spawn(move || copy(&mut ends.0, &mut ends.1));
+        let (mut buffer, mut change) = ([0; 4096], Some(change));
+        while let Ok(bytes @ 1..) = server.read(&mut buffer) {
+            if let Some(change) = change.take_if(|_| buffer[..bytes].windows(7).any(|text| text == b"trigger")) {
+                change(&target);
+            }
+            if client.write_all(&buffer[..bytes]).is_err() {
+                break;
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
+    let folder = Folder::new();
+    let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, "[limits]\nvalue-bytes-max = \"1MB\""));
+    let from = format!("http://{}", etcd_address(&source));
+    let import = ["etcd", "import", "--from", &from];
+    grant(&etcd_address(&source), 7);
+    put(&source, "a", b"trigger", 0);
+    put(&source, "leased", b"1", 7);
+    (0..20).for_each(|number| put(&source, &format!("k{}", number % 18), b"2", 0));
+
+    let changes: [fn(&str); 2] =
+        [|address| grant(address, 8), |address| drop(call(address, "kv/put", json!({ "key": "eg==" })).unwrap())];
+    for change in changes {
+        fails(&target, &["etcd", "import", "--from", &relay(&source, change)], 1, "has changed");
+        assert_eq!(listed(&target, &[])[0]["state"], "closed");
+        within("it serves nothing", || contents(&target).is_err());
+    }
+    put(&source, "long", &[1; 1100 << 10], 0);
+    fails(&target, &import, 1, "the row of long is refused");
+    // The next import must not keep the rows of those that have failed.
+    for key in ["long", "a"] {
+        call(&etcd_address(&source), "kv/deleterange", json!({ "key": BASE64_STANDARD.encode(key) })).unwrap();
+    }
+
+    assert!(done(&target, &import).contains("20 keys and 2 leases"));
+    let (revision, keys) = contents(&source).unwrap();
+    serves(&target, revision, &keys);
+    let row =
+        json!({ "name": "default", "user": null, "revision": revision, "compacted": revision, "state": "serving" });
+    assert_eq!(listed(&target, &[]), json!([row]));
+    fails(&target, &import, 1, "is in use");
+    has_lease(&target);
+
+    let root = add(None, &target, &["root", "--role", "admin"]);
+    let as_root = |arguments: &[&'static str]| [&["--token", root.as_str()], arguments].concat();
+    for user in ["first", "second"] {
+        add(Some(&root), &target, &[user]);
+    }
+    let import_for = |user| [&as_root(&[])[..], &import, &["--user", user]].concat();
+    done(&target, &import_for("second"));
+    fails(&target, &as_root(&["etcd", "give", "second"]), 1, "has a keyspace in use");
+    fails(&target, &as_root(&["etcd", "give", "third"]), 4, "no user");
+    done(&target, &as_root(&["etcd", "give", "first"]));
+    fails(&target, &as_root(&["etcd", "give", "root"]), 1, "belongs to first");
+    fails(&target, &import_for("first"), 1, "the keyspace default is in use");
+
+    let (backup, restored) = (folder.0.join("backup").display().to_string(), single(&folder, ""));
+    done(&target, &["--token", &root, "backup", &backup]);
+    done(&restored, &["restore", &backup]);
+    let all = listed(&restored, &["--token", &root]);
+    assert_eq!([&all[0]["user"], &all[1]["name"], &all[1]["state"]], ["first", "second", "serving"]);
+}

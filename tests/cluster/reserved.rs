@@ -1,0 +1,157 @@
+//! The range of the etcd layer: ordinary keys until it is reserved, and out of every client's reach from then on.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use matrixkv::{
+    client::key_path,
+    etcd_layer::rows::{RESERVED, Rows},
+};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use crate::{
+    batches::batch,
+    redis,
+    support::{Answer, Folder, Node, asked, done},
+    users::add,
+    watch_http::{Stream, bearer, send},
+};
+
+const OPT_IN: &str = "etcd-rows: true\r\n";
+
+fn secret_key() -> Vec<u8> {
+    Rows::of("").current(b"secret").into()
+}
+
+fn transact(node: &Node, head: &str, mut step: Value) -> Answer {
+    step["key-base64"] = BASE64_STANDARD.encode(secret_key()).into();
+    send(node, "POST /txn", head, &json!({ "then": [step] }).to_string()).answer()
+}
+
+/// Reserves the range if it is free, and writes a row into it.
+fn write_secret(node: &Node) -> Answer {
+    transact(node, OPT_IN, json!({ "op": "set", "value": "secret" }))
+}
+
+fn has_secret(node: &Node) -> bool {
+    transact(node, OPT_IN, json!({ "op": "get" })).body.contains(r#""value":"secret""#)
+}
+
+fn ask_redis(node: &Node, command: &str) -> String {
+    let key: String = secret_key().iter().map(|byte| format!("\\x{byte:02x}")).collect();
+    redis::connect(node).ask(&command.replace("$KEY", &format!("\"{key}\"")))
+}
+
+fn query(key: &[u8]) -> String {
+    utf8_percent_encode(&BASE64_STANDARD.encode(key), NON_ALPHANUMERIC).to_string()
+}
+
+#[test]
+fn its_keys_are_ordinary_ones_until_it_is_reserved() {
+    let folder = Folder::new();
+    let node = redis::start(&folder);
+    let mut watch = Stream::open(&node, "");
+    assert_eq!(node.request("PUT", &key_path(&secret_key()), b"own").status, 200);
+    assert_eq!(ask_redis(&node, "GET $KEY"), redis::text("own"));
+    assert_eq!(asked(&node, "/scan")["rows"][0]["value"], "own");
+    assert_eq!(ask_redis(&node, "DBSIZE"), ":1\r\n");
+    assert!(asked(&node, "/export")["rows"].as_str().unwrap().ends_with("\town\n"));
+    let refused = write_secret(&node);
+    assert!(refused.status == 400 && refused.body.contains("move it"), "{refused:?}");
+
+    assert_eq!(ask_redis(&node, "FLUSHALL"), "+OK\r\n");
+    assert_eq!(ask_redis(&node, "DBSIZE"), ":0\r\n");
+    let [put, all, deleted] = watch.next();
+    assert!(put.ends_with("secret=own") && deleted.ends_with("secret"), "{put} {deleted}");
+    assert_eq!(all, "delete-range ..");
+    assert_eq!(write_secret(&node).status, 200);
+}
+
+#[test]
+fn no_client_sees_or_writes_it() {
+    let folder = Folder::new();
+    let mut node = redis::start(&folder);
+    assert!(node.writes("a", "1"));
+    assert_eq!(write_secret(&node).status, 200);
+    let border = json!({ "key-base64": BASE64_STANDARD.encode(secret_key()) }).to_string();
+    assert_eq!(node.request("POST", "/presplit", border.as_bytes()).status, 200);
+
+    let path = key_path(&secret_key());
+    let scans = |query: &str, node: &Node| {
+        let page = asked(node, &format!("/scan?{query}"));
+        assert!(page["rows"].as_array().unwrap().len() == 1 && page["next"].is_null(), "{query}: {page}");
+        assert!(page["next-base64"].is_null(), "{query}: {page}");
+    };
+    // Each of these is the first request after a start, when the node has not learnt of the reservation yet.
+    let first_requests: [&dyn Fn(&Node); 7] = [
+        &|node| scans("limit=2", node),
+        &|node| scans("consistent=true", node),
+        &|node| scans(&format!("cut={}", begin_cut(node)), node),
+        &|node| assert_eq!(ask_redis(node, "DBSIZE"), ":1\r\n"),
+        &|node| exports("", node),
+        &|node| assert_eq!(node.request("PUT", &path, b"x").status, 403),
+        &|node| assert_eq!(ask_redis(node, "FLUSHALL"), "+OK\r\n"),
+    ];
+    for request in first_requests {
+        node = node.kill().start();
+        node.wait_until_ready();
+        request(&node);
+    }
+
+    assert!(node.writes("a", "1"));
+    exports(&format!("cut={}", begin_cut(&node)), &node);
+    assert_eq!(asked(&node, &format!("/scan?start-base64={}", query(RESERVED)))["rows"], json!([]));
+    let part = json!({ "op": "get", "key-base64": BASE64_STANDARD.encode(secret_key()) });
+    for answer in [
+        node.request("GET", &path, b""),
+        node.request("DELETE", &path, b""),
+        send(&node, &format!("GET {path}"), OPT_IN, "").answer(),
+        node.request("GET", &format!("/watch?prefix-base64={}", query(RESERVED)), b""),
+        transact(&node, "", json!({ "op": "get" })),
+        transact(&node, "", json!({ "op": "delete" })),
+    ] {
+        assert!(answer.status == 403 && answer.body.contains("reserved"), "{answer:?}");
+    }
+    assert_eq!(batch(&node, "", &[part])[0]["status"], 403);
+    for command in ["GET $KEY", "MGET a $KEY", "MSET a 2 $KEY 2", "WATCH $KEY", "INCRBYFLOAT $KEY 1", "RENAME $KEY b"] {
+        let reply = ask_redis(&node, command);
+        assert!(reply.starts_with('-') && reply.contains("reserved"), "{command}: {reply}");
+    }
+    let reply = ask_redis(&node, r#"EVAL "return redis.call('get', KEYS[1])" 1 $KEY"#);
+    assert!(reply.starts_with('-') && reply.contains("reserved"), "{reply}");
+    assert_eq!(Stream::open(&node, "list=true").next(), ["row a=1", "listed"]);
+    assert_eq!(node.request("POST", "/delete-range", br#"{"all":true}"#).status, 200);
+    assert!(has_secret(&node));
+    assert!(!done(&node, &["top", "--once"]).contains("secret"));
+
+    let root = add(None, &node, &["root", "--role", "admin"]);
+    let client = add(Some(&root), &node, &["client", "--write", ""]);
+    let status = |token: &str, head: &str| transact(&node, &(bearer(token) + head), json!({ "op": "get" })).status;
+    assert_eq!([status(&root, ""), status(&client, ""), status(&client, OPT_IN)], [403; 3]);
+    assert_eq!(status(&root, OPT_IN), 200);
+}
+
+fn begin_cut(node: &Node) -> String {
+    let answer: Value = serde_json::from_str(&node.request("POST", "/cuts", b"").body).unwrap();
+    answer["cut"].as_str().unwrap().to_owned()
+}
+
+/// The export has the key `a`, and ends there.
+fn exports(query: &str, node: &Node) {
+    let page = asked(node, &format!("/export?{query}"));
+    assert!(page["rows"] == "a\t1\n" && page["end"] == "" && page["next"].is_null(), "{page}");
+}
+
+#[test]
+fn a_watch_that_is_older_than_the_reservation_sees_nothing_of_it() {
+    let folder = Folder::new();
+    let node = redis::start(&folder);
+    let mut watch = Stream::open(&node, "");
+    assert!(node.writes("a", "1"));
+    assert_eq!(write_secret(&node).status, 200);
+    assert!(node.writes("b", "2"));
+    assert_eq!(watch.next(), ["a=1", "b=2"]);
+    let mut resumed = Stream::resume(&node, &watch.token());
+    assert_eq!(write_secret(&node).status, 200);
+    assert!(node.writes("c", "3"));
+    assert_eq!([watch.next(), resumed.next()], [["c=3"]; 2]);
+}
