@@ -15,12 +15,15 @@ use crate::{
         proto::RangeResponse,
         rows::{Head, current_value, lease_value},
     },
+    types::brief,
 };
 
 /// Keys in the first page and in any page. etcd limits no bytes, so the limit follows the size of the page before.
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES: usize = 8 << 20;
+/// Bytes of a key and its value. The layer takes no longer write, so a client could never update such a key.
+const PAIR_BYTES_MAX: usize = 3 << 19;
 /// Leases whose TTLs are asked at once.
 const LEASES_AT_ONCE: usize = 32;
 
@@ -95,7 +98,13 @@ async fn copy_keys<E: Env>(
                 keyspaces.check_length(name, &kv.key).await?;
                 longest = kv.key.len();
             }
-            bytes += kv.key.len() + kv.value.len();
+            let pair_bytes = kv.key.len() + kv.value.len();
+            if pair_bytes > PAIR_BYTES_MAX {
+                let why =
+                    format!("{} has {pair_bytes} bytes with its value; {PAIR_BYTES_MAX} are valid", brief(&kv.key));
+                return Err(Failure::Invalid(format!("the key {why}")));
+            }
+            bytes += pair_bytes;
             changes.push((closed.rows.current(&kv.key), Some(current_value(kv))));
         }
         for kv in kvs.iter().filter(|kv| kv.lease != 0) {
