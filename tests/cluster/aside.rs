@@ -69,7 +69,8 @@ fn files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it() {
         let printed = ctl(&nodes[2], &["recover", &first, &second]).1;
         printed.lines().any(|line| line.contains("set aside") && line.contains(&first) && line.contains(&second))
     });
-    done(&nodes[2], &["recover", &first, &second, "--yes", "--wait", "60"]);
+    let printed = done(&nodes[2], &["recover", &first, &second, "--yes", "--wait", "60"]);
+    assert!(printed.contains("its keyspaces may be torn"), "{printed}");
     within("the status says why the files stay", || {
         assert!(nodes[..2].iter().all(|node| node.plan.data().join(JOURNAL_ASIDE).exists()), "the last copy is gone");
         ctl(&nodes[2], &["status"]).1.matches("keeps files that it has set aside").count() == 2

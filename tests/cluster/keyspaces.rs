@@ -55,7 +55,7 @@ fn contents(node: &Node) -> Result<(i64, Value), String> {
     Ok((all["header"]["revision"].as_str().unwrap().parse().unwrap(), all["kvs"].clone()))
 }
 
-/// Waits until the node has dropped what it had cached.
+/// Waits until the node has dropped its cache of the keyspace.
 fn serves(node: &Node, revision: i64, keys: &Value) {
     within("it serves the new contents", || contents(node).is_ok_and(|found| found == (revision, keys.clone())));
 }
@@ -139,7 +139,8 @@ fn relay(source: &Node, change: impl FnOnce(&str) + Send + 'static) -> String {
 #[test]
 fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
     let folder = Folder::new();
-    let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, "[limits]\nvalue-bytes-max = \"1MB\""));
+    let limits = "[limits]\nkey-bytes-max = 100\nvalue-bytes-max = \"1MB\"";
+    let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, limits));
     let from = format!("http://{}", etcd_address(&source));
     let import = ["etcd", "import", "--from", &from];
     grant(&etcd_address(&source), 7);
@@ -156,8 +157,11 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
     }
     put(&source, "long", &[1; 1100 << 10], 0);
     fails(&target, &import, 1, "the row of long is refused");
+    let long_key = "b".repeat(73);
+    put(&source, &long_key, b"", 0);
+    fails(&target, &import, 1, "needs a limits.key-bytes-max of 101");
     // The next import must not keep the rows of those that have failed.
-    for key in ["long", "a"] {
+    for key in ["long", &long_key, "a"] {
         call(&etcd_address(&source), "kv/deleterange", json!({ "key": BASE64_STANDARD.encode(key) })).unwrap();
     }
 
