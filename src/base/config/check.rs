@@ -320,7 +320,8 @@ fn check_apart(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), Fault> 
     if collide(bare_address(earlier.bind), bare_address(later.bind)) {
         return Err((later.bind_key, quoted(later.bind), taken(earlier.bind_key)));
     }
-    if bare_address(earlier.advertise) == bare_address(later.advertise) {
+    // The ports for clients need not advertise anything.
+    if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
         return Err((later.advertise_key, quoted(later.advertise), taken(earlier.advertise_key)));
     }
     Ok(())
