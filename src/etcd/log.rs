@@ -8,7 +8,7 @@ use prost::Message;
 
 use crate::{
     Status,
-    proto::Event,
+    proto::{Event, KeyValue},
     rows::{LogRow, PartBounds},
 };
 
@@ -51,6 +51,16 @@ impl Batch {
         let mut places = self.places_in(range).to_vec();
         places.sort_unstable();
         places.into_iter().map(|place| self.event(place))
+    }
+
+    /// The contents of the key of `event` before its revision. A transaction can put a key and then delete it.
+    pub fn before_revision<'a>(&'a self, event: &'a Event) -> Option<&'a KeyValue> {
+        let (before, KeyValue { key, mod_revision, .. }) = (event.prev_kv.as_ref()?, event.subject());
+        if before.mod_revision < *mod_revision {
+            return Some(before);
+        }
+        let first = self.events_in(&KeyRange::of_key(key)).find(|event| event.subject().mod_revision == *mod_revision);
+        first?.prev_kv.as_ref()
     }
 
     /// The numbers of its parts that may have events in `range`.

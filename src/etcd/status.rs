@@ -25,11 +25,10 @@ impl Code {
     /// The status with which the JSON gateway answers.
     pub(crate) fn http(self) -> u16 {
         match self {
-            Code::INVALID_ARGUMENT | Code::OUT_OF_RANGE => 400,
+            Code::INVALID_ARGUMENT | Code::FAILED_PRECONDITION | Code::OUT_OF_RANGE => 400,
             Code::UNAUTHENTICATED => 401,
             Code::PERMISSION_DENIED => 403,
             Code::NOT_FOUND => 404,
-            Code::FAILED_PRECONDITION => 412,
             Code::RESOURCE_EXHAUSTED => 429,
             Code::UNIMPLEMENTED => 501,
             Code::UNAVAILABLE => 503,

@@ -75,13 +75,8 @@ impl Watcher {
         let is_wanted =
             |event: &&Event| event.subject().mod_revision >= self.next && !self.request.filters.contains(&event.kind);
         for event in batch.events_in(&self.range).filter(is_wanted) {
-            let bare;
-            let event = if self.request.prev_kv {
-                event
-            } else {
-                bare = Event { kind: event.kind, kv: event.kv.clone(), prev_kv: None };
-                &bare
-            };
+            let prev_kv = batch.before_revision(event).filter(|_| self.request.prev_kv).cloned();
+            let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
             let (revision, bytes) = (event.subject().mod_revision, message::encoded_len(EVENTS_FIELD, event));
             let is_same = revision == responses.revision;
             if !is_same && responses.open.len() + bytes > RESPONSE_BYTES {
