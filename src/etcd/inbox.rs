@@ -57,6 +57,10 @@ impl Inbox {
         !std::mem::replace(&mut state.has_sequencer, true)
     }
 
+    pub fn has_sequencer(&self) -> bool {
+        self.lock().has_sequencer
+    }
+
     pub fn move_to(&self, jobs: &mut VecDeque<Job>) {
         jobs.append(&mut self.lock().jobs);
     }

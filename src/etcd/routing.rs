@@ -1,5 +1,8 @@
-//! Brings commands to the sequencer. It runs on the node that leads the shard of the head, so that a commit costs no
-//! further hop. That is only for speed: a sequencer on any other node would be as safe.
+//! Brings commands to the sequencer. One starts on the node that leads the shard of the head, so that a commit costs no
+//! further hop, and stays there while it works. It does not follow that leadership: a growing log is split again and
+//! again, and since each successor gives the leases their full TTL, none would ever expire.
+//!
+//! All this is for speed and for progress. A sequencer on any other node would be as safe.
 
 use std::{
     pin::pin,
@@ -7,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{Either, select};
+use futures_util::{
+    FutureExt,
+    future::{Either, select},
+};
 use matrixkv_base::probe::probe;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -27,48 +33,78 @@ const PAUSE_MAX: Duration = Duration::from_millis(160);
 const FOLLOW: Duration = Duration::from_secs(1);
 /// One try of a command that may be repeated takes at most the deadline divided by this.
 const TRIES_MIN: u32 = 3;
+/// No try begins in this last part of the deadline.
+const LAST_TRY_PART: u32 = 10;
+
+/// The wrong guesses of one caller about the node of the sequencer.
+#[derive(Default)]
+pub(crate) struct Search {
+    failures: usize,
+    /// The name of a sequencer that has failed this caller.
+    failed: Option<u64>,
+}
+
+impl Search {
+    /// The node of the known sequencer, or else one on which a successor can start.
+    pub fn target(&self, keyspace: &Keyspace) -> Option<u64> {
+        let known = keyspace.known().filter(|head| head.node != 0 && Some(head.sequencer) != self.failed);
+        known.map(|head| head.node).or_else(|| keyspace.host().leader_of(&keyspace.rows.head(), self.failures))
+    }
+
+    async fn send(&mut self, keyspace: &Arc<Keyspace>, command: &Command, timeout: Duration) -> Result<Reply, Status> {
+        let (host, sequencer) = (keyspace.host(), keyspace.known().map(|head| head.sequencer));
+        let outcome = match self.target(keyspace) {
+            None => Err(Status::NO_LEADER),
+            Some(node) if node == host.identity().1 => execute(keyspace, command.clone(), timeout).await,
+            Some(node) => {
+                probe!(!command.may_repeat(), "an etcd write goes to the sequencer on another node");
+                let (keyspace, command) = (keyspace.name.clone(), Some(command.clone()));
+                let call = Call { keyspace, timeout: timeout.as_millis() as u64, command };
+                host.call(node, call.encode_to_vec().into(), timeout).await.and_then(Reply::decode_outcome)
+            }
+        };
+        *self = match &outcome {
+            Err(why) if why.code == Code::UNAVAILABLE => {
+                Search { failures: if self.failed == sequencer { self.failures + 1 } else { 0 }, failed: sequencer }
+            }
+            _ => Search::default(),
+        };
+        outcome
+    }
+}
 
 /// Has the sequencer execute `command`. It is sent again only if it did not happen, or if that does no harm.
 pub(crate) async fn send(keyspace: &Arc<Keyspace>, command: Command) -> Result<Reply, Status> {
     let (host, timeout) = (keyspace.host(), keyspace.limits().deadline);
-    let (deadline, mut pause, mut failures) = (host.now() + timeout, PAUSE_MIN, 0);
+    let (deadline, mut pause, mut search) = (host.now() + timeout, PAUSE_MIN, Search::default());
+    if keyspace.known().is_none() {
+        keyspace.sync().await?;
+    }
     loop {
         let left = deadline.since(host.now());
         let patience = if command.may_repeat() { left.min(timeout / TRIES_MIN) } else { left };
-        let why = match send_once(keyspace, &command, patience, failures).await {
+        let why = match search.send(keyspace, &command, patience).await {
             Err(why) if why == Status::TIMED_OUT && command.may_repeat() => why,
             Err(why) if why != Status::TIMED_OUT && why.code == Code::UNAVAILABLE => why,
             outcome => return outcome,
         };
-        if host.now() + pause >= deadline {
+        host.sleep(pause.min(deadline.since(host.now()))).await;
+        pause = PAUSE_MAX.min(pause * 2);
+        // A successor may run already, and must not be replaced in turn.
+        host.within(deadline.since(host.now()), keyspace.sync()).await;
+        // A write with hardly any time left would end as one that may have happened.
+        if deadline.since(host.now()) <= timeout / LAST_TRY_PART {
             return Err(why);
         }
-        host.sleep(pause).await;
-        (pause, failures) = (PAUSE_MAX.min(pause * 2), failures + 1);
     }
 }
 
-async fn send_once(
-    keyspace: &Arc<Keyspace>,
-    command: &Command,
-    timeout: Duration,
-    failures: usize,
-) -> Result<Reply, Status> {
-    let host = keyspace.host();
-    let leader = host.leader_of(&keyspace.rows.head(), failures).ok_or(Status::NO_LEADER)?;
-    if leader == host.identity().1 {
-        return execute(keyspace, command.clone(), timeout).await;
-    }
-    probe!(!command.may_repeat(), "an etcd write goes to the sequencer on another node");
-    let call =
-        Call { keyspace: keyspace.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command.clone()) };
-    Reply::decode_outcome(host.call(leader, call.encode_to_vec().into(), timeout).await?)
-}
-
-/// Executes a command on this node, if it leads the shard of the head.
+/// Executes a command on this node, if its sequencer runs or may start.
 pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout: Duration) -> Result<Reply, Status> {
     let host = keyspace.host();
-    if host.leader_of(&keyspace.rows.head(), 0) != Some(host.identity().1) {
+    let leads = host.leader_of(&keyspace.rows.head(), 0) == Some(host.identity().1);
+    // A node that shuts down has handed its leaderships over, and the writes must follow them before it exits.
+    if !leads && (!keyspace.inbox.has_sequencer() || host.stopped().now_or_never().is_some()) {
         return Err(Status::NO_LEADER);
     }
     if let Command::Follow(revision) = command {
@@ -87,20 +123,23 @@ pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout:
 /// Runs on each node whose clients have used `keyspace`. It keeps a sequencer running, so that leases expire although
 /// no client writes. It keeps the known mark recent, and for watch streams the tail too.
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
-    let (host, mut failures) = (keyspace.host(), 0);
+    let (host, mut search) = (keyspace.host(), Search::default());
     loop {
         let first_stream = keyspace.first_stream.notified();
         let (before, is_watched) = (keyspace.known(), keyspace.streams.load(SeqCst) > 0);
         let revision = before.as_ref().map_or(0, |head| head.revision);
+        let is_idle = !is_watched && search.failed.is_none();
         let ask = async {
-            if !is_watched {
+            if is_idle {
                 host.sleep(FOLLOW).await;
             }
-            let command = Command::Follow(if is_watched { revision } else { 0 });
-            send_once(&keyspace, &command, FOLLOW * 2, failures).await
+            search.send(&keyspace, &Command::Follow(if is_watched { revision } else { 0 }), FOLLOW * 2).await
         };
-        let Either::Left((reply, _)) = select(pin!(ask), pin!(first_stream)).await else { continue };
-        failures = if reply.is_ok() { 0 } else { failures + 1 };
+        let reply = match select(pin!(ask), pin!(first_stream)).await {
+            Either::Left((reply, _)) => reply,
+            Either::Right(_) => continue,
+        };
+        let has_failed = reply.is_err();
         let head = reply.ok().and_then(|reply| reply.head);
         let is_current = match (head, before, keyspace.known()) {
             // The sequencer of this node has filled the tail.
@@ -113,7 +152,7 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             }
             _ => false,
         };
-        if !is_current && keyspace.sync().await.is_err() || failures > 0 {
+        if !is_current && keyspace.sync().await.is_err() || has_failed {
             host.sleep(PAUSE_MAX).await;
         }
     }

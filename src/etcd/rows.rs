@@ -78,6 +78,9 @@ pub struct Head {
     /// A tool that has replaced the contents draws a new one, so that nodes drop what they have cached.
     #[prost(uint64, tag = 9)]
     pub generation: u64,
+    /// The node of the sequencer; zero if there is none.
+    #[prost(uint64, tag = 10)]
+    pub node: u64,
 }
 
 impl Head {

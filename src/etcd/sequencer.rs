@@ -93,7 +93,7 @@ impl<'a> Sequencer<'a> {
         let (name, progress) = (keyspace.host().random(), Arc::new(Progress::new(keyspace, &head)));
         let committed_at = keyspace.host().now();
         let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases: Leases::default(), progress };
-        let next = Head { sequencer: name, ..sequencer.next_head() };
+        let next = Head { sequencer: name, node: keyspace.host().identity().1, ..sequencer.next_head() };
         let fence = [(keyspace.rows.applier(), name), (keyspace.rows.step(), 0)];
         sequencer.commit(next, None, fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into()).await?;
         sequencer.progress.abandon_parts(&sequencer.head);

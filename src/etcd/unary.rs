@@ -138,7 +138,7 @@ impl Session {
                 let head = self.keyspace.sync().await?;
                 frame(&StatusResponse {
                     header: self.header(head.revision),
-                    leader: self.keyspace.host().leader_of(&self.keyspace.rows.head(), 0).unwrap_or_default(),
+                    leader: routing::Search::default().target(&self.keyspace).unwrap_or_default(),
                     raft_index: head.commits,
                     raft_applied_index: head.commits,
                     ..StatusResponse::of_any_node()
