@@ -16,7 +16,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub command: Option<Command>,
 }
 
@@ -42,17 +42,20 @@ pub(crate) enum Command {
     /// To any node: the URL at which it serves etcd's clients.
     #[prost(message, tag = 11)]
     Url(Empty),
+    /// A transaction that stands for a single put. It differs only in the order of its errors.
+    #[prost(message, tag = 12)]
+    Put(TxnRequest),
 }
 
 impl Command {
     /// Whether it may be sent again when its answer is lost.
     pub fn may_repeat(&self) -> bool {
-        !matches!(self, Command::Txn(_) | Command::Compact(_) | Command::Grant(_) | Command::Revoke(_))
+        !self.may_log() && !matches!(self, Command::Compact(_) | Command::Grant(_))
     }
 
     /// Whether it may add to the log.
     pub fn may_log(&self) -> bool {
-        matches!(self, Command::Txn(_) | Command::Revoke(_))
+        matches!(self, Command::Txn(_) | Command::Put(_) | Command::Revoke(_))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
     draft::Draft,
     host::{Budget, Pool},
     leases::{Leases, TTL_MAX, TTL_MIN},
-    proto::{LeaseGrantRequest, LeaseTimeToLiveRequest},
+    proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
     txn,
 };
 
@@ -32,7 +32,10 @@ impl Proposal<'_> {
     pub async fn execute(&mut self, command: &Command) -> Result<Reply, Status> {
         let mut reply = Reply::default();
         match command {
-            Command::Txn(request) => {
+            Command::Put(request) if request.ops().any(|op| matches!(op, Op::Put(put) if self.lacks(put.lease))) => {
+                return Err(Status::LEASE_NOT_FOUND);
+            }
+            Command::Txn(request) | Command::Put(request) => {
                 let has_lease = |id| ttl_of(id, self.leases, &self.lease_changes).is_some();
                 reply.txn = Some(txn::run(&mut self.draft, request, &has_lease).await?);
             }
@@ -56,6 +59,10 @@ impl Proposal<'_> {
 
     fn ttl_of(&self, id: i64) -> Option<i64> {
         ttl_of(id, self.leases, &self.lease_changes)
+    }
+
+    fn lacks(&self, lease: i64) -> bool {
+        lease != 0 && self.ttl_of(lease).is_none()
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Status> {

@@ -303,7 +303,7 @@ fn take_batch(jobs: &mut VecDeque<Job>, is_behind: bool, now: Instant) -> VecDeq
 async fn evaluate(proposal: &mut Proposal<'_>, batch: &mut VecDeque<Job>) -> Vec<(Job, Result<Reply, Status>)> {
     let (mut keys, mut done) = (BTreeSet::new(), Vec::new());
     for job in batch.iter() {
-        if let Command::Txn(txn) = &job.command {
+        if let Command::Txn(txn) | Command::Put(txn) = &job.command {
             txn.add_keys(&mut keys);
         }
     }

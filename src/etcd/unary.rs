@@ -72,7 +72,8 @@ impl Session {
         } else if bytes > limits.request_bytes {
             return Err(Status::TOO_LARGE);
         } else {
-            Box::pin(self.change(Command::Txn(txn))).await?.txn.ok_or(Status::TIMED_OUT)?
+            let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
+            Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)?
         };
         let header = self.header(response.header.take().map_or(0, |header| header.revision));
         let only =
