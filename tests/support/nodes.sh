@@ -10,6 +10,8 @@ pids=()
 # The nodes that `start_all` starts, arguments of every node, and what every node's configuration has besides: at its top, and in
 # `[prophet.schedule]`.
 nodes=(0 1 2 3) node_arguments=() node_limits="" node_schedule=""
+# Whether the nodes serve etcd's API, which earlier releases lack, and the scheme of their URLs.
+serves_etcd=false scheme=http
 cleanup() {
     for pid in ${pids[@]+"${pids[@]}"} ${load:-}; do kill -9 "$pid" 2>/dev/null || true; done
     wait 2>/dev/null || true
@@ -40,6 +42,7 @@ done
 [ -n "$base" ] || fail "no block of free ports was found"
 
 http() { echo "127.0.0.1:$((base + 10 * $1))"; }
+etcd_addr() { echo "127.0.0.1:$((base + 10 * $1 + 7))"; }
 all=$(http 0),$(http 1),$(http 2),$(http 3)
 without3=$(http 0),$(http 1),$(http 2)
 config() {
@@ -50,6 +53,7 @@ config() {
     echo "$node_limits"
     echo "[redis]"
     echo "addr = \"127.0.0.1:$((at + 6))\""
+    if $serves_etcd; then printf '[etcd]\naddr = "%s"\n' "$(etcd_addr "$1")"; fi
     echo "[replication]"
     echo "max-peer-down-time = \"15s\""
     echo "[prophet.schedule]"
@@ -58,15 +62,15 @@ config() {
     echo "[prophet]"
     echo "name = \"node$1\""
     if [ "$1" -eq 3 ]; then
-        echo "external-etcd = [\"http://127.0.0.1:$((base + 4))\", \"http://127.0.0.1:$((base + 14))\"]"
+        echo "external-etcd = [\"$scheme://127.0.0.1:$((base + 4))\", \"$scheme://127.0.0.1:$((base + 14))\"]"
         return
     fi
     echo "prophet-node = true"
     echo "rpc-addr = \"127.0.0.1:$((at + 3))\""
     echo "[prophet.embed-etcd]"
-    [ "$1" -eq 0 ] || echo "join = \"http://127.0.0.1:$((base + 5))\""
-    echo "client-urls = \"http://127.0.0.1:$((at + 4))\""
-    echo "peer-urls = \"http://127.0.0.1:$((at + 5))\""
+    [ "$1" -eq 0 ] || echo "join = \"$scheme://127.0.0.1:$((base + 5))\""
+    echo "client-urls = \"$scheme://127.0.0.1:$((at + 4))\""
+    echo "peer-urls = \"$scheme://127.0.0.1:$((at + 5))\""
 }
 start() {
     config "$1" >"$work/node$1.toml"
