@@ -7,6 +7,7 @@
 #   MANIFESTS=FOLDER    other manifests, for example to see the test fail with a weaker readiness probe
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. tests/support/kubernetes.sh
 
 if [ "${1:-}" != inside ]; then
     skip() { echo "skipped: $*" && exit 77; }
@@ -16,12 +17,7 @@ if [ "${1:-}" != inside ]; then
     "${isolated[@]}" true || skip "this user may make no namespaces"
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
-    if [ -z "${KUBERNETES:-}" ]; then
-        command -v micromamba >/dev/null || skip "neither KUBERNETES nor micromamba is there"
-        micromamba create -q -y -p "$work/tools" -c conda-forge kubernetes-server kubernetes-client etcd ||
-            skip "micromamba cannot get the programs of Kubernetes"
-        export KUBERNETES=$work/tools/bin
-    fi
+    get_kubernetes etcd
     "${isolated[@]}" bash tests/soak/kubernetes.sh inside "$work"
     exit
 fi
@@ -39,7 +35,7 @@ fail() {
 . tests/support/within.sh
 cd "$work"
 unset "${!MATRIXKV_@}"
-export no_proxy='*' KUBERNETES KUBECONFIG=$work/kubeconfig KUBECACHEDIR=$work/cache PATH=$work/bin:$PATH
+export no_proxy='*' KUBERNETES PATH=$work/bin:$PATH
 ip link set lo up
 ip link add switch up type bridge
 ip address add 10.1.0.1/16 dev switch
@@ -66,20 +62,9 @@ exec "$KUBERNETES/kubectl" --warnings-as-errors "$@"
 END
 chmod +x bin/kubectl
 
-openssl rand -hex 16 >token
-openssl genrsa -out accounts.key 2048
-echo "$(cat token),admin,admin,system:masters" >tokens.csv
-cat >kubeconfig <<END
-clusters: [{ name: test, cluster: { server: "https://127.0.0.1:6443", certificate-authority: api/apiserver.crt } }]
-users: [{ name: admin, user: { token: "$(cat token)" } }]
-contexts: [{ name: test, context: { cluster: test, user: admin } }]
-current-context: test
-END
+make_kubeconfig 6443
 "$KUBERNETES/etcd" --data-dir etcd --unsafe-no-fsync >etcd.log 2>&1 &
-"$KUBERNETES/kube-apiserver" --etcd-servers http://127.0.0.1:2379 --cert-dir api --bind-address 127.0.0.1 \
-    --advertise-address 127.0.0.1 --endpoint-reconciler-type none --token-auth-file tokens.csv \
-    --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer matrixkv-test \
-    --service-account-key-file accounts.key --service-account-signing-key-file accounts.key >api.log 2>&1 &
+api_server --etcd-servers http://127.0.0.1:2379 &
 within 120 "the API server is ready" kubectl get --raw /readyz
 "$KUBERNETES/kube-controller-manager" --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
     --controllers statefulset,disruption,endpointslice,serviceaccount >controllers.log 2>&1 &
