@@ -82,6 +82,16 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
+# etcd's API on MatrixKV and on etcd, with the same gRPC client
+etcd-api:
+    cargo build --release
+    bash tests/bench/record.sh etcd-api "just etcd-api" etcd
+
+# 9 GB in one keyspace of etcd's API on one node, listed in pages; needs 30 GB of disk
+etcd-list:
+    cargo build --release
+    ROUNDS=1 bash tests/bench/record.sh etcd-list "just etcd-list"
+
 # The time of a restore, and of the refill of a wiped node, beside etcd
 bulk:
     cargo build --release

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 name=$1 command=$2 rounds=${ROUNDS:-3}
 shift 2
-for option in LASTS ROUNDS OLD; do
+for option in LASTS ROUNDS OLD MEGABYTES VALUE_BYTES MEMORY_MB; do
     [[ -z ${!option:-} || $command == *$option=* ]] || command="$option=${!option} $command"
 done
 script=tests/bench/$name.sh

@@ -1,4 +1,4 @@
-# Sourced by bench.sh, bulk.sh, scale.sh, open-loop.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
+# Sourced by bench.sh, bulk.sh, scale.sh, open-loop.sh, watches.sh and etcd-api.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
 
 work=$(mktemp -d) cluster= nodes=3
 declare -A pids_of=() port_of=() fastest=()
@@ -14,8 +14,8 @@ say() { :; }
 . tests/support/within.sh
 
 MEMORY_MAX_MB=512
-# The Redis port of a node is so much above its HTTP port.
-REDIS=6
+# The ports of a node for Redis and for etcd's API are so much above its HTTP port.
+REDIS=6 ETCD_API=7
 base=$((20000 + RANDOM % 20 * 500))
 at() { echo "127.0.0.1:$((port_of[$cluster] + 10 * $1 + $2))"; }
 
@@ -50,6 +50,7 @@ dir-data = "$work/$cluster/node$n"
 $([[ $case != *million && $case != watches ]] || echo "memory-max = \"${MEMORY_MAX_MB}MB\"")
 [redis]
 addr = "$(at $n $REDIS)"
+$([ "$case" != etcd-api ] || printf '[etcd]\naddr = "%s"' "$(at $n $ETCD_API)")
 [prophet]
 name = "node$n"
 prophet-node = $([ $n -lt 3 ] && echo true || echo false)
@@ -111,6 +112,7 @@ ask() {
         *-rust) ask_in_rust "$@" && return ;;
         etcd) client=etcd ;;
         etcd-*) client=etcd-grpc ;;
+        *-grpc-shared) client=etcd-grpc port=$((port + ETCD_API)) ;;
         *-shared) client=matrixkv-shared port=$((port + REDIS)) ;;
     esac
     [[ $1 != *get && $1 != scan ]] || kind=get

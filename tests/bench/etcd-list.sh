@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# One node holds a large keyspace of etcd's API, and a client lists it in pages. Exit status 0 if the list is right, and the node's peak
+# RSS is within `limits.memory-max`. Needs what tests/soak/etcd/common.sh names, and disk for three times the values.
+#   MEGABYTES=N VALUE_BYTES=N MEMORY_MB=N   all values, one value, and `memory-max` (default 9000, 10000 and 512)
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. tests/soak/etcd/common.sh
+memory_max=${MEMORY_MB:-512}
+nodes=(0) node_limits=$'[limits]\n'"memory-max = \"${memory_max}MB\""
+
+install_python "${AETCD[@]}"
+start 0
+within 60 "the node is ready" is_ready 0
+python -B -u tests/bench/etcd_list.py "$(etcd_addr 0)" "${MEGABYTES:-9000}" "${VALUE_BYTES:-10000}" | figures || fail "the list"
+peak=$(awk '/^VmHWM:/ { print int($2 / 1024) }' "/proc/${pids[0]}/status")
+figures <<END
+| the node's folder, MB | $(du -sm "$work/node0" | cut -f 1) |
+| \`memory-max\`, MB | $memory_max |
+| peak RSS, MB | $peak |
+END
+[ "$peak" -le "$memory_max" ] || fail "the node has used more than memory-max"
+stop_all
