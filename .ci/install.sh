@@ -11,9 +11,10 @@ command -v openssl >/dev/null || missing+=(openssl)
 command -v valgrind >/dev/null || missing+=(valgrind)
 # Holds the linters of scripts.
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+# The scripts that start nodes read it.
+[ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
 if [ "${1:-}" = soak ]; then
     command -v curl >/dev/null || missing+=(curl)
-    [ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
     # Watches a cluster.
     command -v prometheus >/dev/null || missing+=(prometheus)
     command -v jq >/dev/null || missing+=(jq)
@@ -25,6 +26,9 @@ if [ "${1:-}" = soak ]; then
     command -v tclsh >/dev/null || missing+=(tcl)
     # Stores that the simulator finds stale, or not.
     command -v etcd >/dev/null || missing+=(etcd-server)
+    # The database that Patroni runs, and a Python that its user can read.
+    compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
+    /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     for package in libhiredis-dev libredis-perl make php-cli php-dev php-redis ruby-redis node-redis; do
         dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
     done

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Runs the tests that `cargo test` skips and whose reason ends in "run by `.ci/run`".
-#   .ci/longer.sh simulated|real
+# Runs the tests that `cargo test` skips and whose reason ends in "run by `.ci/run`", or a short comparison with a real etcd.
+#   .ci/longer.sh simulated|real|etcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 case ${1:-} in
     simulated) binaries=(--test runs) files=(sim/tests/runs) ;;
     real) binaries=(--test cluster) files=(tests/cluster) ;;
-    *) echo "usage: .ci/longer.sh simulated|real" >&2 && exit 2 ;;
+    etcd) MATRIXKV=${MATRIXKV:-target/debug/matrixkv} REQUESTS=1000 SEED=1 KILLS=0 exec bash tests/soak/etcd/compare.sh ;;
+    *) echo "usage: .ci/longer.sh simulated|real|etcd" >&2 && exit 2 ;;
 esac
 mapfile -t names < <(grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "${files[@]}" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/\1/p')
 exec cargo test --no-fail-fast "${binaries[@]}" -- --ignored "${names[@]}"
