@@ -51,8 +51,10 @@ class Generator:
             | self.some(0.1, keys_only=True, count_only=True, serializable=True, **bounds)
         )
 
-    def put(self) -> Message:
-        request = {"key": self.key()} | self.some(0.4, prev_kv=True) | self.some(0.08, ignore_value=True, ignore_lease=True)
+    def put(self, may_ignore: bool = True) -> Message:
+        request = {"key": self.key()} | self.some(0.4, prev_kv=True)
+        if may_ignore:
+            request |= self.some(0.1, ignore_value=True, ignore_lease=True)
         if self.chance(0.1 if "ignore_value" in request else 1):
             request["value"] = self.random.choice(VALUES)
         return request | self.some(0.2, lease=self.random.choice(LEASES))
@@ -72,17 +74,18 @@ class Generator:
         operand = self.random.choice([{}, *operands]) if self.chance(0.05) else operands[target]
         return self.span(0.2) | {"target": target, "result": self.random.randrange(4)} | operand
 
-    def operation(self, depth: int) -> Message:
-        kinds = {"request_range": self.range, "request_put": self.put, "request_delete_range": self.delete}
+    def operation(self, may_delete: bool, depth: int) -> Message:
         if depth < 3 and self.chance(0.15):
-            return {"request_txn": self.txn(depth + 1)}
-        (kind,) = self.random.choices(list(kinds), [4, 5, 1])
-        return {kind: kinds[kind]()}
+            return {"request_txn": self.txn(may_delete, depth + 1)}
+        if may_delete and self.chance(0.2):
+            return {"request_delete_range": self.delete()}
+        # etcd 3.5 panics if a transaction deletes a key, and then puts it with `ignore_value` or `ignore_lease`.
+        return {"request_range": self.range()} if self.chance(0.45) else {"request_put": self.put(may_ignore=not may_delete)}
 
-    def txn(self, depth: int = 0) -> Message:
+    def txn(self, may_delete: bool, depth: int = 0) -> Message:
         request = {"compare": [self.compare() for _ in range(self.random.randrange(3))]}
         for branch in ("success", "failure"):
-            request[branch] = [self.operation(depth) for _ in range(self.random.randrange(4))]
+            request[branch] = [self.operation(may_delete, depth) for _ in range(self.random.randrange(4))]
         return request
 
     def lease(self) -> Message:
@@ -93,7 +96,7 @@ class Generator:
             (28, "Range", self.range),
             (24, "Put", self.put),
             (5, "DeleteRange", self.delete),
-            (30, "Txn", self.txn),
+            (30, "Txn", lambda: self.txn(may_delete=self.chance(0.5))),
             (0.7, "Compact", lambda: {"revision": self.near_revision()} | self.some(0.3, physical=True)),
             (4, "LeaseGrant", lambda: self.lease() | {"TTL": 2**40 if self.chance(0.05) else TTL + self.random.randrange(9)}),
             (1.5, "LeaseRevoke", self.lease),

@@ -82,9 +82,11 @@ class Node:
                 answer: Message = json.loads(response.read())
         except (OSError, http.client.HTTPException) as error:
             raise self.unavailable(error) from error
-        # A stream wraps its error.
+        # A stream wraps its error. Of other errors, etcd's own builds repeat the message there, and Debian's do not.
         if isinstance(answer.get("error"), dict):
-            answer["code"] = answer["error"].get("grpc_code")
+            answer["code"] = answer["error"].get("grpc_code") or answer["error"].get("code")
+        elif answer.get("error") == answer.get("message", ""):
+            del answer["error"]
         return answer | {"status": response.status}
 
 
