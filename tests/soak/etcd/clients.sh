@@ -1,11 +1,26 @@
 #!/usr/bin/env bash
-# `etcdctl lock`, `etcdctl elect` and a Python client use three nodes, while each is killed in turn.
+# Three nodes import a real etcd. Then `etcdctl lock`, `etcdctl elect` and a Python client use them, while each is killed in turn.
+# Needs jq too.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 . tests/soak/etcd/common.sh
 install_python "${AETCD[@]}"
+start_real_etcd
 start_all
-export ETCDCTL_ENDPOINTS=$endpoints ETCDCTL_COMMAND_TIMEOUT=30s
+
+export ETCDCTL_ENDPOINTS=$real ETCDCTL_COMMAND_TIMEOUT=30s
+lease=$(etcdctl lease grant 600 | cut -d ' ' -f 2)
+for key in plain plain gone; do etcdctl put $key "$RANDOM"; done
+etcdctl put leased value --lease "$lease"
+etcdctl del gone
+contents() { etcdctl get '' --prefix -w json | jq '[.header.revision, .kvs]'; }
+contents >"$work/contents"
+ctl "$(http 0)" etcd import --from "http://$real" || fail "the import"
+kill_hard 8
+ETCDCTL_ENDPOINTS=$endpoints
+contents | diff "$work/contents" - || fail "the import has changed keys or revisions"
+etcdctl lease revoke "$lease"
+[ "$(etcdctl get '' --prefix --keys-only)" = plain ] || fail "the imported lease does not own its key"
 
 etcdctl endpoint health
 etcdctl endpoint status -w table
@@ -16,7 +31,7 @@ take_turns() {
     local end=$((SECONDS + 300))
     until [ -e "$work/stop" ] || [ $SECONDS -gt $end ]; do
         # shellcheck disable=SC2016 # The inner shell expands these.
-        timeout 60 etcdctl lock --ttl 10 turns -- sh -c \
+        timeout -s KILL 60 etcdctl lock --ttl 10 turns -- sh -c \
             'mkdir "$0/held" || touch "$0/overlap"; echo "$ETCD_LOCK_REV" >>"$0/turns"; sleep 0.1; rmdir "$0/held"' "$work" || sleep 0.1
     done
 }

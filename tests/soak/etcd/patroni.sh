@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Patroni keeps a primary and a replica of PostgreSQL on three nodes, through the JSON gateway. The primary stays while each node is killed
-# in turn. Then it is killed itself while a node is down, and the replica takes over once the leader's lease has expired.
-# Needs the package postgresql too.
+# Patroni keeps a primary and a replica of PostgreSQL on three nodes, as a user of the JSON gateway. The primary stays while each node is
+# killed in turn. Then it is killed itself while a node is down, and the replica takes over once the leader's lease has expired.
+# Needs the packages postgresql, curl and jq too.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 . tests/soak/etcd/common.sh
@@ -10,6 +10,10 @@ postgres=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
 # The system's Python, since another user may not be able to read the caller's.
 PYTHON=/usr/bin/python3 install_python 'patroni[etcd3]==4.1.6' psycopg2-binary==2.9.13
 start_all
+MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add patroni --role admin | jq -r .token)
+export MATRIXKV_TOKEN ETCDCTL_USER=patroni:$MATRIXKV_TOKEN
+knows_user() { curl -sf "http://$(etcd_addr "$1")/v3/auth/authenticate" -d "{\"name\": \"patroni\", \"password\": \"$MATRIXKV_TOKEN\"}"; }
+for node in "${nodes[@]}"; do within 30 "node$node knows the user" knows_user "$node"; done
 
 TTL=20
 # PostgreSQL refuses to run as root.
@@ -26,7 +30,7 @@ start_patroni() {
     cat >"$work/pg/$1.yml" <<END
 scope: shop
 name: pg$1
-etcd3: { hosts: "$endpoints" }
+etcd3: { hosts: "$endpoints", username: patroni, password: "$MATRIXKV_TOKEN" }
 restapi: { listen: "127.0.0.1:$((base + 30 + $1))", connect_address: "127.0.0.1:$((base + 30 + $1))" }
 watchdog: { mode: "off" }
 bootstrap:
