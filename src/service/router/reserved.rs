@@ -25,8 +25,11 @@ impl<E: Env> Router<E> {
         if self.is_known_reserved() {
             return Ok(true);
         }
-        let answer = self.execute(Op::get(Bytes::from_static(RESERVED))).await?;
-        let is_reserved = matches!(answer, Answer::Found(Some(found), _) if found.value == RESERVATION);
+        // A get would be refused where `limits.key-bytes-max` is shorter than this key.
+        let Answer::Rows { rows, .. } = self.scan(KeyRange::of_key(RESERVED), 1, 1).await? else {
+            return Err(no_page());
+        };
+        let is_reserved = rows.first().is_some_and(|(_, value)| value == RESERVATION);
         lock(&self.state).is_reserved |= is_reserved;
         Ok(is_reserved)
     }
