@@ -97,7 +97,7 @@ async fn restore_one<E: Env>(
 ) -> Result<i64, String> {
     let mut closed = keyspaces.close(name).await.map_err(|failure| failure.to_string())?;
     let ended_early = |failure: Failure| format!("{failure}. It serves nothing until a restore is complete");
-    let (all, left_out) = (closed.rows.all(), [closed.rows.head(), closed.rows.applier()]);
+    let (all, left_out) = (closed.rows.all(), [closed.rows.head(), closed.rows.applier(), closed.rows.step()]);
     while source.next_if(|key| *key < *all.start)?.is_some() {}
     loop {
         let pairs = source.batch(&all.end)?;
