@@ -8,7 +8,7 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 24] = [
+const UNGUARDED: [&str; 26] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/damage.rs",
@@ -38,6 +38,9 @@ const UNGUARDED: [&str; 24] = [
     "store/inspect/gaps.rs",
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
+    // Their `Head` is that of an etcd keyspace, from an answer or a backup.
+    "backup/keyspaces.rs",
+    "backup/restore_keyspaces.rs",
 ];
 
 /// The methods of the router that reach keys. They check no rights.

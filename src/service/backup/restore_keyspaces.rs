@@ -43,7 +43,7 @@ impl Contents {
     }
 }
 
-/// Restores each keyspace that is free in the cluster. One that is refused costs no other.
+/// Restores each keyspace that is free in the cluster. A refused keyspace costs no other.
 pub(super) async fn restore<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<Vec<Outcome>, String> {
     if !backup.has_keyspaces() {
         return Ok(Vec::new());

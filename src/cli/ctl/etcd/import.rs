@@ -69,11 +69,12 @@ pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, fro
 
 async fn copy_leases<E: Env>(source: &Source, state: &State, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
     let rows = &closed.rows;
-    let row = async |id: &i64| {
-        let ttl = source.granted_ttl(*id).await?.ok_or_else(changed)?;
-        Ok::<_, Failure>((rows.lease(*id), Some(lease_value(*id, ttl))))
+    let row = |id: i64| async move {
+        let ttl = source.granted_ttl(id).await?.ok_or_else(changed)?;
+        Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
     };
-    let changes: Vec<_> = stream::iter(&state.leases).map(|id| row(id)).buffered(LEASES_AT_ONCE).try_collect().await?;
+    let changes: Vec<_> =
+        stream::iter(state.leases.iter().copied()).map(row).buffered(LEASES_AT_ONCE).try_collect().await?;
     closed.write(&changes).await
 }
 
