@@ -414,6 +414,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::FixedRegistrationTimeout => (ANY, &[Plan("distant-zones.toml")]),
         Bug::AskNoAddresses => (ANY, &[Plan("voter-that-prophet-never-announced.toml")]),
         Bug::SaveAddressesLate => (ANY, &[Plan("copy-from-just-after-the-others-joined.toml")]),
+        Bug::AddWithoutAddress => (ANY, &[Test("addresses.rs")]),
         Bug::KeepUnfinishedRows => (ANY, &[Story("a_new_replica_writes_its_rows_once")]),
         Bug::NumberPartsByEnd => (ANY, &[Plan("batches-across-shards.toml")]),
         Bug::RemoveMemberEarly => (ANY, &[Plan("member-removed-before-the-first-write.toml")]),
@@ -453,7 +454,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         | Bug::EtcdReadWithoutLog
         | Bug::EtcdProgressEarly
         | Bug::EtcdExpireAtTakeover
-        | Bug::AddWithoutAddress
         | Bug::IgnorePromise => (ANY, &[Seeds]),
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! One binary, so that the last long run of one file does not leave a core idle before the next begins.
 
+mod addresses;
 mod backups;
 mod bugs;
 mod causes;

@@ -39,15 +39,32 @@ impl SavedStores {
 
     /// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would
     /// wait for the next heartbeat of this store, and a copy of this folder could not ask that store whether it is old.
-    pub async fn prepare_for<E: Env>(&mut self, parts: &Parts<E>, orders: &[ShardOrder]) -> Result<(), NodeError> {
+    ///
+    /// Gives the orders that may be followed. Prophet repeats the others in its answer to a later heartbeat.
+    pub async fn prepare_for<E: Env>(
+        &mut self,
+        parts: &Parts<E>,
+        mut orders: Vec<ShardOrder>,
+    ) -> Result<Vec<ShardOrder>, NodeError> {
         if planted(Bug::SaveAddressesLate) {
-            return Ok(());
+            return Ok(orders);
         }
-        let is_new = |order: &ShardOrder| matches!(order.step, ShardStep::Put(peer) if !self.0.contains(&peer.store));
-        if orders.iter().any(is_new) && save_all(parts).await? {
+        if !orders.iter().any(|order| self.lacks_store_of(order)) {
+            return Ok(orders);
+        }
+        probe!("a replica is ordered for a store whose address may not be saved");
+        if save_all(parts).await? {
             *self = SavedStores::new(parts);
         }
-        Ok(())
+        if planted(Bug::AddWithoutAddress) {
+            return Ok(orders);
+        }
+        orders.retain(|order| !self.lacks_store_of(order));
+        Ok(orders)
+    }
+
+    fn lacks_store_of(&self, order: &ShardOrder) -> bool {
+        matches!(order.step, ShardStep::Put(peer) if !self.0.contains(&peer.store))
     }
 }
 

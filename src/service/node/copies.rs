@@ -16,7 +16,6 @@
 //! - a copy is not detected if no reachable node heard of the missing writes;
 //! - a node writes its memory of others every few seconds, and only every 256 batches;
 //! - a copy from before a store had a peer has no addresses to ask. It is detected when it hears of other stores.
-//!   The same holds until the next heartbeat if Prophet did not answer when the first peer was added.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

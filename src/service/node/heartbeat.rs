@@ -260,7 +260,7 @@ impl<E: Env> HeartbeatClient<E> {
                 if report_all {
                     self.parts.inboxes.to_store(store::Input::ReportAll);
                 }
-                saved.prepare_for(&self.parts, &orders).await?;
+                let orders = saved.prepare_for(&self.parts, orders).await?;
                 self.parts.inboxes.to_store(store::Input::ShardOrders(orders));
             }
             self.report_calls();

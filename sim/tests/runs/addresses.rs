@@ -1,0 +1,62 @@
+//! A store has the address of another one on its disk before they share a shard. Otherwise a copy of its folder could
+//! not ask that store whether it is old.
+
+use matrixkv::{planted::Bug, types::Fact};
+use matrixkv_sim::{
+    plan_file::PlanFile,
+    run::{Options, Verdict, run},
+};
+
+use crate::support::secs;
+
+/// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 can ask for the address.
+const PLAN: &str = r#"
+heal-at = "20s"
+end-at = "21s"
+
+[knobs]
+nodes = 4
+prophet-nodes = 1
+replicas = 4
+shards = 1
+keys = 3
+clients = 1
+think-max = "1s"
+store-heartbeat = "3s"
+peer-down-time = "30m"
+store-down-time = "30m"
+starts = ["0s", "0s", "0s", "12s"]
+
+[[fault]]
+at = "10s"
+fault = "transfer-leader"
+node = "node1"
+
+[[fault]]
+at = "12s"
+fault = "at-probe"
+probe = "a replica is ordered for a store whose address may not be saved"
+hit = 1
+delay = "0s"
+further = 3
+harm = "kill"
+lasts = "8s"
+"#;
+
+/// Whether the shard gets its fourth replica while Prophet is down.
+fn adds_without_prophet(bug: Option<Bug>) -> bool {
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(PLAN).unwrap();
+    let report = run(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
+    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    let recorded = report.recorded.as_ref().expect("the run was recorded");
+    assert!(recorded.faults.iter().any(|(_, what)| what.contains("node0")), "{:?}", recorded.faults);
+    let mut facts = recorded.recording.facts.iter();
+    let added = facts.find(|(.., fact)| matches!(fact, Fact::Described { shard, .. } if shard.peers.len() == 4));
+    u128::from(added.expect("Prophet repeats its order").0) < secs(20).as_nanos()
+}
+
+#[test]
+fn an_order_for_a_new_store_waits_for_its_address() {
+    assert!(adds_without_prophet(Some(Bug::AddWithoutAddress)));
+    assert!(!adds_without_prophet(None));
+}
