@@ -10,6 +10,9 @@ use crate::support::{Folder, Line, signal, wait, within};
 
 const PORTS: [u16; 4] = [8080, 8081, 8082, 8083];
 
+/// The port of node0 for clients of etcd, and the one that it takes if that one is in use.
+const ETCD_PORTS: [u16; 2] = [2379, 18087];
+
 struct Demo(Child);
 
 impl Drop for Demo {
@@ -37,6 +40,16 @@ fn ask(port: u16, request: &str) -> String {
     let mut line = Line::open(&format!("127.0.0.1:{port}"));
     line.send(request.as_bytes());
     line.answer().body
+}
+
+/// Writes a key at the first endpoint that the demo has printed for `etcdctl`, and gives its port.
+fn put_as_etcd(printed: &[String]) -> u16 {
+    let endpoints = printed.iter().find_map(|line| line.strip_prefix("  etcdctl --endpoints 127.0.0.1:"));
+    let port = endpoints.and_then(|rest| rest.split_once(',')).expect("it names endpoints").0.parse().unwrap();
+    let body = r#"{"key":"YQ==","value":"Yg=="}"#;
+    let put = format!("POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    within("etcd's API takes a key", || ask(port, &put).contains("\"revision\""));
+    port
 }
 
 /// Runs the commands that the README has after the demo's start, and demands the output that it shows. `cargo test`
@@ -79,6 +92,8 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     }
     drop(taken);
 
+    // If this fails, another program has the port.
+    let etcd = TcpListener::bind(("127.0.0.1", ETCD_PORTS[0]));
     let mut demo = start(&folder, &[]);
     let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let printed: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
@@ -87,6 +102,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     // From this moment on, the cluster must survive the loss of a node.
     let shards = ask(PORTS[0], "GET /shards HTTP/1.1\r\nhost: x\r\n\r\n");
     assert_eq!(shards.matches("\"learner\":false").count(), 3, "{shards}");
+    assert_eq!(put_as_etcd(&printed), ETCD_PORTS[1]);
     follow_the_readme(pids[0]);
     let read = |port| ask(port, "GET /get?key=k1 HTTP/1.1\r\nhost: x\r\n\r\n").contains("\"value\":\"v1\"");
     let report = lines.find(|line| line.contains("is gone")).unwrap();
@@ -99,9 +115,14 @@ fn the_demo_serves_survives_a_kill_and_stops() {
         TcpListener::bind(("127.0.0.1", port)).unwrap();
     }
 
-    // In the same folder.
+    // In the same folder. A node whose ports for etcd are all taken does without.
+    let etcd_port = ETCD_PORTS[usize::from(etcd.is_err())];
+    drop(etcd);
+    let _of_node1 = TcpListener::bind(("127.0.0.1", ETCD_PORTS[1] + 10)).unwrap();
     let mut chaos = start(&folder, &["--chaos"]);
     let mut lines = BufReader::new(chaos.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let printed: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
+    assert_eq!(put_as_etcd(&printed), etcd_port);
     let back = lines.find(|line| line.contains("all shards are fully replicated")).unwrap();
     assert!(back.ends_with(" 0 writes lost") && !back.contains(" 0 writes acknowledged"), "{back}");
     signal("-INT", chaos.0.id());

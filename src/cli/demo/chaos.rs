@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::json;
 
-use super::{HTTP_PORT, NODES, Node, wait_until_served};
+use super::{HTTP_PORT, NODES, Node, find_etcd_port, wait_until_served};
 use crate::{
     api::keys::{Pair, Read},
     cli::ctl::get_path,
@@ -97,7 +97,7 @@ async fn harm(mut rng: Rng, nodes: &mut [Node], folder: &Path, tally: &Mutex<Tal
         nodes[victim].child.kill().await.map_err(|error| format!("node{victim} cannot be killed: {error}"))?;
         print_line(format!("node{victim} is killed"));
         tokio::time::sleep(Duration::from_secs(rng.between(AWAY.0, AWAY.1))).await;
-        nodes[victim] = Node::start(folder, victim as u16)?;
+        nodes[victim] = Node::start(folder, victim as u16, find_etcd_port(victim as u16))?;
         wait_until_served(nodes, folder).await?;
         print_line(format!("node{victim} is back, all shards are fully replicated"));
     }

@@ -26,6 +26,10 @@ const HTTP_PORT: u16 = 8080;
 const INNER_PORT: u16 = 18_080;
 /// Added to the first internal port of a node: its port for clients of Redis.
 const REDIS_PORT: u16 = 6;
+/// The first node serves etcd's API at this port if it is free, so that `etcdctl` needs no flag.
+const USUAL_ETCD_PORT: u16 = 2379;
+/// Added to the first internal port of a node: its port for clients of etcd otherwise.
+const ETCD_PORT: u16 = 7;
 /// The time for all nodes to serve.
 const START_MAX: Duration = Duration::from_secs(60);
 /// The time for all nodes to stop before they are killed.
@@ -63,7 +67,7 @@ async fn run(args: DemoArgs) -> Result<(), String> {
     };
     let mut nodes = Vec::new();
     for number in 0..NODES {
-        nodes.push(Node::start(&folder, number)?);
+        nodes.push(Node::start(&folder, number, find_etcd_port(number))?);
     }
     let outcome = attend(&mut nodes, &folder, args.chaos).await;
     stop(&mut nodes).await;
@@ -84,8 +88,16 @@ fn check_ports() -> Result<(), String> {
     Ok(())
 }
 
+/// A free port at which a node can serve etcd's API. The demo runs without one too.
+fn find_etcd_port(number: u16) -> Option<u16> {
+    let own = INNER_PORT + 10 * number + ETCD_PORT;
+    let ports = if number == 0 { &[USUAL_ETCD_PORT, own][..] } else { &[own] };
+    ports.iter().copied().find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok())
+}
+
 struct Node {
     number: u16,
+    etcd_port: Option<u16>,
     child: Child,
     program: PathBuf,
     /// The command that starts the node again.
@@ -94,11 +106,11 @@ struct Node {
 }
 
 impl Node {
-    fn start(folder: &Path, number: u16) -> Result<Node, String> {
+    fn start(folder: &Path, number: u16, etcd_port: Option<u16>) -> Result<Node, String> {
         let describe = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
         fs::create_dir_all(folder).map_err(|error| describe(folder, error))?;
         let config = folder.join(format!("node{number}.toml"));
-        fs::write(&config, config_text(folder, number)).map_err(|error| describe(&config, error))?;
+        fs::write(&config, config_text(folder, number, etcd_port)).map_err(|error| describe(&config, error))?;
         let log = folder.join(format!("node{number}.log"));
         let log = fs::File::options().create(true).append(true).open(&log).map_err(|error| describe(&log, error))?;
         let program = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
@@ -121,7 +133,7 @@ impl Node {
             .spawn()
             .map_err(|error| format!("cannot start node{number}: {error}"))?;
         let command = format!("{} {}", program.display(), arguments.join(" "));
-        Ok(Node { number, child, program: program.to_owned(), command, is_gone: false })
+        Ok(Node { number, etcd_port, child, program: program.to_owned(), command, is_gone: false })
     }
 
     fn pid(&self) -> u32 {
@@ -211,13 +223,19 @@ fn explain(nodes: &[Node]) {
         println!("  node{}  http://{}  pid {}", node.number, node.address(), node.pid());
     }
     let [first, second, _, last] = nodes else { return };
+    let ports = nodes.iter().filter_map(|node| node.etcd_port);
+    let endpoints = ports.map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
+    let etcd = match endpoints.is_empty() {
+        true => "etcd's API is off, since its ports are taken.".to_owned(),
+        false => format!("clients of etcd have keys of their own:\n\n  etcdctl --endpoints {endpoints} put k1 v1"),
+    };
     println!(
         "\nwatch it in a browser:\n\n  http://{first}/ui/\n\ntry:\n\n  curl -d '{{\"key\":\"k1\",\"value\":\"v1\"}}' http://{first}/set      # write on one node\n  \
          curl 'http://{second}/get?key=k1'                              # read on another\n  \
          {binary} ctl status --node {first}      # is the cluster healthy?\n  \
          redis-cli -p {redis} get k1                                  # with a client of Redis\n  \
          kill -9 {pid}                                             # kill node0 ...\n  \
-         curl 'http://{last}/get?key=k1'                              # ... and read on\n\nstart it again:\n\n  {again}\n\n\
+         curl 'http://{last}/get?key=k1'                              # ... and read on\n\nstart it again:\n\n  {again}\n\n{etcd}\n\n\
          The demo is insecure: it has no TLS and no users, and listens on loopback only.\n\
          Ctrl-C stops the cluster.",
         first = first.address(),
@@ -259,7 +277,7 @@ async fn stop(nodes: &mut [Node]) {
     }
 }
 
-fn config_text(folder: &Path, number: u16) -> String {
+fn config_text(folder: &Path, number: u16, etcd_port: Option<u16>) -> String {
     let port = |offset: u16| INNER_PORT + 10 * number + offset;
     let data = folder.join(format!("node{number}"));
     let member = if number < NODES - 1 {
@@ -275,10 +293,11 @@ fn config_text(folder: &Path, number: u16) -> String {
         let urls: Vec<_> = (0..NODES - 1).map(|i| format!("http://127.0.0.1:{}", INNER_PORT + 10 * i + 4)).collect();
         format!("external-etcd = {urls:?}\n")
     };
+    let etcd = etcd_port.map_or(String::new(), |port| format!("[etcd]\naddr = \"127.0.0.1:{port}\"\n\n"));
     format!(
         "# Written by `matrixkv demo`.\naddr-raft = \"127.0.0.1:{}\"\naddr-client = \"127.0.0.1:{}\"\ndir-data = {:?}\n\
          # Of the disk, so that one that is mostly full takes replicas as well.\ncapacity = \"1GB\"\n\n\
-         [redis]\naddr = \"127.0.0.1:{}\"\n\n\
+         [redis]\naddr = \"127.0.0.1:{}\"\n\n{etcd}\
          [replication]\nmax-peer-down-time = \"15s\"\n\n[prophet.schedule]\nmax-container-down-time = \"10s\"\n\n\
          [prophet]\nname = \"node{number}\"\nfounding-wait = \"1s\"\n{member}",
         port(1),
