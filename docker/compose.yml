@@ -20,6 +20,7 @@ x-node: &node
 x-cluster: &cluster
   MATRIXKV_PEERS: node0,node1,node2
   MATRIXKV_SHUTDOWN_DELAY: 2s
+  MATRIXKV_ETCD_ADDR: "[::]:2379"
   # Without a limit each node takes up to half of the machine's memory.
   MATRIXKV_LIMITS_MEMORY_MAX: 1GB
 
@@ -28,17 +29,17 @@ services:
   node0:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node0, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6379" }
-    ports: ["127.0.0.1:8080:8080", "127.0.0.1:6379:6379"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:6379:6379", "127.0.0.1:2379:2379"]
     volumes: ["node0:/data/matrixkv"]
   node1:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node1, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6380" }
-    ports: ["127.0.0.1:8081:8080", "127.0.0.1:6380:6379"]
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:6380:6379", "127.0.0.1:2380:2379"]
     volumes: ["node1:/data/matrixkv"]
   node2:
     <<: *node
     environment: { <<: *cluster, MATRIXKV_HOST: node2, MATRIXKV_REDIS_ADVERTISE_ADDR: "127.0.0.1:6381" }
-    ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379"]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379", "127.0.0.1:2381:2379"]
     volumes: ["node2:/data/matrixkv"]
   # Each container is known by its id, and takes a numbered folder of the volume that all of them share.
   store:

@@ -9,6 +9,7 @@ spec:
   ports:
     - { name: https, port: 8080, targetPort: https }
     - { name: redis, port: 6379, targetPort: redis }
+    - { name: etcd, port: 2379, targetPort: etcd }
 ---
 # Gives each pod its name. Nodes must find each other before any of them is ready.
 apiVersion: v1

@@ -65,6 +65,7 @@ spec:
             - { name: MATRIXKV_LABELS, value: "zone=$(ZONE)" }
             - { name: MATRIXKV_PROPHET_REPLICATION_LOCATION_LABELS, value: zone }
             - { name: MATRIXKV_SHUTDOWN_DELAY, value: 10s }
+            - { name: MATRIXKV_ETCD_ADDR, value: "[::]:2379" }
             - { name: MATRIXKV_SECURITY_CA_PATH, value: /etc/matrixkv/ca.crt }
             - { name: MATRIXKV_SECURITY_CERT_PATH, value: /etc/matrixkv/tls.crt }
             - { name: MATRIXKV_SECURITY_KEY_PATH, value: /etc/matrixkv/tls.key }
@@ -76,6 +77,7 @@ spec:
           ports:
             - { name: https, containerPort: 8080 }
             - { name: redis, containerPort: 6379 }
+            - { name: etcd, containerPort: 2379 }
           # The kubelet has no client certificate, so the probes are commands.
           startupProbe:
             exec: { command: [/usr/local/bin/matrixkv, ctl, health] }
