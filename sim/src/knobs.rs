@@ -33,7 +33,7 @@ pub use clients::{Clients, Mix, USUAL_ANSWER};
 pub use last_fault::LastFault;
 pub use lasting_fault::{Keeper, LastingFault};
 
-use crate::span;
+use crate::{span, workload::Etcd};
 
 /// The usual number of Prophet nodes; each of them is a store too. They are the first nodes.
 pub const PROPHET_NODES: usize = 3;
@@ -46,6 +46,9 @@ pub const HTTP_PORT: u16 = 8080;
 
 /// The port of the Redis protocol is so far from the HTTP port.
 const REDIS: u16 = 7;
+
+/// The port of etcd's API is so far from the HTTP port.
+const ETCD: u16 = 8;
 
 /// A down-time that no run sees the end of.
 pub const LONG_DOWN_TIME: Duration = Duration::from_secs(1800);
@@ -434,6 +437,11 @@ impl Knobs {
         !self.old_builds
     }
 
+    /// Whether the nodes serve etcd's API.
+    pub fn has_etcd(&self) -> bool {
+        self.get::<Etcd>().etcd_clients > 0
+    }
+
     /// Whether the nodes find each other by the key `peers`.
     pub fn uses_peers(&self) -> bool {
         self.has_peers && !self.old_builds
@@ -580,8 +588,17 @@ impl Knobs {
 
 /// Where the node serves the Redis protocol whose HTTP address this is.
 pub fn redis_address(http: &str) -> String {
+    address_behind(http, REDIS)
+}
+
+/// Where the node serves etcd's API whose HTTP address this is.
+pub fn etcd_address(http: &str) -> String {
+    address_behind(http, ETCD)
+}
+
+fn address_behind(http: &str, ports: u16) -> String {
     let (host, port) = http.rsplit_once(':').expect("an address has a port");
-    format!("{host}:{}", port.parse::<u16>().expect("a port is a number") + REDIS)
+    format!("{host}:{}", port.parse::<u16>().expect("a port is a number") + ports)
 }
 
 /// The longest pause of each of so many clients that are sparse together.

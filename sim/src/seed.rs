@@ -40,6 +40,7 @@ pub fn draw(seed: u64, length: Duration, profile: &Profile) -> (Knobs, Plan) {
     workload::draw(&mut knobs);
     let families = draw_families(&mut rng);
     families.iter().for_each(|family| (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name)));
+    workload::Etcd::add_to_some(&mut knobs);
     let knobs = knobs.with_enough_time();
     let kinds: Vec<_> = families.iter().flat_map(|family| family.faults).copied().collect();
     let sources = families.iter().flat_map(|family| family.sources).copied().collect();

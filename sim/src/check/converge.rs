@@ -94,13 +94,14 @@ fn judge_answer(demand: &Demand, live: &Live, answer: &Answer) -> Result<(), Str
     })
 }
 
-/// The ranges cover all keys once. The keys of a run are text, so that this can be seen in an answer.
+/// The ranges cover all keys once: one is the first, and each boundary ends as many as it begins. An answer shows keys
+/// as text, so the boundaries in the reserved range of etcd's API have lost their order.
 fn judge_cover(shards: &[ShardView]) -> Result<(), String> {
     let mut ranges: Vec<_> = shards.iter().map(|shard| (&shard.range.start, &shard.range.end)).collect();
     ranges.sort();
-    let starts = ranges.iter().map(|(start, _)| start.as_str()).chain([""]);
-    let ends = [""].into_iter().chain(ranges.iter().map(|(_, end)| end.as_str()));
-    if !ranges.is_empty() && starts.eq(ends) {
+    let (starts, mut ends): (Vec<_>, Vec<_>) = ranges.iter().copied().unzip();
+    ends.sort();
+    if starts == ends && starts.iter().filter(|start| start.is_empty()).count() == 1 {
         return Ok(());
     }
     let described = ranges.iter().map(|(start, end)| format!("{} to {}", show::text(start), show::text(end)));

@@ -19,6 +19,7 @@ use crate::{
     check::reads::Read,
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
+    workload::etcd::without_reserved,
 };
 
 /// Bytes of a page: few, so that a shard takes several.
@@ -71,7 +72,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
     // The pages of an export that broke off count too.
     let end = next.map_or(opening.end, |next| next.from);
-    read.range = KeyRange { start: from.into(), end: exact(&end) };
+    read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });
     record.observer.note_read(read);
     let end = plain(&end);
     let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));

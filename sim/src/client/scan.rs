@@ -19,6 +19,7 @@ use crate::{
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
     knobs::Clients,
+    workload::etcd::without_reserved,
 };
 
 /// Rows of a page: few, so that a scan goes on in the middle of a shard.
@@ -113,7 +114,8 @@ impl<G: Cluster> Client<G> {
                 }
             };
             let covered = KeyRange { start: start.into(), end: page.next.clone().unwrap_or_default().into() };
-            let mut read = Read::new(format!("a scan through node{node}"), asked..=cluster.now(), covered);
+            let mut read =
+                Read::new(format!("a scan through node{node}"), asked..=cluster.now(), without_reserved(covered));
             page.rows.iter().for_each(|(key, value)| read.found(key, value));
             cluster.record().observer.note_read(read);
             next = page.next;

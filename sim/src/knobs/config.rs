@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use matrixkv::config::Config;
 
-use super::{Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
+use super::{ETCD, Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
+use crate::workload::Etcd;
 
 impl Knobs {
     fn replicas_in_file(&self, node: usize) -> usize {
@@ -16,6 +17,18 @@ impl Knobs {
     fn border_keys(&self) -> String {
         let (millis, load) = (self.merge_after.as_millis(), self.split_load);
         if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
+    }
+
+    fn etcd_api_section(&self, Place { bind, host, port, .. }: Place) -> String {
+        if !self.has_etcd() {
+            return String::new();
+        }
+        let retention = self.get::<Etcd>().etcd_retention.as_millis();
+        format!(
+            "[etcd]\naddr = \"{bind}:{port}\"\nadvertise-addr = \"{host}:{port}\"\n\
+             auto-compaction-retention = \"{retention}ms\"\n",
+            port = port + ETCD,
+        )
     }
 
     /// The keys for the first start, the shutdown and the upgrade of `node`.
@@ -70,7 +83,7 @@ impl Knobs {
             "{operations}addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
              addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
              dir-data = {data:?}\nlabels = {labels}\n\
-             {redis}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
+             {redis}{etcd_api}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
              quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
              [raft.raft-log]\ncompact-threshold = {compact}\nkeep-replicated = {replicated}\n\
              compact-bytes = \"{log_bytes}B\"\n\
@@ -100,6 +113,7 @@ impl Knobs {
             client = port + 2,
             redis =
                 if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
+            etcd_api = self.etcd_api_section(place(node)),
             tick = ms(self.tick),
             heartbeat = self.heartbeat_ticks,
             election = self.election_ticks,

@@ -81,7 +81,7 @@ impl Knobs {
     /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds
     /// any request takes many turns.
     pub(crate) fn with_enough_time(mut self) -> Self {
-        if self.has_transactions() || !self.thresholds.is_empty() {
+        if self.has_transactions() || self.has_etcd() || !self.thresholds.is_empty() {
             let commit = self.latency_max() * 2 + self.sync_max();
             self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
         }

@@ -34,6 +34,10 @@ const TINY: &[(&str, u64)] = &[
     ("early-messages", 1),
     ("entry-row-reads", 1),
     ("escaped-piece-bytes", 24),
+    ("etcd-apply-keys", 1),
+    ("etcd-page-rows", 1),
+    ("etcd-part-bytes", 1),
+    ("etcd-tail-bytes", 1),
     ("expired-rows", 2),
     ("expiring-keys", 1),
     ("expiry-entry-bytes", 1),
@@ -114,6 +118,11 @@ pub(super) fn draw_tiny(seed: u64) -> BTreeMap<String, u64> {
     // Each has a generator of its own, so that a new threshold leaves the others as they were.
     let tiny = TINY.iter().filter(|(name, _)| seeded_rng(seed, name).chance(chance));
     tiny.map(|(name, value)| (name.to_string(), *value)).collect()
+}
+
+/// The thresholds whose names begin with `prefix`, with their tiny values.
+pub(crate) fn tiny_with_prefix(prefix: &str) -> impl Iterator<Item = (String, u64)> {
+    TINY.iter().filter(move |(name, _)| name.starts_with(prefix)).map(|(name, value)| (name.to_string(), *value))
 }
 
 /// Whether one of these thresholds makes requests take more turns than usual.

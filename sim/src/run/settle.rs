@@ -56,8 +56,9 @@ pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
 /// would campaign, no replica gets a message.
 pub(super) async fn demand_quiet(world: &World) {
     let knobs = world.knobs();
-    // Shards that write their time so often are never quiet.
-    if knobs.quiet_after_ticks == 0 || knobs.thresholds.contains_key("shard-time-millis") || world.is_incomplete() {
+    // Shards that write their time so often are never quiet, nor is the one whose head a sequencer reads each second.
+    let is_busy = knobs.thresholds.contains_key("shard-time-millis") || knobs.has_etcd();
+    if knobs.quiet_after_ticks == 0 || is_busy || world.is_incomplete() {
         return;
     }
     let (mut since, mut messages) = (world.now(), 0);

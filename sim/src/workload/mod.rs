@@ -88,6 +88,7 @@ workloads! {
     merges::Merges,
     administration::Administration,
     damage::Damage,
+    etcd::Etcd,
 }
 
 fn table(knobs: impl Serialize) -> Table {

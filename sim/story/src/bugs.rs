@@ -434,6 +434,10 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::OverstayLock => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
         Bug::LockFromAnswer => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
         Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
+        Bug::EtcdCommitOnAnyHead => (&[Transactions, Watch, Keys, Answer], &[Scenario("etcd::sequencers_change")]),
+        Bug::EtcdReadWithoutLog => (&[Transactions], &[Scenario("etcd::sequencers_change")]),
+        Bug::EtcdProgressEarly => (&[Watch], &[Scenario("etcd::a_user_has_tiny_limits_and_a_short_history")]),
+        Bug::EtcdExpireAtTakeover => (&[Keys], &[Scenario("etcd::sequencers_change")]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync
@@ -450,10 +454,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         | Bug::ResumeLostExport
         | Bug::OvertakeInPipeline
         | Bug::KeepLogin
-        | Bug::EtcdCommitOnAnyHead
-        | Bug::EtcdReadWithoutLog
-        | Bug::EtcdProgressEarly
-        | Bug::EtcdExpireAtTakeover
         | Bug::IgnorePromise => (ANY, &[Seeds]),
     }
 }

@@ -7,8 +7,8 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::bugs::{Finder, finders};
 
 use crate::{
-    backups, connections, crashes, damage, disasters, flushes, lasting, links, liveness, machines, moves, prophet,
-    snapshots, splits,
+    backups, connections, crashes, damage, disasters, etcd, flushes, lasting, links, liveness, machines, moves,
+    prophet, snapshots, splits,
     support::{breaks, share},
     transactions, upgrades, watches, workloads,
 };
@@ -34,6 +34,8 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     crashes::the_first_prophet_node_returns_empty,
     disasters::the_last_member_has_missed_a_store,
     disasters::the_last_member_has_missed_moves,
+    etcd::a_user_has_tiny_limits_and_a_short_history,
+    etcd::sequencers_change,
     flushes::shards_of_long_values_split,
     links::writes_that_time_out_commit_late,
     liveness::a_killed_leader_is_replaced_before_a_time_out,

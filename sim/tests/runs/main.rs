@@ -13,6 +13,7 @@ mod crashes;
 mod damage;
 mod disasters;
 mod engine_crash;
+mod etcd;
 mod explorer;
 mod files;
 mod flushes;

@@ -21,7 +21,7 @@ use crate::{
     cluster::Cluster,
     env::{SimDisk, SimEnv},
     knobs::{READERS, pick, seeded_rng},
-    workload::transactions::Transactions,
+    workload::{etcd::without_reserved, transactions::Transactions},
     world::World,
 };
 
@@ -94,7 +94,9 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         let has_user = world.record().counters().get("users added") > 0;
         let backup = copy(&world, &env, &mut rng, (folder, base.as_ref()), moments).await?;
         content = content.with_files(&text(env.disk(), folder));
-        compare_with_model(&world, &content, folder, at);
+        // Only a backup of one moment has the keyspaces of etcd's API.
+        let range = if backup.is_of_one_moment() { KeyRange::all() } else { without_reserved(KeyRange::all()) };
+        compare_with_model(&world, &content, folder, range, at);
         if moments == Moments::One && !backup.is_of_one_moment() && !world.knobs().old_builds {
             return wrong(&world, "is not of one moment".into());
         }
@@ -163,8 +165,8 @@ fn must_succeed(world: &World, began: Duration) -> bool {
 }
 
 /// Each key of all workloads is in the chain as it was at some point since the backup `began`.
-fn compare_with_model(world: &World, content: &Content, folder: &str, began: Duration) {
-    let mut read = Read::new(format!("the backup in {folder}"), began..=world.now(), KeyRange::all());
+fn compare_with_model(world: &World, content: &Content, folder: &str, range: KeyRange, began: Duration) {
+    let mut read = Read::new(format!("the backup in {folder}"), began..=world.now(), range);
     read.invariant = Invariant::Backup;
     // A restore leaves out a key whose TTL has run out in the chain.
     for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {

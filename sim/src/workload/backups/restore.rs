@@ -9,6 +9,7 @@ use matrixkv::{
     backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
     env::{Disk, Env, Raise},
+    etcd_layer::rows::RESERVED,
     front::hash_digits,
     node::NodeOptions,
     types::ClusterVersion,
@@ -48,7 +49,7 @@ struct Site {
 }
 
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content }: BackedUp, increments: usize) {
+pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, mut content }: BackedUp, increments: usize) {
     let mut rng = seeded_rng(world.knobs().seed, "restore");
     // With the same seed the new cluster would get the same id.
     let seed = !world.knobs().seed;
@@ -64,6 +65,8 @@ pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content
     };
     let site = Site { knobs, annex: Annex::new(seed) };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
+    // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
+    content.rows.retain(|key, _| !key.starts_with(RESERVED));
     let stop = Raise::new();
     let machines: Vec<_> = (0..nodes).map(|node| site.start(node, longest, &stop)).collect();
 

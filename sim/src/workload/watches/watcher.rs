@@ -37,6 +37,7 @@ use crate::{
     env::SimEnv,
     knobs::{pick, seeded_rng},
     show,
+    workload::etcd::without_reserved,
     world::World,
 };
 
@@ -316,7 +317,7 @@ impl Watcher {
 
 impl Watch {
     fn new(subject: Subject) -> Watch {
-        let (range, lists) = (subject.range.clone(), subject.lists);
+        let (range, lists) = (without_reserved(subject.range.clone()), subject.lists);
         let (asked, began, unknown) = (Duration::MAX, Duration::MAX, crate::fault::witness_keys());
         let watched = Watched { range, lists, asked, began, heard: Vec::new(), unknown };
         Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }

@@ -1,0 +1,174 @@
+//! One client's connections. Each call goes to any node once, and into the history.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use matrixkv::{
+    env::{Env, within},
+    etcd_layer::{
+        Code, Message, Spawner, Status,
+        client::{Connection, Requests, Responses},
+        proto::{
+            AuthenticateRequest, AuthenticateResponse, DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse,
+            RequestOp, ResponseOp, TxnRequest, TxnResponse,
+        },
+    },
+    types::Rng,
+};
+
+use super::history::{Call, Shared, revision_of};
+use crate::{
+    cluster::login,
+    env::SimEnv,
+    knobs::{etcd_address, millis, seeded_rng},
+    world::World,
+};
+
+/// The share of the calls that their client gives up early, so that it goes on beside a node that stands still.
+const IMPATIENT: f64 = 0.5;
+const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
+
+pub struct Caller {
+    pub world: World,
+    pub history: Shared,
+    pub env: SimEnv,
+    pub rng: Rng,
+    pub name: String,
+    /// The node of the last call.
+    pub node: usize,
+    connections: BTreeMap<usize, Connection>,
+}
+
+impl Caller {
+    /// To be called on the watcher's machine.
+    pub fn new(world: &World, history: &Shared, name: String) -> Caller {
+        let (env, rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, &format!("etcd {name}")));
+        Caller { world: world.clone(), history: history.clone(), env, rng, name, node: 0, connections: BTreeMap::new() }
+    }
+
+    /// Pauses between two calls.
+    pub async fn think(&mut self, at_most: Duration) {
+        self.world.think(self.rng.duration(millis(1), at_most)).await;
+        // In a flood no client thinks, and a node that is down refuses at once.
+        self.world.sleep_until(self.world.now() + millis(1)).await;
+    }
+
+    /// Calls a method such as `KV/Compact`.
+    pub async fn call<R: Message + Default>(&mut self, method: &str, request: &impl Message) -> Result<R, Status> {
+        let connection = self.connect().await?;
+        self.finish(connection.call(method, request)).await
+    }
+
+    /// Begins a streaming call, and waits for its first response.
+    pub async fn stream<R: Message + Default>(
+        &mut self,
+        method: &str,
+        first: &impl Message,
+    ) -> Result<(R, Requests, Responses), Status> {
+        let connection = self.connect().await?;
+        let begin = async {
+            let (requests, mut responses) = connection.stream(method, first).await?;
+            let response = responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))?;
+            Ok((response, requests, responses))
+        };
+        self.finish(begin).await
+    }
+
+    pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let revision = request.revision;
+        let outcome = self.op(RequestOp { request_range: Some(request), ..RequestOp::default() }).await;
+        if outcome == Err(Status::COMPACTED) {
+            self.history.lock().called_compacted.push((revision, self.world.now()));
+        }
+        Ok(outcome?.responses.pop().and_then(|op| op.response_range).expect("it is the response to a range"))
+    }
+
+    /// Sends `op` by its own method.
+    pub async fn op(&mut self, op: RequestOp) -> Result<TxnResponse, Status> {
+        let asked = self.world.now();
+        let (newest, compacted) = {
+            let history = self.history.lock();
+            (history.newest, history.compacted)
+        };
+        let outcome = self.send(&op).await;
+        let request =
+            op.request_txn.clone().unwrap_or_else(|| TxnRequest { success: vec![op], ..TxnRequest::default() });
+        let mut history = self.history.lock();
+        if let Ok(response) = &outcome {
+            history.hear(revision_of(&response.header));
+            self.world.record().count("etcd calls done", 1);
+        }
+        history.calls.push(Call { asked, newest, compacted, request, outcome: outcome.clone() });
+        outcome
+    }
+
+    async fn send(&mut self, op: &RequestOp) -> Result<TxnResponse, Status> {
+        let mut only = ResponseOp::default();
+        let header = if let Some(request) = &op.request_range {
+            only.response_range.insert(self.call::<RangeResponse>("KV/Range", request).await?).header.clone()
+        } else if let Some(request) = &op.request_put {
+            only.response_put.insert(self.call::<PutResponse>("KV/Put", request).await?).header.clone()
+        } else if let Some(request) = &op.request_delete_range {
+            let response: DeleteRangeResponse = self.call("KV/DeleteRange", request).await?;
+            only.response_delete_range.insert(response).header.clone()
+        } else {
+            return self.call("KV/Txn", op.request_txn.as_ref().expect("an operation has one member")).await;
+        };
+        Ok(TxnResponse { header, succeeded: true, responses: vec![only] })
+    }
+
+    /// A connection to any node. After an error nothing was sent.
+    async fn connect(&mut self) -> Result<Connection, Status> {
+        self.node = self.rng.below(self.world.knobs().nodes as u64) as usize;
+        if let Some(open) = self.connections.get(&self.node).filter(|open| !open.is_closed()) {
+            return Ok(open.clone());
+        }
+        let (env, address) = (self.env.clone(), etcd_address(&self.world.http_address(self.node)));
+        let has_users = self.world.knobs().has_users;
+        let open = async {
+            let socket = env.connect(&address).await.map_err(Status::unavailable)?;
+            let spawning = env.clone();
+            let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
+            let mut connection = Connection::open(Box::new(socket), &address, spawner).await?;
+            if has_users {
+                // This fails until the node has heard of the user, so no call reaches the keyspace without users.
+                let login = AuthenticateRequest { name: login::NAME.into(), password: login::TOKEN.into() };
+                let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
+                connection.token = Some(response.token.try_into().map_err(Status::invalid)?);
+            }
+            Ok::<_, Status>(connection)
+        };
+        let opened = within(&env, SHORT_TIMEOUT, open).await.unwrap_or(Err(Status::TIMED_OUT));
+        let connection = opened.map_err(Status::unavailable)?;
+        self.connections.insert(self.node, connection.clone());
+        Ok(connection)
+    }
+
+    async fn finish<R>(&mut self, call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
+        let long = self.world.knobs().request_deadline + SHORT_TIMEOUT;
+        let timeout = if self.rng.chance(IMPATIENT) { SHORT_TIMEOUT } else { long };
+        let outcome = within(&self.env, timeout, call).await;
+        let outcome = outcome.unwrap_or_else(|| Err(Status::new(Code::UNKNOWN, "no answer in time")));
+        if let Err(status) = &outcome {
+            self.note_failure(status);
+        }
+        outcome
+    }
+
+    /// All requests are valid, so only some statuses may answer them.
+    pub fn note_failure(&mut self, status: &Status) {
+        if status.code == Code::UNKNOWN {
+            // The machine at the other end may have lost power.
+            self.connections.remove(&self.node);
+        }
+        let is_passing = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
+        if !is_passing && ![Status::COMPACTED, Status::LEASE_NOT_FOUND].contains(status) {
+            self.note_wrong(format!("{status:?}"));
+        }
+    }
+
+    /// The node of the last call has given an answer that it never may.
+    pub fn note_wrong(&self, answer: String) {
+        let (node, now) = (self.node, crate::show::time(self.world.now()));
+        self.history.lock().wrong_answer.get_or_insert(format!("node{node} answers {} at {now}: {answer}", self.name));
+    }
+}

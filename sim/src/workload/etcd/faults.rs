@@ -1,0 +1,86 @@
+//! Faults that aim at the keyspace, beside those of the plan. A sequencer that wakes from a pause runs beside its
+//! successor, one whose shard has got another leader commits over the network, and splits part the rows of one commit.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use madsim::time::timeout;
+use matrixkv::{
+    etcd_layer::{
+        proto::{Empty, StatusResponse},
+        rows::Rows,
+    },
+    types::Rng,
+};
+use serde_json::{Value, json};
+
+use super::{
+    caller::Caller,
+    requests::{KEYS, key},
+};
+use crate::{
+    cluster::login,
+    fault::post,
+    knobs::{millis, pick},
+    plan::Plan,
+    world::World,
+};
+
+/// The longest time between two faults.
+const INTERVAL_MAX: Duration = Duration::from_secs(4);
+
+/// A command may go through a node that stands still.
+const COMMAND_MAX: Duration = Duration::from_secs(2);
+
+/// Goes on until the healing, in a run that may have further faults.
+pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
+    let world = &caller.world.clone();
+    let rows = Rows::of(if world.knobs().has_users { login::NAME } else { "" });
+    while plan.allows_more_faults(world.knobs()) {
+        let at = world.now() + caller.rng.duration(millis(500), INTERVAL_MAX);
+        if at + COMMAND_MAX >= plan.heal_at {
+            return;
+        }
+        world.sleep_until(at).await;
+        match caller.rng.below(5) {
+            0 => move_leader(world, &rows, &mut caller.rng).await,
+            1 | 2 => split(world, &rows, &mut caller.rng).await,
+            _ => pause_sequencer(&mut caller, plan.heal_at).await,
+        }
+    }
+}
+
+async fn move_leader(world: &World, rows: &Rows, rng: &mut Rng) {
+    let shards = world.record().observer.descriptors();
+    let Some(shard) = shards.iter().find(|shard| shard.range.contains(&rows.head())) else { return };
+    let body = json!({ "command": "transfer-leader", "shard": shard.id.0, "store": pick(rng, &shard.peers).store.0 });
+    world.record().count("etcd leaders moved", command(world, rng, "/operators", body).await.into());
+}
+
+/// Only `/presplit` takes a key that is no text. Prophet may merge its boundary away again.
+async fn split(world: &World, rows: &Rows, rng: &mut Rng) {
+    let (current, logged) = (rows.current(&key(rng.below(KEYS))), rows.log(rng.below(100) as i64));
+    let boundaries = [current, rows.log(0), logged, rows.head(), rows.lease(0), rows.applier()];
+    let body = json!({ "key-base64": BASE64_STANDARD.encode(pick(rng, &boundaries.each_ref())) });
+    world.record().count("etcd keyspaces split", command(world, rng, "/presplit", body).await.into());
+}
+
+/// Whether it was done.
+async fn command(world: &World, rng: &mut Rng, path: &'static str, body: Value) -> bool {
+    timeout(COMMAND_MAX, post(world, rng.below(64), path, body.to_string())).await.unwrap_or(false)
+}
+
+async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
+    let Ok(StatusResponse { leader: store, .. }) = caller.call("Maintenance/Status", &Empty {}).await else { return };
+    let (world, observer) = (&caller.world, &caller.world.record().observer);
+    let node = observer.descriptors().iter().find_map(|shard| {
+        let peer = shard.peers.iter().find(|peer| peer.store.0 == store)?;
+        observer.node_of(shard.id, peer.replica)
+    });
+    let election = world.knobs().election_timeout();
+    let until = world.now() + caller.rng.duration(election, election * 2 + world.knobs().request_deadline);
+    let Some(node) = node.filter(|_| until < heal_at) else { return };
+    let Some(incarnation) = world.pause_under(node, "a sequencer") else { return };
+    world.sleep_until(until).await;
+    world.resume(node, incarnation);
+}

@@ -1,0 +1,106 @@
+//! What the clients of a keyspace have asked and heard.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv::etcd_layer::{
+    Code, Status,
+    proto::{Event, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
+};
+
+/// The history of all clients. Its clones are one.
+#[derive(Clone, Default)]
+pub struct Shared(Arc<Mutex<History>>);
+
+impl Shared {
+    pub fn lock(&self) -> MutexGuard<'_, History> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+#[derive(Default)]
+pub struct History {
+    /// The highest revision that any client has heard of.
+    pub newest: i64,
+    /// The highest revision of an acknowledged compaction.
+    pub compacted: i64,
+    /// The revisions as a watcher of all keys heard them first. Those that were compacted before are missing.
+    pub log: BTreeMap<i64, Revision>,
+    pub calls: Vec<Call>,
+    pub watches: Vec<Watch>,
+    pub leases: BTreeMap<i64, Lease>,
+    /// The compactions that may have happened: the revision, and when it was asked for.
+    pub compactions: Vec<(i64, Duration)>,
+    /// The revisions that a node has called compacted, each with the time of that answer.
+    pub called_compacted: Vec<(i64, Duration)>,
+    /// The first answer that is wrong whatever else has happened.
+    pub wrong_answer: Option<String>,
+}
+
+pub struct Revision {
+    pub events: Vec<Event>,
+    pub heard: Duration,
+}
+
+/// A call on keys. A range, a put and a deletion count as a transaction of that one operation.
+pub struct Call {
+    pub asked: Duration,
+    /// [`History::newest`] when it was asked.
+    pub newest: i64,
+    /// [`History::compacted`] when it was asked.
+    pub compacted: i64,
+    pub request: TxnRequest,
+    pub outcome: Result<TxnResponse, Status>,
+}
+
+/// One watch on one stream.
+pub struct Watch {
+    pub node: usize,
+    pub asked: Duration,
+    pub request: WatchCreateRequest,
+    /// Those with events, and the notifications of progress.
+    pub responses: Vec<WatchResponse>,
+}
+
+/// A lease whose grant was acknowledged.
+#[derive(Default)]
+pub struct Lease {
+    /// The grant and each confirmed keep-alive: when it was sent, and its TTL.
+    pub renewals: Vec<(Duration, Duration)>,
+    /// When a revocation was sent that may have happened.
+    pub revoked: Option<Duration>,
+    /// The revision in the response to that revocation.
+    pub gone_at_revision: Option<i64>,
+    /// When a node said for the first time that the lease does not exist.
+    pub missed: Option<Duration>,
+}
+
+impl History {
+    /// A client has heard of this revision.
+    pub fn hear(&mut self, revision: i64) {
+        self.newest = self.newest.max(revision);
+    }
+
+    /// A node says that the lease does not exist.
+    pub fn miss_lease(&mut self, id: i64, now: Duration) {
+        self.leases.entry(id).or_default().missed.get_or_insert(now);
+    }
+}
+
+/// Whether a write that has failed with `status` may have happened.
+pub fn is_unknown(status: &Status) -> bool {
+    *status == Status::TIMED_OUT || status.code == Code::UNKNOWN
+}
+
+/// The revision in a header; 0, which no keyspace has, if the header is missing.
+pub fn revision_of(header: &Option<ResponseHeader>) -> i64 {
+    header.as_ref().map_or(0, |header| header.revision)
+}
+
+/// The revision of an event.
+pub fn revision_of_event(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}

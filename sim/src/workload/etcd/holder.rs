@@ -1,0 +1,94 @@
+//! A client that takes one lease after the other: it attaches a key, keeps the lease alive for a while, and then revokes
+//! or abandons it. The other clients attach their keys too.
+
+use std::time::Duration;
+
+use matrixkv::etcd_layer::{
+    Status,
+    proto::{HeaderResponse, LeaseGrantRequest, LeaseId, LeaseResponse, PutRequest, RequestOp},
+};
+
+use super::{
+    caller::Caller,
+    history::{is_unknown, revision_of},
+};
+use crate::knobs::{millis, pick};
+
+/// In seconds. The short ones end within a run, and the long one outlasts a change of the sequencer.
+const TTLS: [i64; 4] = [2, 2, 3, 8];
+
+/// Holds leases until `end_at`.
+pub async fn hold_until(mut caller: Caller, end_at: Duration) {
+    while caller.world.now() < end_at {
+        caller.think(millis(600)).await;
+        let Some((id, ttl)) = grant(&mut caller).await else { continue };
+        // The deletion of this key shows the watchers when the lease ends.
+        let put = PutRequest { key: format!("lease/{id}").into(), lease: id, ..PutRequest::default() };
+        if caller.op(RequestOp { request_put: Some(put), ..RequestOp::default() }).await == Err(Status::LEASE_NOT_FOUND)
+        {
+            caller.history.lock().miss_lease(id, caller.world.now());
+        }
+        for _ in 0..caller.rng.below(8) {
+            // Some keep-alives race with the expiry.
+            let (low, high) =
+                if caller.rng.chance(0.2) { (ttl - millis(50), ttl + millis(300)) } else { (millis(1), ttl / 4) };
+            let at = caller.world.now() + caller.rng.duration(low, high);
+            caller.world.sleep_until(at.min(end_at)).await;
+            if at >= end_at || !keep_alive(&mut caller, id).await {
+                break;
+            }
+        }
+        if caller.rng.chance(0.5) {
+            revoke(&mut caller, id).await;
+        }
+    }
+}
+
+async fn grant(caller: &mut Caller) -> Option<(i64, Duration)> {
+    // The ids ascend, so that the other clients find the recent leases.
+    let sent = caller.world.now();
+    let id = sent.as_millis() as i64 * 1_000_000 + caller.rng.below(1_000_000) as i64;
+    let request = LeaseGrantRequest { id, ttl: pick(&mut caller.rng, &TTLS) };
+    let granted: LeaseResponse = caller.call("Lease/LeaseGrant", &request).await.ok()?;
+    if granted.id != id || granted.ttl < request.ttl {
+        caller.note_wrong(format!("{granted:?} to {request:?}"));
+        return None;
+    }
+    let ttl = Duration::from_secs(granted.ttl as u64);
+    caller.history.lock().leases.entry(id).or_default().renewals.push((sent, ttl));
+    Some((id, ttl))
+}
+
+/// False if the lease has ended.
+async fn keep_alive(caller: &mut Caller, id: i64) -> bool {
+    let sent = caller.world.now();
+    let Ok((LeaseResponse { ttl, .. }, ..)) = caller.stream("Lease/LeaseKeepAlive", &LeaseId { id }).await else {
+        return true;
+    };
+    let mut history = caller.history.lock();
+    if ttl > 0 {
+        history.leases.entry(id).or_default().renewals.push((sent, Duration::from_secs(ttl as u64)));
+        caller.world.record().count("etcd keep-alives", 1);
+    } else {
+        history.miss_lease(id, caller.world.now());
+    }
+    ttl > 0
+}
+
+async fn revoke(caller: &mut Caller, id: i64) {
+    let sent = caller.world.now();
+    let outcome = caller.call::<HeaderResponse>("Lease/LeaseRevoke", &LeaseId { id }).await;
+    let mut history = caller.history.lock();
+    let lease = history.leases.entry(id).or_default();
+    match outcome {
+        Ok(response) => {
+            let revision = revision_of(&response.header);
+            lease.revoked = Some(sent);
+            lease.gone_at_revision = Some(revision);
+            history.hear(revision);
+        }
+        Err(status) if is_unknown(&status) => lease.revoked = Some(sent),
+        Err(status) if status == Status::LEASE_NOT_FOUND => history.miss_lease(id, caller.world.now()),
+        Err(_) => {}
+    }
+}

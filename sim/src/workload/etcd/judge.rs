@@ -1,0 +1,272 @@
+//! Judges a history. Revisions order it, so no order is searched for: the log is replayed into the model, and each
+//! answer is compared with the model at its revision. Revisions that were compacted before any watcher heard them are
+//! not judged, and the model resumes from the next read of all keys.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
+    time::Duration,
+};
+
+use matrixkv::etcd_layer::proto::{Event, RangeRequest, TxnResponse, WatchCreateRequest};
+
+use super::{
+    history::{Call, History, Lease, Revision, Watch, is_unknown, revision_of, revision_of_event},
+    model::{self, Keys},
+    requests::all_keys,
+};
+use crate::{
+    check::{Invariant, model::FastClocks},
+    show,
+};
+
+/// Nodes count whole milliseconds.
+const ROUNDING: Duration = Duration::from_millis(2);
+
+/// The first violation. `retention` is that of the automatic compaction, or zero.
+pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Result<(), (Invariant, String)> {
+    let judge = Judge { history, clocks, retention, states: replay(history) };
+    let of = |invariant| move |why| (invariant, why);
+    history.watches.iter().try_for_each(|watch| judge.watch(watch)).map_err(of(Invariant::Watch))?;
+    history.leases.iter().try_for_each(|(id, lease)| judge.lease(*id, lease)).map_err(of(Invariant::Keys))?;
+    history.calls.iter().try_for_each(|call| judge.call(call)).map_err(of(Invariant::Transactions))?;
+    judge.causes()?;
+    judge.compactions().map_err(of(Invariant::Answer))?;
+    history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
+}
+
+/// The keys at each revision at which they are known.
+fn replay(history: &History) -> BTreeMap<i64, Keys> {
+    let mut snapshots = BTreeMap::from([(1, Keys::new())]);
+    for call in history.calls.iter().filter(|call| range_of(call) == Some(&all_keys())) {
+        let Ok(response) = &call.outcome else { continue };
+        let kvs = response.responses.iter().flat_map(|op| &op.response_range).flat_map(|range| &range.kvs);
+        let keys = kvs.map(|kv| (kv.key.clone(), kv.clone())).collect();
+        snapshots.entry(revision_of(&response.header)).or_insert(keys);
+    }
+    let mut states: BTreeMap<i64, Keys> = BTreeMap::new();
+    for revision in BTreeSet::from_iter(history.log.keys().chain(snapshots.keys()).copied()) {
+        if let Some((before, logged)) = states.get(&(revision - 1)).zip(history.log.get(&revision)) {
+            let mut keys = before.clone();
+            logged.events.iter().for_each(|event| model::apply(&mut keys, event));
+            states.insert(revision, keys);
+        } else if let Some(keys) = snapshots.remove(&revision) {
+            states.insert(revision, keys);
+        }
+    }
+    states
+}
+
+/// The request of a call that is one range.
+fn range_of(call: &Call) -> Option<&RangeRequest> {
+    let [op] = &call.request.success[..] else { return None };
+    op.request_range.as_ref().filter(|_| call.request.compare.is_empty())
+}
+
+struct Judge<'a> {
+    history: &'a History,
+    clocks: &'a FastClocks,
+    retention: Duration,
+    states: BTreeMap<i64, Keys>,
+}
+
+impl Judge<'_> {
+    /// An acknowledged call takes effect after all that was heard before it, and equals the model at its revision.
+    fn call(&self, call: &Call) -> Result<(), String> {
+        let Ok(response) = &call.outcome else { return Ok(()) };
+        let (revision, is_write) = (revision_of(&response.header), model::has_written(response));
+        let wrong = |why: String| {
+            let (request, asked) = (brief(&call.request), show::time(call.asked));
+            Err(format!("{request}, sent at {asked}, is answered at revision {revision}, {why}"))
+        };
+        let before = revision - i64::from(is_write);
+        if before < call.newest.max(1) && !range_of(call).is_some_and(|range| range.serializable) {
+            return wrong(format!("and a client had heard of revision {} before", call.newest));
+        }
+        let old = range_of(call).map(|range| range.revision).filter(|old| *old > 0);
+        if old.is_some_and(|old| old < call.compacted) {
+            return wrong(format!("after a compaction to {}", call.compacted));
+        }
+        let Some(keys) = self.states.get(&old.unwrap_or(before)) else { return Ok(()) };
+        let (expected, events) = model::execute(keys, &call.request, revision);
+        let response = model::without_headers(response.clone());
+        if response != expected {
+            return wrong(format!("with {}, and the model has {}", brief(&response), brief(&expected)));
+        }
+        match self.history.log.get(&revision) {
+            Some(logged) if is_write && logged.events != events => wrong(format!("which is {}", brief(&logged.events))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Each revision has a cause of its own: an acknowledged write, the end of a lease, or a write of unknown outcome.
+    /// So a refused write never happens, and no write happens twice.
+    fn causes(&self) -> Result<(), (Invariant, String)> {
+        let History { calls, log, leases, .. } = self.history;
+        let mut acknowledged = BTreeSet::new();
+        let writes = calls.iter().flat_map(|call| &call.outcome).filter(|response| model::has_written(response));
+        for revision in writes.map(|response| revision_of(&response.header)) {
+            if !acknowledged.insert(revision) {
+                return Err((Invariant::Transactions, format!("two writes are acknowledged as revision {revision}")));
+            }
+        }
+        let unknown: Vec<_> = calls.iter().filter(|call| call.outcome.as_ref().is_err_and(is_unknown)).collect();
+        let mut matching = Matching::default();
+        for (&revision, logged) in log.iter().filter(|(revision, _)| !acknowledged.contains(revision)) {
+            let Some(before) = self.states.get(&(revision - 1)) else { continue };
+            let lease = ended_lease(before, logged, revision).and_then(|id| leases.get_key_value(&id));
+            let early = lease.map(|(id, lease)| self.may_end(*id, lease, logged.heard));
+            if early == Some(Ok(())) {
+                continue;
+            }
+            let fits = |call: &Call| {
+                call.newest < revision && model::execute(before, &call.request, revision).1 == logged.events
+            };
+            if matching.add(revision, (0..unknown.len()).filter(|call| fits(unknown[*call])).collect()) {
+                continue;
+            }
+            let what = format!("revision {revision} is {}", brief(&logged.events));
+            return Err(match early {
+                Some(Err(why)) => (Invariant::Keys, format!("{why}: {what}")),
+                _ => (Invariant::Transactions, format!("{what}, of a write that was refused, or has happened before")),
+            });
+        }
+        Ok(())
+    }
+
+    fn lease(&self, id: i64, lease: &Lease) -> Result<(), String> {
+        if let Some(missed) = lease.missed {
+            self.may_end(id, lease, missed)?;
+        }
+        let Some(gone) = lease.gone_at_revision else { return Ok(()) };
+        match self.states.range(gone..).find(|(_, keys)| keys.values().any(|kv| kv.lease == id)) {
+            Some((revision, _)) => Err(format!("lease {id} is revoked by revision {gone}, and has keys at {revision}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a lease may have ended by `at`. A keep-alive that was confirmed later counts too.
+    fn may_end(&self, id: i64, lease: &Lease, at: Duration) -> Result<(), String> {
+        if lease.revoked.is_some_and(|revoked| revoked <= at) {
+            return Ok(());
+        }
+        let Some((sent, ttl)) = lease.renewals.iter().find(|(sent, ttl)| !self.may_have_passed(*ttl, *sent, at)) else {
+            return Ok(());
+        };
+        let [at, sent, ttl] = [at, *sent, *ttl].map(show::time);
+        Err(format!("lease {id} has ended by {at}, and a request of {sent} has renewed it for {ttl}"))
+    }
+
+    /// Whether the clock of any node may have counted `span` between two moments.
+    fn may_have_passed(&self, span: Duration, from: Duration, until: Duration) -> bool {
+        from + span <= until + self.clocks.gain(from, until) + ROUNDING
+    }
+
+    /// A revision is compacted only by a client, or if it was replaced at least the retention ago.
+    fn compactions(&self) -> Result<(), String> {
+        let History { calls, compactions, called_compacted, .. } = self.history;
+        for &(revision, at) in called_compacted {
+            let is_no_later = |response: &TxnResponse| revision_of(&response.header) <= revision;
+            let current = calls.iter().filter(|call| !range_of(call).is_some_and(|range| range.serializable));
+            let current = current.filter(|call| call.outcome.as_ref().is_ok_and(is_no_later));
+            let current_at = current.map(|call| call.asked).max().unwrap_or_default();
+            let is_old = !self.retention.is_zero() && self.may_have_passed(self.retention, current_at, at);
+            if !is_old && !compactions.iter().any(|(to, asked)| *to > revision && *asked <= at) {
+                let [at, current_at] = [at, current_at].map(show::time);
+                return Err(format!("revision {revision} is compacted at {at}, and had no successor at {current_at}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Each response has exactly the events from the end of the one before it up to its own last event, or up to the
+    /// revision of its progress.
+    fn watch(&self, Watch { node, asked, request, responses }: &Watch) -> Result<(), String> {
+        let wrong =
+            |why: String| Err(format!("{}, sent to node{node} at {}, gets {why}", brief(request), show::time(*asked)));
+        let mut next = request.start_revision;
+        for response in responses {
+            let revisions: Vec<_> = response.events.iter().map(revision_of_event).collect();
+            let last = revisions.last().copied().unwrap_or(revision_of(&response.header));
+            let what = match revisions[..] {
+                [] => format!("progress to revision {last}"),
+                _ => format!("events of the revisions {revisions:?}"),
+            };
+            let goes_back = last < next - 1 && next > request.start_revision;
+            if goes_back || !revisions.is_sorted() || revisions.first().is_some_and(|first| *first < next) {
+                return wrong(format!("{what} after revision {}", next - 1));
+            }
+            for revision in next..=last {
+                let heard: Vec<_> = response.events.iter().filter(|it| revision_of_event(it) == revision).collect();
+                let Some(logged) = self.history.log.get(&revision) else {
+                    if is_of_whole_log(request) {
+                        return wrong(format!("{what} without revision {revision}"));
+                    }
+                    continue;
+                };
+                let expected: Vec<_> = logged.events.iter().filter_map(|event| as_watched(request, event)).collect();
+                if !expected.iter().eq(heard.iter().copied()) {
+                    return wrong(format!("{what} with {} in place of {}", brief(&heard), brief(&expected)));
+                }
+            }
+            next = next.max(last + 1);
+        }
+        Ok(())
+    }
+}
+
+/// Whether the watch gets all events with all that they have.
+pub fn is_of_whole_log(request: &WatchCreateRequest) -> bool {
+    let all = all_keys();
+    request.key == all.key && request.range_end == all.range_end && request.prev_kv && request.filters.is_empty()
+}
+
+/// `event` as the watch gets it, if it does.
+fn as_watched(request: &WatchCreateRequest, event: &Event) -> Option<Event> {
+    let is_within = model::is_within(&event.kv.as_ref()?.key, &request.key, &request.range_end);
+    let prev_kv = event.prev_kv.clone().filter(|_| request.prev_kv);
+    (is_within && !request.filters.contains(&event.kind)).then(|| Event { prev_kv, ..event.clone() })
+}
+
+/// The lease of which the revision deletes all keys, and no other one.
+fn ended_lease(before: &Keys, logged: &Revision, revision: i64) -> Option<i64> {
+    let id = logged.events.first()?.prev_kv.as_ref()?.lease;
+    let deletions = before.values().filter(|kv| kv.lease == id).map(|kv| model::deletion(kv, revision));
+    deletions.eq(logged.events.iter().cloned()).then_some(id)
+}
+
+/// Gives each revision a call of its own, by augmenting paths. The values of puts are unique, but several deletions
+/// may fit one revision.
+#[derive(Default)]
+struct Matching {
+    candidates: BTreeMap<i64, Vec<usize>>,
+    revision_of_call: BTreeMap<usize, i64>,
+}
+
+impl Matching {
+    /// Whether `revision` and all earlier ones can have a call.
+    fn add(&mut self, revision: i64, calls: Vec<usize>) -> bool {
+        self.candidates.insert(revision, calls);
+        self.assign(revision, &mut BTreeSet::new())
+    }
+
+    fn assign(&mut self, revision: i64, tried: &mut BTreeSet<usize>) -> bool {
+        for call in self.candidates[&revision].clone() {
+            let taken_by = self.revision_of_call.get(&call).copied();
+            if tried.insert(call) && taken_by.is_none_or(|other| self.assign(other, tried)) {
+                self.revision_of_call.insert(call, revision);
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// A message for people, without most of the fields that are not set.
+fn brief(message: &impl Debug) -> String {
+    let text = format!("{message:?}");
+    let is_unset = |field: &str| {
+        !field.contains('{') && [": 0", ": false", ": None", ": b\"\"", ": []"].iter().any(|end| field.ends_with(end))
+    };
+    text.split(", ").filter(|field| !is_unset(field)).collect::<Vec<_>>().join(", ")
+}

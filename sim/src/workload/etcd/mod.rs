@@ -1,0 +1,172 @@
+//! A keyspace of etcd's API is strictly serializable with gapless revisions, a watcher gets each event once and in
+//! order, and a lease ends when it is abandoned and not before. All clients speak gRPC.
+
+mod caller;
+mod faults;
+mod history;
+mod holder;
+mod judge;
+mod model;
+mod requests;
+mod watcher;
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, join4};
+use matrixkv::{
+    etcd_layer::{
+        proto::{Empty, LeaseLeasesResponse},
+        rows::RESERVED,
+    },
+    types::KeyRange,
+};
+use serde::{Deserialize, Serialize};
+
+use self::{caller::Caller, history::Shared, watcher::Watcher};
+use super::{
+    family::{Family, Workload},
+    phases::{Phase, Phases},
+};
+use crate::{
+    client::fast_clocks,
+    cluster::probe::eventually,
+    knobs::{Knobs, millis, pick, seeded_rng, thresholds},
+    plan::Plan,
+    span,
+    world::World,
+};
+
+/// The share of the seeds that have the workload, of those whose cluster suits it.
+const SHARE: f64 = 0.35;
+
+/// In smaller shards each row of the log would get a shard of its own.
+const SHARD_BYTES_MIN: u64 = 1024;
+
+const CLIENTS_MAX: usize = 64;
+const HOLDERS: usize = 2;
+const WATCHERS: usize = 3;
+
+/// The knobs of etcd's API.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Etcd {
+    /// Clients that read and write keys through etcd's API, beside watchers and holders of leases. With 0 the nodes do
+    /// not serve it.
+    pub etcd_clients: usize,
+    /// `[etcd] auto-compaction-retention`; with 0 only clients compact.
+    #[serde(with = "span")]
+    pub etcd_retention: Duration,
+}
+
+impl Etcd {
+    /// Adds the workload to some seeds, after their families have shaped the cluster. A family of its own would change
+    /// the families of all seeds, and would meet fewer of the others.
+    pub(crate) fn add_to_some(knobs: &mut Knobs) {
+        let mut rng = seeded_rng(knobs.seed, "etcd");
+        if knobs.old_builds || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
+            return;
+        }
+        let etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
+        knobs.set(Etcd { etcd_clients: rng.between(2, 4) as usize, etcd_retention });
+        if rng.chance(0.3) {
+            knobs.thresholds.extend(thresholds::tiny_with_prefix("etcd-"));
+        }
+    }
+
+    /// Reports the first thing in the history that must not be. Whether there is none.
+    fn judge(self, world: &World, plan: &Plan, history: &Shared) -> bool {
+        if may_be_torn(world) {
+            return false;
+        }
+        match judge::judge(&history.lock(), &fast_clocks(plan), self.etcd_retention) {
+            Ok(()) => true,
+            Err((invariant, why)) => {
+                world.record().violation(invariant, world.now(), format!("etcd: {why}"));
+                false
+            }
+        }
+    }
+}
+
+impl Workload for Etcd {
+    const FAMILIES: &[Family] = &[];
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if self.etcd_clients > CLIENTS_MAX {
+            return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", self.etcd_clients));
+        }
+        if self.etcd_clients > 0 && knobs.old_builds {
+            return Err("etcd-clients: older builds do not serve etcd's API".into());
+        }
+        Ok(())
+    }
+
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if self.etcd_clients == 0 {
+            return;
+        }
+        let history = Shared::default();
+        let working = work(world.clone(), plan.clone(), history.clone(), self.etcd_clients);
+        let watchers = world.watcher().spawn(working).await.expect("clients do not die");
+        // A keyspace that a bug has broken may never pass the audit, which would hide the cause.
+        if !self.judge(&world, &plan, &history) {
+            return;
+        }
+        phases.wait_for(Phase::Healed).await;
+        if may_be_torn(&world) {
+            return;
+        }
+        world.watcher().spawn(audit(world.clone(), history.clone(), watchers)).await.expect("clients do not die");
+        self.judge(&world, &plan, &history);
+        world.record().count("etcd revisions", history.lock().log.len() as u64);
+    }
+}
+
+/// The part of `range` that the other protocols see. No key of their clients lies in the reserved range.
+pub(crate) fn without_reserved(range: KeyRange) -> KeyRange {
+    let end = if range.end.is_empty() { RESERVED } else { RESERVED.min(&range.end) };
+    KeyRange { start: RESERVED.min(&range.start).into(), end: end.into() }
+}
+
+/// A recovery from a lost majority may undo the writes of some shards of a keyspace.
+fn may_be_torn(world: &World) -> bool {
+    world.record().observer.recovered() > 0
+}
+
+/// Runs all clients to the end of `plan`. To be run on the watcher's machine.
+async fn work(world: World, plan: Plan, history: Shared, clients: usize) -> Vec<Watcher> {
+    let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
+    let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
+    join4(
+        join_all((0..clients).map(|number| requests::ask_until(caller("client", number), plan.end_at))),
+        join_all((0..HOLDERS).map(|number| holder::hold_until(caller("holder", number), plan.end_at))),
+        join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(plan.end_at))),
+        faults::harm_keyspace(caller("nemesis", 0), &plan),
+    )
+    .await;
+    watchers
+}
+
+/// All leases end with their keys, and each watcher reaches the last revision. To be run on the watcher's machine.
+async fn audit(world: World, history: Shared, watchers: Vec<Watcher>) {
+    let mut caller = Caller::new(&world, &history, "auditor".into());
+    let has_no_leases = async move || {
+        let failed = |status| format!("etcd's API does not serve: {status}");
+        let listed: LeaseLeasesResponse = caller.call("Lease/LeaseLeases", &Empty {}).await.map_err(failed)?;
+        if let Some(lease) = listed.leases.first() {
+            return Err(format!("the abandoned lease {} of etcd's API does not end", lease.id));
+        }
+        let all = caller.range(requests::all_keys()).await.map_err(failed)?;
+        match all.kvs.iter().find(|kv| kv.lease != 0) {
+            Some(kv) => Err(format!("a key of etcd's API outlives its lease: {kv:?}")),
+            None => Ok(()),
+        }
+    };
+    if !eventually(&world, has_no_leases).await {
+        return;
+    }
+    let last = history.lock().newest;
+    for mut watcher in watchers {
+        eventually(&world, async move || watcher.catch_up(last).await).await;
+    }
+}

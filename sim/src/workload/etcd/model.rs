@@ -1,0 +1,161 @@
+//! etcd's keys as a sequential model. It shares only the messages with the layer.
+
+use std::{cmp::Ordering, collections::BTreeMap};
+
+use bytes::Bytes;
+use matrixkv::etcd_layer::proto::{
+    COMPARE_RESULTS, COMPARE_TARGETS, Compare, DELETE, DeleteRangeRequest, DeleteRangeResponse, Event, KeyValue, PUT,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseOp, SORT_ORDERS, TxnRequest, TxnResponse,
+};
+
+/// The keys at one revision.
+pub type Keys = BTreeMap<Bytes, KeyValue>;
+
+/// Whether `key` is in the range of a request: one key without an `end`, and all from `start` on with a zero byte.
+pub fn is_within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+    match end {
+        [] => key == start,
+        [0] => start <= key,
+        _ => start <= key && key < end,
+    }
+}
+
+fn select<'a>(keys: &'a Keys, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = &'a KeyValue> {
+    keys.values().filter(move |kv| is_within(&kv.key, start, end))
+}
+
+/// Changes `keys` by one event.
+pub fn apply(keys: &mut Keys, event: &Event) {
+    let kv = event.kv.clone().unwrap_or_default();
+    if event.kind == PUT {
+        keys.insert(kv.key.clone(), kv);
+    } else {
+        keys.remove(&kv.key);
+    }
+}
+
+/// The event by which `revision` deletes `kv`.
+pub fn deletion(kv: &KeyValue, revision: i64) -> Event {
+    let tombstone = KeyValue { key: kv.key.clone(), mod_revision: revision, ..KeyValue::default() };
+    Event { kind: DELETE, kv: Some(tombstone), prev_kv: Some(kv.clone()) }
+}
+
+/// The response to `request` without its headers, and its events if it becomes `revision`.
+pub fn execute(before: &Keys, request: &TxnRequest, revision: i64) -> (TxnResponse, Vec<Event>) {
+    let mut execution = Execution { before, keys: before.clone(), revision, events: Vec::new() };
+    (execution.txn(request), execution.events)
+}
+
+struct Execution<'a> {
+    /// All comparisons see these keys, also the nested ones. Ranges see the writes before them.
+    before: &'a Keys,
+    keys: Keys,
+    revision: i64,
+    events: Vec<Event>,
+}
+
+impl Execution<'_> {
+    fn txn(&mut self, request: &TxnRequest) -> TxnResponse {
+        let succeeded = request.compare.iter().all(|compare| holds(self.before, compare));
+        let mut responses = Vec::new();
+        for op in if succeeded { &request.success } else { &request.failure } {
+            responses.push(ResponseOp {
+                response_range: op.request_range.as_ref().map(|request| range(&self.keys, request)),
+                response_put: op.request_put.as_ref().map(|request| self.put(request)),
+                response_delete_range: op.request_delete_range.as_ref().map(|request| self.delete(request)),
+                response_txn: op.request_txn.as_ref().map(|request| self.txn(request)),
+            });
+        }
+        TxnResponse { header: None, succeeded, responses }
+    }
+
+    fn put(&mut self, request: &PutRequest) -> PutResponse {
+        let previous = self.keys.get(&request.key).cloned();
+        let kv = KeyValue {
+            key: request.key.clone(),
+            create_revision: previous.as_ref().map_or(self.revision, |kv| kv.create_revision),
+            mod_revision: self.revision,
+            version: previous.as_ref().map_or(1, |kv| kv.version + 1),
+            value: request.value.clone(),
+            lease: request.lease,
+        };
+        self.emit(Event { kind: PUT, kv: Some(kv), prev_kv: previous.clone() });
+        PutResponse { header: None, prev_kv: previous.filter(|_| request.prev_kv) }
+    }
+
+    fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+        let found: Vec<_> = select(&self.keys, &request.key, &request.range_end).cloned().collect();
+        for kv in &found {
+            self.emit(deletion(kv, self.revision));
+        }
+        let deleted = found.len() as i64;
+        DeleteRangeResponse { header: None, deleted, prev_kvs: if request.prev_kv { found } else { Vec::new() } }
+    }
+
+    fn emit(&mut self, event: Event) {
+        apply(&mut self.keys, &event);
+        self.events.push(event);
+    }
+}
+
+fn range(keys: &Keys, request: &RangeRequest) -> RangeResponse {
+    let mut kvs: Vec<_> = select(keys, &request.key, &request.range_end).cloned().collect();
+    let count = kvs.len() as i64;
+    if request.count_only {
+        kvs.clear();
+    }
+    if SORT_ORDERS[request.sort_order as usize] == "DESCEND" {
+        kvs.reverse();
+    }
+    let more = request.limit > 0 && kvs.len() as i64 > request.limit;
+    if more {
+        kvs.truncate(request.limit as usize);
+    }
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value.clear());
+    }
+    RangeResponse { header: None, kvs, more, count }
+}
+
+/// A comparison holds for all keys of its range. A missing key has zeros, and no value.
+fn holds(keys: &Keys, compare: &Compare) -> bool {
+    let target = COMPARE_TARGETS[compare.target as usize];
+    let passes = |kv: &KeyValue| {
+        let order = match target {
+            "VERSION" => Some(kv.version).cmp(&compare.version),
+            "CREATE" => Some(kv.create_revision).cmp(&compare.create_revision),
+            "MOD" => Some(kv.mod_revision).cmp(&compare.mod_revision),
+            "VALUE" => Some(&kv.value).cmp(&compare.value.as_ref()),
+            _ => Some(kv.lease).cmp(&compare.lease),
+        };
+        match COMPARE_RESULTS[compare.result as usize] {
+            "EQUAL" => order == Ordering::Equal,
+            "GREATER" => order == Ordering::Greater,
+            "LESS" => order == Ordering::Less,
+            _ => order != Ordering::Equal,
+        }
+    };
+    let mut found = select(keys, &compare.key, &compare.range_end).peekable();
+    if found.peek().is_some() { found.all(passes) } else { target != "VALUE" && passes(&KeyValue::default()) }
+}
+
+/// `response` as [`execute`] would give it.
+pub fn without_headers(mut response: TxnResponse) -> TxnResponse {
+    response.header = None;
+    for op in &mut response.responses {
+        op.response_range.iter_mut().for_each(|range| range.header = None);
+        op.response_put.iter_mut().for_each(|put| put.header = None);
+        op.response_delete_range.iter_mut().for_each(|delete| delete.header = None);
+        op.response_txn = op.response_txn.take().map(without_headers);
+    }
+    response
+}
+
+/// Whether `response` says that a key has changed.
+pub fn has_written(response: &TxnResponse) -> bool {
+    response.responses.iter().any(|op| {
+        op.response_put.is_some()
+            || op.response_delete_range.as_ref().is_some_and(|delete| delete.deleted > 0)
+            || op.response_txn.as_ref().is_some_and(has_written)
+    })
+}

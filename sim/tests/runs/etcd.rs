@@ -1,0 +1,46 @@
+//! etcd's API. The workload itself pauses the sequencer, splits the keyspace and moves its leader.
+
+use matrixkv_sim::{
+    fault::{Kill, PowerLossAll},
+    knobs::{KeyShape, Knobs},
+    plan::Plan,
+    target::Target,
+    workload::Etcd,
+};
+
+use crate::support::*;
+
+/// Three nodes, whose other clients hardly ask.
+fn serving_etcd(seed: u64, etcd: Etcd) -> Knobs {
+    let knobs =
+        Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, shard_capacity: 64 << 20, ..patient(busy(seed)) };
+    Knobs { clients: 1, think_max: secs(1), key_shape: KeyShape::Short, request_deadline: secs(2), ..knobs }.with(etcd)
+}
+
+/// A leader is killed, and later all nodes lose power.
+fn crashes() -> Plan {
+    Plan { heal_at: secs(22), ..Plan::empty(secs(24)) }
+        .with(secs(9), Kill { node: Target::Leader(1), down: secs(1) })
+        .with(secs(17), PowerLossAll { down: vec![millis(300); 3] })
+}
+
+/// Aims at the order of revisions, at watches and at leases.
+#[test]
+pub fn sequencers_change() {
+    let report = must_hold(serving_etcd(1, Etcd { etcd_clients: 8, ..Etcd::default() }), crashes());
+    for (counter, times) in
+        [("etcd revisions", 50), ("etcd progress", 5), ("etcd keep-alives", 3), ("etcd keyspaces split", 1)]
+    {
+        at_least(&report, counter, times);
+    }
+}
+
+/// Each revision is staged in parts, no node keeps the log's tail, and history is compacted after two seconds. A
+/// watcher gets one row of the log at a time, so progress is asked for while it is behind.
+#[test]
+pub fn a_user_has_tiny_limits_and_a_short_history() {
+    let mut knobs = Knobs { has_users: true, ..serving_etcd(2, Etcd { etcd_clients: 3, etcd_retention: secs(2) }) };
+    let tiny = ["etcd-apply-keys", "etcd-page-rows", "etcd-part-bytes", "etcd-tail-bytes"];
+    knobs.thresholds.extend(tiny.map(|name| (name.into(), 1)));
+    at_least(&must_hold(knobs, crashes()), "etcd revisions", 10);
+}
