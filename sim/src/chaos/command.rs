@@ -15,7 +15,7 @@ use crate::{
     check::Invariant,
     cluster::Cluster,
     fault::{CutAll, LostAnswers},
-    knobs::Knobs,
+    knobs::{Knobs, etcd_address},
     orders::{Orders, wait_until_whole},
     plan::{Plan, Profile},
     run::Report,
@@ -69,10 +69,11 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
 }
 
 async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
-    let (mut nodes, mut redis) = (Vec::new(), Vec::new());
+    let (mut nodes, mut redis, mut etcd) = (Vec::new(), Vec::new(), Vec::new());
     for node in 0..cluster.knobs().nodes {
         nodes.push(front::open_http(cluster, node).await?);
-        redis.push(front::open_redis(cluster, node).await?);
+        redis.push(front::open_advertised(cluster, node, "redis", cluster.redis_address(node)).await?);
+        etcd.push(front::open_advertised(cluster, node, "etcd", etcd_address(&cluster.http_address(node))).await?);
     }
     cluster.begin_plan();
     cluster.begin();
@@ -87,6 +88,7 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     let mut process = Command::new(&command[0]);
     process.args(&command[1..]).kill_on_drop(true).env(MARK, run);
     process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
+    process.env("MATRIXKV_ETCD", etcd.join(","));
     process.env("MATRIXKV_CHAOS", control::open(cluster, orders).await?);
     let named = |error| format!("cannot run {}: {error}", command[0].display());
     let mut child = process.spawn().map_err(named)?;

@@ -25,7 +25,7 @@ const GLANCE: Duration = Duration::from_millis(10);
 /// Bytes that travel together at most.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// The host at which a node listens for Redis clients behind its proxy.
+/// The host at which a node listens for clients of Redis and etcd behind its proxy.
 const BEHIND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// A listener at a free port of loopback, and its `host:port`.
@@ -43,12 +43,17 @@ pub async fn open_http(cluster: &ProcessCluster, node: usize) -> Result<String, 
     Ok(own)
 }
 
-/// Opens a proxy for the Redis port of `node`, which has not started yet, and gives its address.
+/// Opens a proxy at `own` for the protocol with this `section` of the configuration, and gives that address. `node` has
+/// not started yet.
 ///
-/// A node names its Redis address in `SENTINEL`, and its port in `INFO`, and clients connect to those. So the proxy
-/// takes the node's address, and the node moves to the same port of another host.
-pub async fn open_redis(cluster: &ProcessCluster, node: usize) -> Result<String, String> {
-    let own = cluster.redis_address(node);
+/// A node names its Redis address in `SENTINEL`, its port in `INFO`, and its etcd address in the list of members, and
+/// clients connect to those. So the proxy takes the node's address, and the node moves to the same port of another host.
+pub async fn open_advertised(
+    cluster: &ProcessCluster,
+    node: usize,
+    section: &str,
+    own: String,
+) -> Result<String, String> {
     let listener = TcpListener::bind(&own).await.map_err(|error| format!("cannot listen on {own}: {error}"))?;
     let port = listener.local_addr().expect("the listener is bound").port();
     let behind = SocketAddr::from((BEHIND, port)).to_string();
@@ -56,9 +61,9 @@ pub async fn open_redis(cluster: &ProcessCluster, node: usize) -> Result<String,
     let named = |error: io::Error| format!("{}: {error}", path.display());
     let text = std::fs::read_to_string(&path).map_err(named)?;
     let mut config: toml::Table = text.parse().expect("the simulator has written TOML");
-    let redis = [("addr", &behind), ("advertise-addr", &own)];
-    let redis: toml::Table = redis.into_iter().map(|(key, value)| (key.to_owned(), value.as_str().into())).collect();
-    config.insert("redis".into(), redis.into());
+    let keys = [("addr", &behind), ("advertise-addr", &own)];
+    let keys: toml::Table = keys.into_iter().map(|(key, value)| (key.to_owned(), value.as_str().into())).collect();
+    config.insert(section.into(), keys.into());
     std::fs::write(&path, config.to_string()).map_err(named)?;
     serve(cluster, listener, behind);
     Ok(own)

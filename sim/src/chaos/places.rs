@@ -10,7 +10,7 @@ use std::{
 
 use crate::{foreign::Ports, knobs::Place};
 
-/// Ports of a node: HTTP, the five inner ones, the hook's; the rest of ten is spare.
+/// Ports of a node: HTTP, the five inner ones, the hook's, those for clients of Redis and etcd, and a reserved one.
 pub const PORTS: u16 = 10;
 
 /// The port at which a node hears its peers is so far from the HTTP port.

@@ -76,8 +76,8 @@ pub struct Chaos {
     verbose: bool,
     #[command(flatten)]
     output: Output,
-    /// Your own program, in place of the built-in clients. It finds the nodes in MATRIXKV_NODES and MATRIXKV_REDIS, and
-    /// orders faults at MATRIXKV_CHAOS. The run ends with it, and fails if it does
+    /// Your own program, in place of the built-in clients. It finds the nodes in MATRIXKV_NODES, MATRIXKV_REDIS and
+    /// MATRIXKV_ETCD, and orders faults at MATRIXKV_CHAOS. The run ends with it, and fails if it does
     #[arg(last = true, conflicts_with_all = ["target", "bug", "old_server", "history", "html", "svg"])]
     command: Vec<OsString>,
 }

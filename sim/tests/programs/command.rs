@@ -102,6 +102,25 @@ fn each_address_that_a_node_names_has_the_faults() {
 }
 
 #[test]
+fn clients_of_etcd_meet_the_faults_at_each_member() {
+    if !is_command("clients_of_etcd_meet_the_faults_at_each_member", "0") {
+        return;
+    }
+    let call = |line, body| ask("MATRIXKV_ETCD", line, body);
+    let (_, members) = call("POST /v3/cluster/member/list", "{}").unwrap();
+    let members: serde_json::Value = serde_json::from_str(&members).unwrap();
+    let urls = members["members"].as_array().unwrap().iter().map(|member| member["clientURLs"][0].as_str().unwrap());
+    let named: BTreeSet<_> = urls.map(|url| url.strip_prefix("http://").unwrap()).collect();
+    assert_eq!(named, std::env::var("MATRIXKV_ETCD").unwrap().split(',').collect());
+
+    assert_eq!(ask("MATRIXKV_CHAOS", "POST /fault", r#"{"fault": "lost-answers", "lasts": "10m"}"#).unwrap().0, 200);
+    assert_eq!(call("POST /v3/kv/put", r#"{"key": "YQ==", "value": "Yg=="}"#), None);
+    assert_eq!(ask("MATRIXKV_CHAOS", "POST /heal", "").unwrap().0, 200);
+    let (status, found) = call("POST /v3/kv/range", r#"{"key": "YQ=="}"#).unwrap();
+    assert!(status == 200 && found.contains("Yg=="), "{found}");
+}
+
+#[test]
 fn the_command_for_another_run_of_a_plan_draws_the_same_knobs() {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let (plan, data) = (folder.join("plan without a seed.toml"), folder.join("plan-without-a-seed"));
