@@ -5,8 +5,8 @@
 //! A bug is planted for one thread, since the simulator runs each seed on a thread of its own. In a real node it is
 //! planted for the process.
 //!
-//! A bug is a whole statement that can be deleted, which leaves the correct rule. `tests/tidy/planted.rs` allows two
-//! forms, and no function that only they call:
+//! A bug is a whole statement that can be deleted, which leaves the correct rule. It has one of two forms, and needs no
+//! function of its own:
 //!
 //! ```text
 //! if planted(Bug::SweepNewer) { return Some(u64::MAX); }

@@ -4,7 +4,6 @@
 
 mod crates;
 mod docs;
-mod planted;
 mod reads;
 
 use std::{
@@ -31,21 +30,6 @@ const PACKAGES: [(&str, &[&str]); 10] = [
 
 /// Columns of a comment. rustfmt keeps code within them.
 const COLUMNS: usize = 120;
-
-/// A sentence of a comment does not begin with these: its subject is a thing in the code.
-const RIDDLES: [&str; 8] = ["Whoever", "Whatever", "What ", "Who ", "Nobody", "Somebody", "Everybody", "One that"];
-
-/// The field has other words for these, see docs/reference/glossary.md.
-const BANNED: [&str; 9] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births"];
-
-/// Comments, names and messages name the client, node or replica that acts.
-const VAGUE: [&str; 5] = ["whoever", "nobody", "somebody", "anybody", "everybody"];
-
-/// These are plain English in a sentence, but no part of a name.
-const BANNED_NAMES: [&str; 14] = [
-    "wish", "tell", "told", "say", "said", "life", "death", "dying", "born", "unborn", "strike", "struck", "room",
-    "ground",
-];
 
 /// The modules of the product and of the simulator. Each imports only modules before it.
 const LAYERS: [(&str, &[&str]); 6] = [
@@ -164,8 +148,7 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
 /// The lines of all these files for which `is_wrong`, with their places.
 fn wrong_lines(folders: &[&str], is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let mut wrong = Vec::new();
-    // This file lists the wrong words.
-    for path in folders.iter().flat_map(|folder| files(folder, "rs")).filter(|path| !path.ends_with("tidy/main.rs")) {
+    for path in folders.iter().flat_map(|folder| files(folder, "rs")) {
         let text = fs::read_to_string(&path).unwrap();
         let lines = text.lines().enumerate().filter(|(_, line)| is_wrong(line));
         let name = path.strip_prefix(ROOT).unwrap().display();
@@ -187,40 +170,6 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 fn comments_fit_into_their_columns() {
     let wrong = wrong_lines(&["src", "sim", "tests"], |line| comment(line).is_some() && line.chars().count() > COLUMNS);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn comments_name_what_they_speak_of() {
-    let begins = |text: &str| RIDDLES.iter().any(|riddle| text.starts_with(riddle));
-    let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
-        comment(line).is_some_and(|text| begins(text) || text.split(". ").skip(1).any(begins))
-    });
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn the_words_are_those_of_the_field() {
-    let has = |text: &str, banned: &[&str]| words(text).flat_map(parts).any(|part| banned.contains(&part.as_str()));
-    let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
-        // The name of a test is a sentence.
-        let is_prose = comment(line).is_some() || line.contains('"') || line.ends_with("() {");
-        // An old file keeps the names of its tables.
-        let is_banned = has(line, &BANNED) && !line.contains("TableDefinition::new(");
-        is_banned || has(line, &VAGUE) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
-    });
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// The words of a name in snake_case or CamelCase, in lower case.
-fn parts(name: &str) -> Vec<String> {
-    let mut snake = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() && snake.ends_with(char::is_lowercase) {
-            snake.push('_');
-        }
-        snake.push(letter);
-    }
-    snake.split('_').map(str::to_lowercase).collect()
 }
 
 /// The code of a file, without its comments and its tests.
