@@ -1,10 +1,11 @@
 # Turns the lines that the measuring scripts print into Markdown tables: one of latencies, and one of all other figures.
-# The lines of `ctl bench` and `matrixkv-sim prophet` are released output, so they are translated here instead of changed.
+# The lines of `matrixkv-sim prophet` are released output, so they are translated here instead of changed.
 # A line that no rule knows is kept below the tables, with a warning, so that a long measurement is never lost.
 BEGIN { columns = 1; heading[1] = "value" }
 !NF { next }
 { gsub(/  +/, " "); read_numbers($0) }
 
+/: p50 .* p99\.9 / { sub(/: p50/, ": half within"); sub(/p99\.9/, "99.9 % within"); sub(/p99/, "99 % within") }
 /: half within .* 99\.9 % within / { latency(); next }
 /^(around [0-9]+ splits|otherwise) none$/ { next }
 /^[0-9]+ clients, .* requests a second for / {

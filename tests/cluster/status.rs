@@ -69,7 +69,7 @@ fn status_names_holds_that_last_too_long() {
     let stopped = nodes.pop().unwrap().kill();
     thread::scope(|scope| {
         let waiting = scope.spawn(|| txn(&nodes[0], "", &json!({ "then": [set("a", "1"), set("z", "1")] })));
-        let line = format!("transactions hold keys of shard-{held} for too long; store-{own} began the oldest");
+        let line = format!("transactions have locked keys of shard-{held} for too long; store-{own} began the oldest");
         within("the hold is named", || reports(&nodes[0], 5, &[&line, "the keys are released when"]));
         let _returned = stopped.start();
         assert_eq!(waiting.join().unwrap()["branch"], "then");

@@ -362,7 +362,7 @@ impl std::fmt::Display for Refusal {
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
             Refusal::KeyIsBusy(why) | Refusal::Lost(why) => f.write_str(why),
-            Refusal::Held => f.write_str("a transaction holds the key"),
+            Refusal::Held => f.write_str("a transaction has locked the key"),
             Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }
     }

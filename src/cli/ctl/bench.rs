@@ -233,7 +233,7 @@ fn quantiles(requests: Vec<Request>) -> String {
     let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize].as_secs_f64() * 1000.0;
     let longest = longest.as_secs_f64() * 1000.0;
     format!(
-        "{:>7}: half within {:.1} ms, 99 % within {:.1} ms, 99.9 % within {:.1} ms, the longest {longest:.1} ms",
+        "{:>7}: p50 {:.1} ms, p99 {:.1} ms, p99.9 {:.1} ms, the longest {longest:.1} ms",
         times.len(),
         at(0.5),
         at(0.99),

@@ -118,7 +118,7 @@ impl Diagnosis {
         let (shards, store) = (list(&shards), oldest.id.store);
         Some(Problem {
             severity: Severity::Outage,
-            what: format!("transactions hold keys of {shards} for too long; {store} began the oldest"),
+            what: format!("transactions have locked keys of {shards} for too long; {store} began the oldest"),
             since_ms: Some(oldest.age.as_millis() as u64),
             under_way: "the keys are released when the shard of each transaction's first key answers".into(),
             remedy: String::new(),

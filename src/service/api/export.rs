@@ -21,7 +21,7 @@ pub struct Page {
     pub end: String,
     /// The parameters of the next page, which shows the same moment; null at the end of the shard.
     pub next: Option<Next>,
-    /// For each row with a lifetime its line, counted from 0, and the milliseconds that it has left. It is null before
+    /// For each row with a TTL its line, counted from 0, and the milliseconds that it has left. It is null before
     /// cluster version 7.
     pub ttls: Option<Vec<(usize, u64)>>,
     /// The number of the cluster.

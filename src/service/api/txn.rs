@@ -85,8 +85,8 @@ pub struct Step {
     /// That key in base64, instead of `from`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_base64: Option<String>,
-    /// The lifetime of the key from then on: a duration such as `30s`, `none` or `keep`. Without it, `set` removes the
-    /// lifetime, and `add` and `append` keep it.
+    /// The TTL of the key from then on: a duration such as `30s`, `none` or `keep`. Without it, `set` removes the
+    /// TTL, and `add` and `append` keep it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
 }
@@ -106,9 +106,9 @@ pub enum StepKind {
     Add,
     /// Adds `value` at the end of the value. A missing key counts as empty.
     Append,
-    /// Gives the key the lifetime `ttl`, if it is there.
+    /// Gives the key the TTL `ttl`, if it is there.
     Expire,
-    /// Gives the key the value and the lifetime of `from`, if that is there.
+    /// Gives the key the value and the TTL of `from`, if that is there.
     Copy,
 }
 
@@ -155,7 +155,7 @@ pub struct StepResult {
     /// That value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// The rest of the lifetime that `get` has found, such as `1500ms`.
+    /// The rest of the TTL that `get` has found, such as `1500ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
     /// The sum after `add`, or the length of the value after `append`.

@@ -93,7 +93,7 @@ impl<E: Env> Front<E> {
     pub async fn hold(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<Holding<E>, Failure> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)))?;
         if uses.is_empty() {
-            return Err(Failure::Invalid("a transaction holds at least one key".into()));
+            return Err(Failure::Invalid("a transaction locks at least one key".into()));
         }
         let (may_grow, uses) = (uses.values().any(|key_use| key_use.may_write), Vec::from_iter(uses));
         let wanted = Wanted { uses: &uses, id: None, may_grow, waits: false, deadline: self.deadline() };
@@ -365,7 +365,7 @@ impl<E: Env> Holding<E> {
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {
-            return Err(Failure::Invalid("a transaction writes a key that it has not held for that".into()));
+            return Err(Failure::Invalid("a transaction writes a key that it has not locked for that".into()));
         }
         front.measured("txn", front.end(taken, settlements)).await
     }

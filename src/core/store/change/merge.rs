@@ -180,7 +180,7 @@ impl Merges {
         let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         let stays = if planted(Bug::MergePinned) { false } else { stays };
         if stays {
-            self.end(shard, "has the border of an administrator", cx.out);
+            self.end(shard, "has the boundary of an administrator", cx.out);
             return Ok(Advanced::Done);
         }
         let bytes_max = if machine.is_frozen() { usize::MAX } else { Frozen::BYTES_MAX as usize };

@@ -46,7 +46,7 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
         return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", why));
     }
     refuse(headers, &[header::CONTENT_RANGE, header::RANGE], "a write changes the whole value, not a part of it")?;
-    refuse(headers, &[TTL], "a lifetime is a parameter, as in ?ttl=30s")?;
+    refuse(headers, &[TTL], "a TTL is a parameter, as in ?ttl=30s")?;
     let path = uri.path();
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());
