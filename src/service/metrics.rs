@@ -1,6 +1,7 @@
 //! The metrics of a node, for Prometheus. No label has a value for each shard, key or client.
 
 mod strain;
+pub(crate) mod telemetry;
 mod usage;
 
 use std::time::Duration;
@@ -18,7 +19,7 @@ use prometheus_client::{
 use strum::IntoEnumIterator;
 
 pub(crate) use self::strain::Samples;
-use self::{strain::Strain, usage::Usage};
+use self::{strain::Strain, telemetry::Telemetry, usage::Usage};
 use crate::{
     types::{DiskFact, Fact, ShardId},
     wire::{Health, Severity, SlowCause},
@@ -78,10 +79,19 @@ pub(crate) enum RedisEvent {
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
+/// The requests of clients since the start of a node.
+pub(crate) struct RequestTotals {
+    /// The requests in each bucket of [`time_limits`], and last those beyond all limits.
+    pub buckets: Vec<u64>,
+    /// The requests that were refused, or whose outcome is unknown. A client's own mistakes are no errors here.
+    pub errors: u64,
+}
+
 /// The metrics of a node.
 pub struct Metrics {
     pub(crate) strain: Strain,
     pub(crate) usage: Usage,
+    pub(crate) telemetry: Telemetry,
     registry: Registry,
     slow: Family<CauseLabel, Gauge>,
     requests: Times,
@@ -122,7 +132,7 @@ pub struct Metrics {
 }
 
 /// From a quarter of a millisecond to eight seconds.
-fn time_limits() -> impl Iterator<Item = f64> {
+pub(crate) fn time_limits() -> impl Iterator<Item = f64> {
     exponential_buckets(0.000_25, 2.0, 16)
 }
 
@@ -135,6 +145,7 @@ impl Default for Metrics {
         let mut metrics = Metrics {
             strain: Strain::default(),
             usage: Usage::default(),
+            telemetry: Telemetry::default(),
             registry: Registry::default(),
             slow: Family::default(),
             requests: Times::new_with_constructor(times),
@@ -330,21 +341,43 @@ impl Metrics {
 
     /// The number of all requests so far, and for each limit of the histogram the number of those within it.
     pub fn request_counts(&self) -> (u64, Vec<(Duration, u64)>) {
+        let buckets = self.request_totals().buckets;
+        let mut within = Vec::new();
+        let mut sum = 0;
+        for (limit, count) in time_limits().zip(&buckets) {
+            sum += count;
+            within.push((Duration::from_secs_f64(limit), sum));
+        }
+        (buckets.iter().sum(), within)
+    }
+
+    /// The requests of all kinds so far.
+    pub(crate) fn request_totals(&self) -> RequestTotals {
         // The library shows the buckets of a histogram only as text. Counters beside it would slow each request down.
         let mut registry = Registry::default();
         registry.register("requests", "", self.requests.clone());
         let mut text = String::new();
         encode(&mut text, &registry).expect("a string takes all text");
-        let buckets = text.lines().filter(|line| line.starts_with("requests_bucket"));
-        let buckets: Vec<u64> = buckets.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect();
-        let mut within: Vec<_> = time_limits().map(|limit| (Duration::from_secs_f64(limit), 0)).collect();
-        let mut all = 0;
-        // Each kind and outcome has a bucket for each limit, and a last one without a limit.
-        for counts in buckets.chunks_exact(within.len() + 1) {
-            all += counts[within.len()];
-            within.iter_mut().zip(counts).for_each(|((_, sum), count)| *sum += count);
+        let lines: Vec<_> = text.lines().filter(|line| line.starts_with("requests_bucket")).collect();
+        let mut totals = RequestTotals { buckets: vec![0; time_limits().count() + 1], errors: 0 };
+        // Each kind and outcome has a cumulative bucket for each limit, and a last one without a limit.
+        for lines in lines.chunks_exact(totals.buckets.len()) {
+            let mut below = 0;
+            for (total, line) in totals.buckets.iter_mut().zip(lines) {
+                let count = line.rsplit_once(' ').and_then(|(_, count)| count.parse().ok()).unwrap_or(below);
+                *total += count - below;
+                below = count;
+            }
+            if ["outcome=\"refused\"", "outcome=\"unknown\""].iter().any(|label| lines[0].contains(label)) {
+                totals.errors += below;
+            }
         }
-        (all, within)
+        totals
+    }
+
+    /// Bytes that clients may still write; `None` before the store has reported its disk.
+    pub(crate) fn disk_available(&self) -> Option<u64> {
+        (self.disk_capacity.get() > 0).then(|| self.disk_available.get() as u64)
     }
 
     /// So many writes have waited for a flush.
@@ -459,5 +492,6 @@ mod tests {
         let within: Vec<_> = within.iter().map(|(limit, count)| (limit.as_micros(), *count)).collect();
         assert_eq!(within[..3], [(250, 1), (500, 1), (1000, 2)]);
         assert_eq!((all, within.last()), (3, Some(&(8_192_000, 2))));
+        assert_eq!(metrics.request_totals().errors, 1);
     }
 }

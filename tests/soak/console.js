@@ -60,3 +60,38 @@ function watchFaults() {
   const long = texts("#watched td, #changes span").filter(text => text.length > 250);
   return expect("rows, changes and long texts", [all("#watched tr").length, all("#changes li").length, long.length], [50, 20, 0]);
 }
+
+// In each table, the text of a heading begins or ends where that of its first cell does.
+function headingFaults() {
+  const textBox = cell => {
+    const range = document.createRange();
+    range.selectNodeContents(cell);
+    return range.getBoundingClientRect();
+  };
+  const tables = all("#top table").filter(table => !table.hidden);
+  if (tables.length === 0) return ["there is no table"];
+  return tables.flatMap(table => all("th", table).filter((heading, column) => {
+    const [above, below] = [heading, table.tBodies[0].rows[0].cells[column]].map(textBox);
+    return Math.abs(above.left - below.left) > 1 && Math.abs(above.right - below.right) > 1;
+  }).map(heading => `${heading.textContent} is beside its column`));
+}
+
+// The command that the dead `leader` has taken is followed by its silence and by an election.
+function timelineFaults(leader) {
+  if (document.getElementById("more-events").textContent.startsWith("Show all")) document.getElementById("more-events").click();
+  const events = texts("#timeline span");
+  const later = events.slice(0, Math.max(0, events.findIndex(text => text.endsWith('split at "q"'))));
+  return [new RegExp(`^${leader} .* does not answer$`), /leads Prophet/].filter(wanted => !later.some(text => wanted.test(text))).map(wanted => `no ${wanted}`);
+}
+
+// The last stretch of time in which `name` has no memory line is at least ten seconds, and node3 has a line across it.
+function gapFaults(name, hasReturned) {
+  const lines = node => all("#memory-chart path").filter(line => line.textContent === node).map(line => line.getBBox()).sort((a, b) => a.x - b.x);
+  const [own, [other]] = [lines(name), lines("node3")];
+  const level = document.querySelector("#memory-chart line");
+  const second = (level.x2.baseVal.value - level.x1.baseVal.value) / document.querySelector("#spans [aria-pressed=true]").value / 60;
+  const before = own.at(hasReturned ? -2 : -1);
+  if (!before || !other) return ["a line is missing"];
+  const [from, until] = [before.x + before.width, hasReturned ? own.at(-1).x : other.x + other.width];
+  return until - from >= 10 * second && other.x < from ? [] : [`the gap is ${(until - from) / second} seconds`];
+}

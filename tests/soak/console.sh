@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Uses the console of a running cluster in a real browser: it says that all is well, shows a written key and a split, and names a
 # node that was killed, without an error in the browser. Its charts count the requests of other nodes, and its list of shards reads
-# as `ctl` does, in a wide and a narrow window. Its view of a prefix follows the keys, and stays small.
+# as `ctl` does, in a wide and a narrow window. Its view of a prefix follows the keys, and stays small. After the death of Prophet's
+# leader, a fresh page from another node has the event, the missing replicas, and the gap in the charts.
 # Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
-#   PICTURE=FILE   keeps a picture of the last page
+#   PICTURE=FILE   keeps a picture of the page after the first kill
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/webdriver.sh
@@ -29,6 +30,7 @@ curl -s --fail-early --rate 10/s "http://$(http 1)/kv/k[1-10000]" >/dev/null &
 requests=$!
 counts_other_node() { [[ $(text "#legend") =~ all\ nodes\ [1-9].*node0\ 0/s.*node1\ [1-9][0-9]*/s,\ p99 ]]; }
 within 20 "the charts count the requests of another node" counts_other_node
+expect_none "headings stand over their columns" "headingFaults()"
 kill $requests
 # The key and the value have 1,152 bytes, which is halfway between 1.12 and 1.13 KiB.
 ctl "$all" set z "$(printf '%01151d' 0)"
@@ -67,6 +69,7 @@ done
 kill_hard 2
 within 30 "the lost node is named" shows "#problems" "node2 (store-"
 shows "#verdict" "not healthy" || fail "the console calls it healthy"
+if shows "#problems" "\`"; then fail "a problem has backticks"; fi
 shows "#nodes" "node2" || fail "the lost node is not among the nodes"
 within 10 "the charts say that it is not counted" shows "#legend" "node2 does not answer"
 [ -z "${PICTURE:-}" ] || driver GET "$session/screenshot" | base64 -d >"$PICTURE"
@@ -87,3 +90,20 @@ within 10 "the page says that its own node is away" shows "#away" "is unknown"
 within 10 "the view of a prefix says so too" shows "#watch-state" "trying again"
 start 0
 within 30 "the view goes on, and names its gap" shows "#changes" "changes may be missing"
+
+start 2
+within 60 "the cluster is whole again" ctl "$all" status
+leader=$(curl -s "http://$(http 3)/prophet" | jq -r '.leader as $id | .members[] | select(.id == $id) | .name')
+ctl "$(http "${leader#node}")" split q
+has_command() { ctl "$(http 3)" timeline | grep 'split at "q"'; }
+within 20 "the leader's command is copied" has_command
+kill_hard "${leader#node}"
+visit "http://$(http 3)/ui/"
+within 20 "a fresh page marks the missing replicas" shows "#shards s" "$leader?"
+within 30 "the timeline has the death, the election and the dead leader's command" finds_none "timelineFaults(text)" "$leader"
+within 30 "the dead node's lines end, and the others go on" finds_none "gapFaults(text, false)" "$leader"
+start "${leader#node}"
+within 60 "its lines go on behind a gap" finds_none "gapFaults(text, true)" "$leader"
+click "#nodes li:first-child button"
+within 20 "a node's view has version and uptime" shows "#node" $'version\n'"$(curl -s "http://$(http 0)/version" | jq -r .version)"$'\nuptime'
+expect_none "the view charts only its node" "expect('lines', [...new Set(texts('#cpu-chart path'))], ['node0'])"

@@ -48,6 +48,7 @@ open_browser() {
     session=/session/$(driver POST /session "{\"capabilities\": {\"alwaysMatch\": {
         \"goog:loggingPrefs\": {\"browser\": \"ALL\"},
         \"goog:chromeOptions\": {\"args\": $arguments, \"prefs\": ${2:-$none}}}}}" | jq -r .sessionId)
-    driver POST "$session/url" "{\"url\": \"$1\"}" >/dev/null
+    visit "$1"
 }
+visit() { driver POST "$session/url" "{\"url\": \"$1\"}" >/dev/null; }
 close_browser() { driver DELETE "$session" >/dev/null; }

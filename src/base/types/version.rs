@@ -62,6 +62,9 @@ impl ClusterVersion {
     /// The reserved range of the etcd layer, and `wire::Request::Etcd`.
     pub const ETCD: ClusterVersion = ClusterVersion(14);
 
+    /// Nodes copy each other's samples and events: `wire::Request::Telemetry`.
+    pub const TELEMETRY: ClusterVersion = ClusterVersion(14);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::REPLAYS;
 }

@@ -28,6 +28,7 @@ mod replay;
 mod shared;
 mod snapshot;
 mod sound;
+mod telemetry;
 mod top;
 mod traffic;
 mod txn;
@@ -61,6 +62,7 @@ pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use replay::{Remember, Replay};
 pub use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
+pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
 pub use top::{Busy, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
@@ -264,6 +266,8 @@ pub enum Request {
     Top,
     /// To a store: a call of the etcd layer. Since [`crate::types::ClusterVersion::ETCD`].
     Etcd(EtcdMessage),
+    /// To a store: the samples and events that the sender lacks. Since [`crate::types::ClusterVersion::TELEMETRY`].
+    Telemetry(TelemetryCursor),
 }
 
 impl Request {
@@ -347,4 +351,6 @@ pub enum Response {
     Top(crate::types::StoreId, Box<Top>),
     /// To [`Request::Etcd`].
     Etcd(EtcdMessage),
+    /// To [`Request::Telemetry`].
+    Telemetry(Box<TelemetryPage>),
 }

@@ -47,6 +47,7 @@ impl Body {
                 | Request::Works(_)
                 | Request::Disk(_)
                 | Request::Top
+                | Request::Telemetry(_)
                 | Request::Etcd(_)
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
@@ -56,6 +57,7 @@ impl Body {
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
+                Response::Telemetry(_) => true,
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,

@@ -16,6 +16,7 @@ pub mod recovery;
 mod reference;
 pub mod settings;
 pub mod status;
+pub mod timeline;
 pub mod top;
 pub mod txn;
 pub mod upgrade;

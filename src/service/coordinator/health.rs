@@ -9,6 +9,7 @@ use crate::{
     config::ClusterSettings,
     env::{Channel, Env, within},
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
+    metrics::telemetry::Telemetry,
     router::{AddressBook, Router},
     types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
     wire::{
@@ -103,6 +104,49 @@ impl<E: Env> HealthChecker<E> {
             });
             join_all(answers).await
         })
+    }
+
+    /// Copies new records from the `count` stores that follow this node's own by their ids, and says of each store
+    /// whether it has answered. In a cluster with older builds no store is asked.
+    pub fn copy_telemetry<'a>(
+        &'a self,
+        telemetry: &'a Telemetry,
+        count: usize,
+    ) -> BoxFuture<'a, Vec<(StoreInfo, bool)>> {
+        Box::pin(async move {
+            if !self.router.knows(ClusterVersion::TELEMETRY) {
+                return Vec::new();
+            }
+            let answers = self.other_stores().into_iter().take(count).map(async |info| {
+                let request = Request::Telemetry(telemetry.cursor());
+                match self.router.rpc().call(Channel::Client, &info.client_address, request, self.peer_patience()).await
+                {
+                    Ok(Response::Telemetry(page)) if page.store == info.id => {
+                        telemetry.merge(self.router.env().now(), *page);
+                        (info, true)
+                    }
+                    _ => (info, false),
+                }
+            });
+            join_all(answers).await
+        })
+    }
+
+    /// The names of the nodes that [`Self::copy_telemetry`] may not ask.
+    pub fn nodes_without_telemetry(&self) -> Vec<String> {
+        if self.router.knows(ClusterVersion::TELEMETRY) {
+            return Vec::new();
+        }
+        self.other_stores().into_iter().map(|info| info.name).collect()
+    }
+
+    /// The other stores in use, as a ring that begins behind this node's own. A node without a store may ask none.
+    fn other_stores(&self) -> Vec<StoreInfo> {
+        let own = self.router.store();
+        let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+        stores.retain(|info| !own.is_none() && info.id != own && !info.state.is_gone());
+        stores.sort_by_key(|info| info.id < own);
+        stores
     }
 
     fn peer_patience(&self) -> Duration {

@@ -150,6 +150,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// The CPU time that all threads of this process have used, likewise.
+    fn process_cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The earliest end of a certificate in this node's chain, as time since 1970. `None` without TLS.
     fn certificate_end(&self) -> Option<Duration> {
         None

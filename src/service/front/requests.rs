@@ -31,7 +31,7 @@ use crate::{
     probe::probe,
     router::{Answer, Router},
     types::{ClusterVersion, KeyRange, Role, brief},
-    wire::{Exported, Found, HeldView, Op, Read, ScanDetail, Write, Written},
+    wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, Written},
 };
 
 /// Takes the requests of one caller.
@@ -72,7 +72,7 @@ pub struct Parts<E: Env> {
     pub(crate) recovery: RecoveryCoordinator<E>,
     pub(super) transactions: Arc<TxnCoordinator<E>>,
     pub(super) cuts: CutCoordinator<E>,
-    pub(super) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<Metrics>,
     pub(super) watches: Watches<E>,
     in_flight: AtomicUsize,
     clients: Clients,
@@ -198,8 +198,18 @@ impl<E: Env> Front<E> {
         self.metrics.redis(event);
     }
 
-    /// Logs a command that changes the cluster.
+    /// Logs a command that changes the cluster, and puts it on the timeline.
     pub fn audit(&self, command: &dyn Debug) {
+        let text = format!("{command:?}");
+        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
+        self.audit_as(command, &serde_json::from_str::<String>(&text).unwrap_or(text));
+    }
+
+    /// As [`Self::audit`], with other `words` for the timeline.
+    pub(crate) fn audit_as(&self, command: &dyn Debug, words: &str) {
+        let user = if self.user().is_empty() { "a client" } else { self.user() };
+        let text = format!("{user} at {} asks to {words}", self.client_address());
+        self.metrics.telemetry.event(self.env.now(), EventKind::Command, text);
         log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
     }
 

@@ -20,7 +20,7 @@ use super::{
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     scan,
     serve::Handler,
-    settings, top, txn, upgrade, users, verify,
+    settings, timeline, top, txn, upgrade, users, verify,
 };
 use crate::{
     api::{
@@ -175,6 +175,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
         "/upgrade": GET upgrade::show::<E>, POST upgrade::finish::<E>;
         "/top": GET top::show::<E>;
+        "/timeline": GET timeline::show::<E>;
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;
         "/stores": GET stores::<E>;

@@ -11,13 +11,13 @@ use axum::{
 };
 use futures_util::{
     StreamExt,
-    future::{OptionFuture, join4},
+    future::{OptionFuture, join, join4},
     stream,
 };
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{authorized::Authorized, event_source, operate, routing, top};
+use super::{authorized::Authorized, event_source, operate, routing, samples::Samples, timeline, top};
 use crate::{
     api::{
         cluster::{Shards, Stores},
@@ -26,11 +26,13 @@ use crate::{
     env::{Env, within},
     front::Front,
     types::{Role, StoreId},
-    wire::Traffic,
+    wire::{TelemetryCursor, Traffic},
 };
 
 /// The time between two looks at the cluster.
 const PERIOD: Duration = Duration::from_secs(1);
+/// The page gets the latest events of the timeline, and gets them again whenever there is a new one.
+const EVENTS_SENT: usize = 300;
 /// The page runs its own script only, and talks to its own node only.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -38,7 +40,10 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = concat!(
     include_str!("ui/text.js"),
     include_str!("ui/shards.js"),
+    include_str!("ui/traffic.js"),
     include_str!("ui/charts.js"),
+    include_str!("ui/timeline.js"),
+    include_str!("ui/nodes.js"),
     include_str!("ui/watch.js"),
     include_str!("ui/top.js"),
     include_str!("ui/app.js")
@@ -73,18 +78,18 @@ fn headers(kind: &'static str) -> [(HeaderName, &'static str); 3] {
 /// Hashes of the last events, by their names.
 type Sent = BTreeMap<&'static str, u64>;
 
-/// The counts of requests have a stream of their own, since a look at a cluster in trouble takes seconds. They come
+/// The counts of requests and the telemetry have a stream of their own, since a look at a cluster in trouble takes seconds. They come
 /// every second or two, so the page also knows by them that this node is not frozen.
 async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
     let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
         next_look(&front, sent.is_empty()).await?;
         Some((changes(&front, &mut sent).await, (front, sent)))
     });
-    let traffic = stream::unfold((front, true), async |(front, is_first)| {
-        next_look(&front, is_first).await?;
-        let nodes: Vec<_> = front.health.traffic().await.into_iter().map(NodeTraffic::new).collect();
-        Some((event("traffic", &nodes), (front, false)))
-    });
+    let traffic =
+        stream::unfold((front, Sent::new(), TelemetryCursor::new()), async |(front, mut sent, mut cursor)| {
+            next_look(&front, sent.is_empty()).await?;
+            Some((load(&front, &mut sent, &mut cursor).await, (front, sent, cursor)))
+        });
     (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
@@ -123,6 +128,17 @@ impl NodeTraffic {
         });
         NodeTraffic { store_id: store.0, counts }
     }
+}
+
+/// Events for the requests of this moment, for the samples behind `cursor`, and for the timeline if it has changed.
+async fn load<E: Env>(front: &Front<E>, sent: &mut Sent, cursor: &mut TelemetryCursor) -> String {
+    let (nodes, mut timeline) = join(front.health.traffic(), timeline::collect(front)).await;
+    let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
+    // Collecting the timeline has copied the latest samples too.
+    text += &event("samples", &Samples::take(&front.metrics.telemetry, front.env.now(), cursor));
+    timeline.events.drain(..timeline.events.len().saturating_sub(EVENTS_SENT));
+    add(&mut text, sent, "timeline", &timeline);
+    text
 }
 
 /// Events for all that has changed. Begins with a comment, so that the text is never empty.

@@ -56,6 +56,19 @@ impl From<Admin> for AdminRequest {
     }
 }
 
+fn in_words(request: AdminRequest) -> String {
+    match request {
+        AdminRequest::TransferLeader(shard, store) => format!("let {store} lead {shard}"),
+        AdminRequest::AddReplica(shard, store) => format!("add a replica of {shard} on {store}"),
+        AdminRequest::RemoveReplica(shard, store) => format!("remove the replica of {shard} on {store}"),
+        AdminRequest::Drain(store) => format!("drain {store}"),
+        AdminRequest::Undrain(store) => format!("undrain {store}"),
+        AdminRequest::RemoveStore(store) => format!("remove {store}"),
+        AdminRequest::GiveUp(store) => format!("give up {store}"),
+        AdminRequest::RemoveMember(member) => format!("remove Prophet's member {}", member.0),
+    }
+}
+
 /// `POST /operators`: a command of an administrator. 200 says that it is decided and begins.
 pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let body = match read_command(&front, body).await {
@@ -75,7 +88,7 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
         return refused(&failure);
     }
     let request = AdminRequest::from(admin);
-    front.audit(&request);
+    front.audit_as(&request, &in_words(request));
     match front.router.ask_prophet_for(ProphetRequest::Admin(request)).await {
         Ok(ProphetReply::Accepted) => {
             probe_each!(true, "POST /operators accepts", admin, Admin::VARIANTS);

@@ -228,6 +228,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Inventory
             | Request::Traffic
             | Request::Top
+            | Request::Telemetry(_)
             | Request::KnowsIssuer(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
@@ -290,6 +291,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Top) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.parts.top() });
+            }
+            (Channel::Client, Request::Telemetry(cursor)) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.parts.telemetry(&cursor) });
             }
             (Channel::Client, Request::Works(id)) => {
                 let response = Response::Works(self.parts.transactions.works_on(id));
@@ -417,6 +421,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
             Request::Top => drop(reply.send(self.parts.top())),
+            Request::Telemetry(cursor) => drop(reply.send(self.parts.telemetry(&cursor))),
             Request::Works(id) => drop(reply.send(Response::Works(self.parts.transactions.works_on(id)))),
             Request::ScanCursor(cursor) => drop(reply.send(Response::ScanCursor(self.parts.router.own_cursor(cursor)))),
             Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.transactions.own_long_holds()))),

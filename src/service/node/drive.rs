@@ -353,6 +353,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
 
     fn report(&self, fact: &Fact) {
         self.setup.metrics.count(fact);
+        self.setup.metrics.telemetry.fact(fact, || self.env.now());
         self.env.observe(fact);
     }
 

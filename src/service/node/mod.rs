@@ -45,6 +45,7 @@ mod recheck;
 mod refill;
 mod rejoin;
 mod repair;
+mod sampler;
 mod scans;
 mod scrub;
 mod start;

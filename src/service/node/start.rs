@@ -25,7 +25,7 @@ use super::{
     peer_list,
     peers::Peers,
     prophet::ProphetTask,
-    refill, rejoin,
+    refill, rejoin, sampler,
     store::run_store,
     tickets::Tickets,
     versions::LastVersions,
@@ -172,6 +172,7 @@ impl<E: Env> Node<E> {
             parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
         let moved = moves::begin(&parts)?;
+        sampler::start(&parts);
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());

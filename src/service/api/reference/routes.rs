@@ -13,6 +13,7 @@ use crate::api::{
     recovery::{Lost, Recovery},
     settings::{self, Settings},
     status::{Alive, Ready, Status, Version},
+    timeline::Timeline,
     top::Top,
     txn::{Transacted, Transaction},
     upgrade::{Upgrade, UpgradeCommand},
@@ -119,7 +120,7 @@ impl Route<'_> {
         self.header(200, "ETag", "The version of the value.").header(
             200,
             "ttl",
-            "The rest of the key's lifetime, such as `1500ms`, if it has one.",
+            "The rest of the key's TTL, such as `1500ms`, if it has one.",
         )
     }
 
@@ -179,7 +180,7 @@ fn binary_keys(api: &mut Description) {
         .header(206, "Content-Range", "The bytes that are sent, and the length of the value.")
         .answers::<Read>(404, "The key is missing.")
         .answers::<Written>(416, "The range begins behind the end of the value.");
-    api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the lifetime of a value.")
+    api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the TTL of a value.")
         .key_in_path()
         .conditions()
         .ends(200, "The key is there.")
@@ -299,6 +300,9 @@ fn cluster(api: &mut Description) {
         .optional("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
         .answers::<Shards>(200, "The shards.");
     api.route("GET /stores", "stores", "Lists the stores.").needs(Role::Viewer).answers::<Stores>(200, "The stores.");
+    api.route("GET /timeline", "timeline", "Lists the recent events of all nodes.")
+        .needs(Role::Viewer)
+        .answers::<Timeline>(200, "The events.");
     api.route("GET /prophet", "prophet", "Lists the members of Prophet.")
         .needs(Role::Viewer)
         .answers::<Prophet>(200, "The members and their leader.");

@@ -213,6 +213,10 @@ impl Env for RealEnv {
         rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
     }
 
+    fn process_cpu_time(&self) -> Duration {
+        rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+    }
+
     fn certificate_end(&self) -> Option<Duration> {
         self.inner.tls.as_ref()?.end()
     }

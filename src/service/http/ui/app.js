@@ -1,9 +1,7 @@
-// The console. `events` sends what has changed: `status`, `shards`, `stores`, `operators` and `top`, as in the API, and the
-// `sizes` of the shards. It sends the `traffic` of all nodes every second or two.
+// The console. `events` sends what has changed: `status`, `shards`, `stores`, `operators`, `timeline` and `top`, as in the
+// API, and the `sizes` of the shards. It sends the `traffic` of all nodes and their new `samples` every second or two.
 const OPERATORS_SHOWN = 12;
 const ANSWER_WITHIN_MS = 4000;
-let silentStores = [];
-let lastStores = [];
 let silence;
 
 function showTitle() {
@@ -26,49 +24,25 @@ function showStatus(status) {
   at("verdict").className = status.healthy ? "good" : "bad";
   showTitle();
   silentStores = status["silent-store-ids"];
-  showStores({ stores: lastStores });
+  showNodes();
+  showShards();
   at("figures").textContent = `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas}`;
   at("problems").replaceChildren(...status.problems.map(problem => {
     const since = problem["since-ms"] === null ? "" : ` (for ${time(problem["since-ms"])})`;
     const parts = make("dl");
     for (const [label, text] of [["under way", problem["under-way"]], ["to do", problem.remedy]]) {
-      if (text) parts.append(make("dt", "", label), make("dd", "", text));
+      if (text) parts.append(make("dt", "", label), make("dd", "", ...withCode(text)));
     }
-    return make("li", problem.severity, make("b", "", problem.what), since, parts);
+    return make("li", problem.severity, make("b", "", ...withCode(problem.what)), since, parts);
   }));
 }
 
-function showStores({ stores }) {
-  lastStores = stores;
-  storesInUse = stores.filter(store => store.state !== "removed" && store.state !== "lost").length;
-  const shown = stores.filter(store => store.state !== "removed").sort((a, b) => byName(a.name, b.name));
-  const hasNewName = stores.some(store => names.get(store["store-id"]) !== store.name);
-  stores.forEach(store => names.set(store["store-id"], store.name));
-  at("nodes").replaceChildren(...shown.map(store => {
-    const space = make("meter");
-    Object.assign(space, { max: store.capacity || 1, value: Math.max(0, store.capacity - store.available), high: store.capacity * 0.8 });
-    space.title = `${bytes(store.available)} of ${bytes(store.capacity)} are free`;
-    const state = store.state === "up" ? "" : ` (${store.state})`;
-    const isSilent = silentStores.includes(store["store-id"]);
-    const figures = [make("small", "", `${store["shard-count"]} replicas, leads ${store["leader-count"]}`),
-      make("small", "", `${bytes(store.available)} free`), space];
-    const node = make("li", isSilent ? "away" : "", make("b", "", fullNameOf(store["store-id"])), state, ...(isSilent ? [] : figures));
-    node.style.setProperty("--of", colourOf(store["store-id"]));
-    return node;
+function showOperators({ running, recent }) {
+  const shown = [...running, ...recent].sort((a, b) => a.age_ms - b.age_ms).slice(0, OPERATORS_SHOWN);
+  at("operators").replaceChildren(...shown.map(one => {
+    const text = `Shard ${one.shard}: ${one.steps.join(", ")}. Why: ${one.reason}. ${one.outcome ? `Ended: ${one.outcome}` : "Under way"}`;
+    return make("li", "", make("time", "", `${time(one.age_ms)} ago`), make("span", "", ...withCode(named(text))));
   }));
-  if (hasNewName) showShards();
-}
-
-function showOperators({ running, recent, decisions }) {
-  const operators = [...running, ...recent].map(one => ({
-    age: one.age_ms,
-    text: `Shard ${one.shard}: ${one.steps.join(", ")}. Why: ${one.reason}. ${one.outcome ? `Ended: ${one.outcome}` : "Under way"}`,
-  }));
-  const all = [...operators, ...decisions.map(one => ({ age: one.age_ms, text: one.what }))];
-  const shown = all.sort((a, b) => a.age - b.age).slice(0, OPERATORS_SHOWN);
-  // Some texts have the full name already.
-  const named = text => text.replace(/\(store-\d+\)|store-(\d+)/g, (all, store) => (store ? fullNameOf(Number(store)) : all));
-  at("operators").replaceChildren(...shown.map(one => make("li", "", make("time", "", `${time(one.age)} ago`), make("span", "", named(one.text)))));
   if (shown.length === 0) at("operators").append(make("li", "", make("span", "", "Nothing yet")));
 }
 
@@ -76,11 +50,13 @@ function listen() {
   const events = new EventSource("events");
   const show = {
     status: showStatus,
-    stores: showStores,
+    stores: takeStores,
     shards: answer => { shards = sortShards(answer); showShards(); },
     sizes: answer => { sizes = answer; showList(); },
     operators: showOperators,
     top: showTop,
+    timeline: answer => { timeline = answer; showTimeline(); },
+    samples: answer => { takeSamples(answer); showNodes(); },
     traffic: nodes => { expectEvent(); showTraffic(nodes); },
   };
   for (const [name, update] of Object.entries(show)) {
@@ -133,7 +109,7 @@ async function run(action) {
     answer.textContent = await (action === "where" ? where(key) : ask(action, key, at("value").value));
     answer.className = "";
   } catch (error) {
-    answer.textContent = error.message;
+    answer.replaceChildren(...withCode(error.message));
     answer.className = "bad";
   }
 }

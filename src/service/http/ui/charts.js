@@ -1,76 +1,72 @@
-// The requests of the last two minutes, of each node and of the whole cluster.
-const WINDOW_MS = 120_000;
+// The charts of the last hour, from the samples that the nodes keep.
+const SAMPLE_MS = 5000;
 // A line is broken where two samples are further apart.
-const GAP_MS = 5000;
-const CLUSTER = "cluster";
-const samples = []; // each with its time, and with a rate and a p99 by the number of the store and for CLUSTER
-let storesInUse = 0;
-let lastCounts = new Map(); // by the number of the store
+const GAP_MS = 12_000;
+// By this time each node that runs has delivered a sample, so that their sum is complete.
+const COMPLETE_MS = 7000;
+const MINUTE_MS = 60_000;
+const SPANS = [5, 15, 60]; // in minutes
+const runs = new Map(); // the runs of all nodes, each with its store, version, start and samples
+let nodeTime = 0; // the clock of this page's node at its last event
+let chosenSpan; // without one, the charts take the shortest span that has all samples
+let marks = []; // the events that the charts mark
+let drawnAt = 0;
 
-function showTraffic(nodes) {
-  const now = performance.now();
-  const lines = new Map();
-  for (const { "store-id": store, counts } of nodes) {
-    const before = lastCounts.get(store);
-    // A node counts from zero again after a restart.
-    if (counts && counts.incarnation === before?.incarnation && counts.clock > before.clock) lines.set(store, difference(counts, before));
+function takeSamples({ now, "is-first": isFirst, limits, runs: news }) {
+  if (isFirst) runs.clear();
+  nodeTime = now;
+  for (const { "store-id": store, version, started, samples } of news) {
+    const key = `${store} ${started}`;
+    if (!runs.has(key)) runs.set(key, { store, version, started, samples: [] });
+    runs.get(key).samples.push(...samples.map(sample => perSecond(sample, limits)));
   }
-  lastCounts = new Map(nodes.map(node => [node["store-id"], node.counts]));
-  if (lines.size) lines.set(CLUSTER, sum([...lines.values()]));
-  samples.push({ at: now, lines: new Map([...lines].map(([line, one]) => [line, { rate: one.rate, p99: p99(one) }])) });
-  while (samples[0].at < now - WINDOW_MS) samples.shift();
-  showLegend();
-  drawCharts();
+  for (const run of runs.values()) {
+    while (run.samples[0]?.at < now - SPANS.at(-1) * MINUTE_MS) run.samples.shift();
+  }
+  if (isFirst || Math.abs(now - drawnAt) >= SAMPLE_MS / 2) drawCharts();
 }
 
-// Requests a second: all of them, and those within each limit.
-function difference(counts, before) {
-  const seconds = (counts.clock - before.clock) / 1000;
-  const within = counts.within.map(([limit, count], nth) => [limit, (count - before.within[nth][1]) / seconds]);
-  return { rate: (counts.requests - before.requests) / seconds, within };
+// A sample in the form that `sum` and `p99` take.
+function perSecond({ at, window, requests, errors, cpu, memory, available }, limits) {
+  const seconds = Math.max(window, 1) / 1000;
+  let count = 0;
+  const within = limits.map((limit, nth) => [limit, (count += requests[nth] ?? 0) / seconds]);
+  const rate = (count + (requests[limits.length] ?? 0)) / seconds;
+  return { at, rate, within, errors: errors / seconds, cpu: cpu / seconds / 10, memory, available: available ?? undefined };
 }
 
-// The percentile of the cluster is that of all requests together; no mean of the nodes' percentiles would give it.
-function sum(all) {
-  const add = part => all.reduce((total, one) => total + part(one), 0);
-  return { rate: add(one => one.rate), within: all[0].within.map(([limit], nth) => [limit, add(one => one.within[nth][1])]) };
+const latestRun = store => [...runs.values()].filter(run => run.store === store).sort((a, b) => a.started - b.started).at(-1);
+
+// Nodes take their samples at different moments, so each step adds up the samples whose windows contain it.
+function clusterSamples() {
+  const steps = new Map();
+  for (const { samples } of runs.values()) {
+    samples.forEach((sample, nth) => {
+      const before = samples[nth - 1]?.at;
+      const from = sample.at - before < GAP_MS ? before : sample.at - SAMPLE_MS;
+      for (let step = Math.floor(from / SAMPLE_MS) + 1; step * SAMPLE_MS <= sample.at; step++) {
+        if (!steps.has(step)) steps.set(step, []);
+        steps.get(step).push(sample);
+      }
+    });
+  }
+  const sums = [...steps].map(([step, all]) => ({ at: step * SAMPLE_MS, ...sum(all), errors: all.reduce((total, one) => total + one.errors, 0) }));
+  return sums.filter(one => one.at <= nodeTime - COMPLETE_MS).sort((a, b) => a.at - b.at);
 }
 
-// In milliseconds. Beyond the last limit it is drawn at twice that limit.
-function p99({ rate, within }) {
-  if (!rate) return undefined;
-  const limit = within.find(([, count]) => count >= rate * 0.99)?.[0];
-  return { ms: limit ?? 2 * within.at(-1)[0], text: limit ? latency(limit) : `over ${latency(within.at(-1)[0])}` };
-}
-
-const latency = ms => (ms < 1000 ? `${ms} ms` : `${(ms / 1000).toFixed(1)} s`);
-const amount = count => count.toLocaleString("en", { maximumFractionDigits: 0 });
-
-function showLegend() {
-  const { lines } = samples.at(-1);
-  const figures = ({ rate, p99 }) => `${amount(rate)}/s${p99 ? `, p99 ${p99.text}` : ""}`;
-  const entry = (name, colour, text) => {
-    const item = make("li", "", make("b", "", name), " ", make("span", "", text));
-    item.style.setProperty("--of", colour);
-    return item;
-  };
-  const stores = [...lastCounts.keys()].sort((a, b) => byName(nameOf(a), nameOf(b)));
-  const entries = stores.map(store =>
-    entry(nameOf(store), colourOf(store), lines.has(store) ? figures(lines.get(store)) : lastCounts.get(store) ? "…" : "does not answer"));
-  const all = lines.get(CLUSTER);
-  at("legend").replaceChildren(entry("all nodes", "var(--text)", all ? figures(all) : "…"), ...entries);
-  at("partial").hidden = storesInUse <= lastCounts.size;
-  at("rate").textContent = all ? amount(all.rate) : "–";
-  at("slow").textContent = all?.p99?.text ?? "–";
-}
-
-// An axis from zero, in at most four round steps. `part` gives the height of a value, from 0 to 1.
-function linearAxis(values) {
-  const most = values.reduce((a, b) => Math.max(a, b), 4);
+// An axis from zero, in at most four round steps of `unit`. `part` gives the height of a value, from 0 to 1.
+function linearAxis(values, suffix = "", unit = 1) {
+  const most = values.reduce((a, b) => Math.max(a, b / unit), 4);
   const power = 10 ** Math.floor(Math.log10(most / 4));
   const step = [1, 2, 5, 10].map(factor => factor * power).find(step => 4 * step >= most);
   const steps = Math.ceil(most / step);
-  return { ticks: Array.from({ length: steps + 1 }, (_, nth) => nth * step), part: value => value / (steps * step), text: amount };
+  const ticks = Array.from({ length: steps + 1 }, (_, nth) => nth * step * unit);
+  return { ticks, part: value => value / ticks.at(-1), text: value => amount(value / unit) + suffix };
+}
+
+function bytesAxis(values) {
+  const [name, unit] = [["TiB", 2 ** 40], ["GiB", 2 ** 30]].find(([, unit]) => values.some(value => value >= 2 * unit)) ?? ["MiB", 2 ** 20];
+  return linearAxis(values, ` ${name}`, unit);
 }
 
 // An axis from 0.1 ms, in steps of a factor of ten.
@@ -81,8 +77,21 @@ function logarithmicAxis(values) {
 }
 
 function drawCharts() {
-  drawChart(at("rate-chart"), one => one?.rate, linearAxis);
-  drawChart(at("slow-chart"), one => one?.p99?.ms, logarithmicAxis);
+  drawnAt = nodeTime;
+  const oldest = Math.min(nodeTime, ...[...runs.values()].map(run => run.samples[0]?.at ?? nodeTime));
+  const span = chosenSpan ?? SPANS.find(minutes => nodeTime - oldest <= minutes * MINUTE_MS) ?? SPANS.at(-1);
+  for (const button of at("spans").children) button.ariaPressed = Number(button.value) === span;
+  const inSpan = all => all.filter(one => one.at >= nodeTime - span * MINUTE_MS);
+  const charted = [...runs.values()].filter(run => run.store === (chosenStore ?? run.store));
+  const nodes = charted.map(({ store, samples }) => ({ store, samples: inSpan(samples) }));
+  const withSum = chosenStore ? nodes : [{ store: CLUSTER, samples: inSpan(clusterSamples()) }, ...nodes];
+  const frame = { span, marks: inSpan(marks) };
+  drawChart(at("rate-chart"), frame, withSum, one => one.rate, linearAxis);
+  drawChart(at("slow-chart"), frame, withSum, one => p99(one)?.ms, logarithmicAxis);
+  drawChart(at("errors-chart"), frame, withSum, one => one.errors, linearAxis);
+  drawChart(at("cpu-chart"), frame, nodes, one => one.cpu, values => linearAxis(values, " %"));
+  drawChart(at("memory-chart"), frame, nodes, one => one.memory, bytesAxis);
+  drawChart(at("disk-chart"), frame, nodes, one => one.available, bytesAxis);
 }
 
 function shape(tag, attributes, ...children) {
@@ -93,39 +102,45 @@ function shape(tag, attributes, ...children) {
 }
 
 // The chart is drawn in pixels, so that its labels keep their size in every window.
-function drawChart(chart, valueOf, axisOf) {
-  const axis = axisOf(samples.flatMap(({ lines }) => [...lines.values()].map(valueOf)).filter(value => value !== undefined));
+function drawChart(chart, { span, marks }, lines, valueOf, axisOf) {
+  const axis = axisOf(lines.flatMap(({ samples }) => samples.map(valueOf)).filter(value => value !== undefined));
   const { width, height } = chart.getBoundingClientRect();
   const left = 10 + 8 * Math.max(6, ...axis.ticks.map(tick => axis.text(tick).length));
   const [right, top, bottom] = [width - 4, 10, height - 24];
-  const x = age => right - (right - left) * age / WINDOW_MS;
+  const x = when => right - (right - left) * Math.max(0, nodeTime - when) / (span * MINUTE_MS);
   const y = value => bottom - (bottom - top) * axis.part(value);
   const levels = axis.ticks.flatMap(tick => [
     shape("line", { x1: left, x2: right, y1: y(tick), y2: y(tick) }),
     shape("text", { class: "value", x: left - 6, y: y(tick) + 4, "text-anchor": "end" }, axis.text(tick)),
   ]);
-  const ages = right - left > 380 ? [120, 90, 60, 30, 0] : [120, 60, 0];
-  const times = ages.flatMap(age => [
-    shape("line", { x1: x(age * 1000), x2: x(age * 1000), y1: top, y2: bottom + 4 }),
-    shape("text", { class: "time", x: x(age * 1000), y: height - 5, "text-anchor": age ? "middle" : "end" }, age ? `${age} s ago` : "now"),
-  ]);
-  const stores = new Set(samples.flatMap(({ lines }) => [...lines.keys()]));
-  stores.delete(CLUSTER);
-  const paths = [CLUSTER, ...stores].map(line => {
-    const steps = samples.map(({ at, lines }, nth) => {
-      const value = valueOf(lines.get(line));
-      if (value === undefined) return "";
-      const before = samples[nth - 1];
-      const point = `${x(samples.at(-1).at - at).toFixed(1)} ${y(value).toFixed(1)}`;
-      // A point without neighbours is a line of no length, of which the round ends are seen.
-      return valueOf(before?.lines.get(line)) !== undefined && at - before.at < GAP_MS ? `L${point}` : `M${point}h0`;
-    });
-    const look = line === CLUSTER ? { class: CLUSTER } : { stroke: colourOf(line) };
-    return shape("path", { d: steps.join(""), ...look }, shape("title", {}, line === CLUSTER ? "all nodes" : nameOf(line)));
+  const ages = span === 5 ? [4, 2, 0] : [span, span * 2 / 3, span / 3, 0];
+  const times = ages.flatMap(age => {
+    const place = x(nodeTime - age * MINUTE_MS);
+    return [
+      shape("line", { x1: place, x2: place, y1: top, y2: bottom + 4 }),
+      shape("text", { class: "time", x: place, y: height - 5, "text-anchor": age ? "middle" : "end" }, age ? `−${age} min` : "now"),
+    ];
   });
-  chart.replaceChildren(...levels, ...times, ...paths);
+  const events = marks.map(({ at, text }) => shape("line", { class: "mark", x1: x(at), x2: x(at), y1: top, y2: bottom }, shape("title", {}, text)));
+  const paths = lines.map(({ store, samples }) => {
+    const points = samples.map(sample => ({ at: sample.at, value: valueOf(sample) }));
+    const steps = points.map(({ at, value }, nth) => {
+      if (value === undefined) return "";
+      const before = points[nth - 1];
+      const point = `${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
+      // A point without neighbours is a line of no length, of which the round ends are seen.
+      return before?.value !== undefined && at - before.at < GAP_MS ? `L${point}` : `M${point}h0`;
+    });
+    const look = store === CLUSTER ? { class: CLUSTER } : { stroke: colourOf(store) };
+    return shape("path", { d: steps.join(""), ...look }, shape("title", {}, store === CLUSTER ? "all nodes" : nameOf(store)));
+  });
+  chart.replaceChildren(...levels, ...times, ...events, ...paths.filter(path => path.getAttribute("d")));
 }
 
+at("spans").addEventListener("click", ({ target }) => {
+  if (target.tagName !== "BUTTON") return;
+  chosenSpan = Number(target.value);
+  drawCharts();
+});
 addEventListener("resize", drawCharts);
 drawCharts();
-

@@ -11,18 +11,23 @@ const sortable = key => (/^[\0-\x7f]*$/.test(key) ? key : Array.from(encoder.enc
 
 function sortShards(answer) {
   const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas }) => ({
-    id, range, replicas, start: sortable(range.start), end: sortable(range.end), leader: replicas.find(replica => replica.role === "L")?.["store-id"],
+    id, range, replicas, start: sortable(range.start), end: sortable(range.end),
   }));
   return all.sort((a, b) => (a.start < b.start ? -1 : Number(a.start > b.start)));
 }
 
+// A route keeps a dead node's replica, and its role, until the shard has replaced it.
+const isMissing = replica => isSilent(replica["store-id"]);
+const leaderOf = shard => shard.replicas.find(replica => replica.role === "L" && !isMissing(replica))?.["store-id"];
 const holds = (shard, key) => shard.start <= key && (!shard.end || key < shard.end);
 const sizeOf = shard => (shard.id in sizes ? bytes(sizes[shard.id]) : "unknown");
 const span = (first, last) => printable(`from ${first.range.start || "the first key"} to ${last.range.end || "the last key"}`);
 
 function describe(shard) {
-  const led = shard.leader ? `led by ${nameOf(shard.leader)}` : "without a leader";
-  const followers = shard.replicas.map(replica => replica["store-id"]).filter(store => store !== shard.leader).map(nameOf);
+  const leader = leaderOf(shard);
+  const led = leader ? `led by ${nameOf(leader)}` : "without a leader";
+  const followers = shard.replicas.filter(replica => replica["store-id"] !== leader)
+    .map(replica => nameOf(replica["store-id"]) + (isMissing(replica) ? " (missing)" : ""));
   return `Shard ${shard.id}, ${span(shard, shard)}, ${led}; replicas on ${followers.join(", ") || "no other node"}`;
 }
 
@@ -50,17 +55,18 @@ function showBlocks() {
 
 // A block of several shards has a stripe for each.
 function showBlock(block, own, mayLightUp) {
-  const leaderless = own.filter(shard => !shard.leader).length;
+  const leaderless = own.filter(shard => !leaderOf(shard)).length;
+  const short = own.filter(shard => shard.replicas.some(isMissing)).length;
   const range = span(own[0], own.at(-1));
-  const stripes = leaderless ? [] : own.map(({ leader }, nth) => `${colourOf(leader)} ${100 * nth / own.length}% ${100 * (nth + 1) / own.length}%`);
-  const state = `${stripes} ${range}`;
+  const stripes = leaderless ? [] : own.map(leaderOf).map((leader, nth) => `${colourOf(leader)} ${100 * nth / own.length}% ${100 * (nth + 1) / own.length}%`);
+  const state = `${stripes} ${range} ${short}`;
   if (block.state !== state) {
-    block.button.className = leaderless ? "none" : "";
+    block.button.className = leaderless ? "none" : short ? "short" : "";
     if (mayLightUp) requestAnimationFrame(() => block.button.classList.add("fresh"));
     block.button.style.setProperty("--of", leaderless ? "" : `linear-gradient(${stripes})`);
     block.state = state;
   }
-  const several = `${own.length} shards, ${range}${leaderless ? `, ${leaderless} without a leader` : ""}`;
+  const several = `${own.length} shards, ${range}${leaderless ? `, ${leaderless} without a leader` : ""}${short ? `, ${short} with a missing replica` : ""}`;
   block.button.setAttribute("aria-label", own.length === 1 ? describe(own[0]) : several);
 }
 
@@ -84,7 +90,8 @@ function showList() {
   shown.forEach((shard, nth) => {
     const row = rows.children[nth] ?? rows.insertRow();
     cells(shard).forEach((text, column) => setText(row.cells[column] ?? row.insertCell(), text));
-    row.className = shard.leader ? "" : "none";
+    showReplicas(row.cells[3] ?? row.insertCell(), shard);
+    row.className = leaderOf(shard) ? "" : "none";
   });
   const known = all.filter(shard => shard.id in sizes);
   const total = `${known.length < all.length ? "at least " : ""}${bytes(known.reduce((sum, shard) => sum + sizes[shard.id], 0))}`;
@@ -97,10 +104,15 @@ function showList() {
 }
 
 // Range and replicas are written as in `ctl shards`.
-function cells(shard) {
-  const replicas = shard.replicas.map(({ "store-id": store, role, learner, quarantined }) =>
-    nameOf(store) + (role === "L" ? "*" : "") + (learner ? "+" : "") + (quarantined ? "!" : ""));
-  return [`${shard.id}`, printable(`[${shard.range.start}, ${shard.range.end})`), sizeOf(shard), replicas.join("  ")];
+const cells = shard => [`${shard.id}`, printable(`[${shard.range.start}, ${shard.range.end})`), sizeOf(shard)];
+
+function showReplicas(cell, shard) {
+  const parts = shard.replicas.flatMap((replica, nth) => {
+    const name = nameOf(replica["store-id"]);
+    const marks = (replica.role === "L" ? "*" : "") + (replica.learner ? "+" : "") + (replica.quarantined ? "!" : "");
+    return [nth ? "  " : "", isMissing(replica) ? make("s", "", `${name}?`) : name + marks];
+  });
+  if (cell.textContent !== parts.map(part => part.textContent ?? part).join("")) cell.replaceChildren(...parts);
 }
 
 function showShards() {

@@ -6,6 +6,11 @@ const COLOURS = ["#2f7ed8", "#e08214", "#1b9e77", "#9b59b6", "#c2416b", "#7a8b00
 const names = new Map(); // by the number of the store
 const colours = new Map(); // by the name of the node
 
+let silentStores = [];
+let chosenStore; // the store whose node's view is open
+
+const isSilent = store => silentStores.includes(store);
+
 // An element with a class, a text or children.
 function make(tag, name, ...children) {
   const element = document.createElement(tag);
@@ -33,12 +38,21 @@ const printable = text => text.replace(/\p{Cc}/gu, control => ESCAPES[control] ?
 const nameOf = store => printable(names.get(store) || `store-${store}`);
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const fullNameOf = store => (names.get(store) ? `${nameOf(store)} (store-${store})` : nameOf(store));
+// Some texts have the full name already.
+const named = text => text.replace(/\(store-\d+\)|store-(\d+)/g, (all, store) => (store ? fullNameOf(Number(store)) : all));
+
+// The parts of a message, with its `commands` as code. Backticks within quotes belong to a user's key, and stay.
+function withCode(text) {
+  return text.split(/("(?:[^"\\]|\\.)*"|`[^`]+`)/).map((part, nth) => (nth % 2 && part[0] === "`" ? make("code", "", part.slice(1, -1)) : part));
+}
 
 function time(ms) {
   const seconds = Math.round(ms / 1000);
   if (seconds < 90) return `${seconds} s`;
   const minutes = Math.round(seconds / 60);
-  return minutes < 90 ? `${minutes} min` : `${Math.round(minutes / 60)} h`;
+  if (minutes < 90) return `${minutes} min`;
+  const hours = Math.round(minutes / 60);
+  return hours < 72 ? `${hours} h` : `${Math.round(hours / 24)} days`;
 }
 
 // `toFixed` would round 1152 bytes to 1.13 KiB, where `ctl` has 1.12 KiB.

@@ -1,0 +1,48 @@
+//! `GET /timeline`: the recent events of all nodes.
+
+use axum::{http::StatusCode, response::Response};
+
+use super::{answers::json, authorized::Authorized};
+use crate::{
+    api::timeline::{Timeline, TimelineEvent},
+    env::Env,
+    front::Front,
+    metrics::telemetry::Event,
+    types::Role,
+    wire::EventKind,
+};
+
+/// The neighbours of a node notice its silence within this time of each other.
+const SAME_EVENT_MS: u64 = 15_000;
+
+pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    json(StatusCode::OK, &collect(&front).await)
+}
+
+/// Copies the latest telemetry of all nodes, and returns its events.
+pub(super) async fn collect<E: Env>(front: &Front<E>) -> Timeline {
+    let telemetry = &front.metrics.telemetry;
+    let answers = front.health.copy_telemetry(telemetry, usize::MAX).await;
+    let mut missing_nodes = front.health.nodes_without_telemetry();
+    missing_nodes.extend(answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name));
+    let mut events = telemetry.events();
+    // Commands have keys and the names of users.
+    if front.again().caller.demand(Role::Admin).is_err() {
+        events.retain(|event| event.kind != EventKind::Command);
+    }
+    Timeline { events: join_witnesses(events), missing_nodes, error: String::new() }
+}
+
+/// Makes one event of the reports of several nodes on the same peer.
+fn join_witnesses(events: Vec<Event>) -> Vec<TimelineEvent> {
+    let mut joined: Vec<TimelineEvent> = Vec::new();
+    for Event { unix_ms, kind, text, node } in events {
+        let at_ms = u64::try_from(unix_ms).unwrap_or_default();
+        let mut recent = joined.iter_mut().rev().take_while(|other| at_ms - other.at_ms <= SAME_EVENT_MS);
+        match recent.find(|other| other.what == text) {
+            Some(other) if kind == EventKind::Node && !other.nodes.contains(&node) => other.nodes.push(node),
+            _ => joined.push(TimelineEvent { at_ms, kind: kind.name().into(), what: text, nodes: vec![node] }),
+        }
+    }
+    joined
+}

@@ -1,0 +1,376 @@
+//! The last hour of a cluster: samples of each node's load, and the events of the timeline.
+//!
+//! A node numbers the records of its own run, and copies those of other runs from its peers. So the past of a node
+//! outlasts its death or restart, and nothing is written to a disk or to Prophet's log.
+//!
+//! Invariants:
+//! - a node has all records of a run up to the last one that it has taken, except those that were too old or too many;
+//! - all times are milliseconds of this node's monotonic clock, also those of copied records;
+//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`].
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use crate::{
+    types::{Fact, Instant, ShardId, StoreId},
+    wire::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage},
+};
+
+/// The time between two samples of a node.
+pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+/// Samples are kept for this time. Events have no age limit, so a quiet cluster still explains last night.
+const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
+/// Samples of all nodes together: an hour of 100 nodes.
+const SAMPLES_MAX: usize = 72_000;
+/// Events of each kind, of all nodes together.
+const EVENTS_MAX: usize = 200;
+/// A node records so many events of a kind between two samples, and only counts further ones.
+const BURST_MAX: u64 = 4;
+const TEXT_BYTES_MAX: usize = 300;
+/// Records in a page. Even as many of the longest events fit into the shortest frame.
+const PAGE_RECORDS_MAX: usize = 1500;
+/// The wall clock has been set if it differs by more than this from its earlier readings.
+const CLOCK_STEP_MS: u64 = 1000;
+
+/// Events that are counted between two samples, since a node may have thousands of them in a second.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tally {
+    Elections,
+    OperatorsEnded { kind: &'static str, is_done: bool },
+    Burst(EventKind),
+}
+
+struct Run {
+    info: RunInfo,
+    /// The number of the last record that was taken. That record may have been dropped since.
+    last: u64,
+    records: VecDeque<Record>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` until the node has started.
+    own: Option<RunId>,
+    runs: BTreeMap<RunId, Run>,
+    /// The time of the first event of each tally, and the number of its events.
+    tallies: BTreeMap<Tally, (i64, u64)>,
+    /// The time since 1970 at which the monotonic clock was zero.
+    epoch_ms: i64,
+}
+
+/// An event with the node that has recorded it.
+pub(crate) struct Event {
+    /// Milliseconds since 1970, by this node's clock.
+    pub unix_ms: i64,
+    pub kind: EventKind,
+    pub text: String,
+    pub node: String,
+}
+
+/// The records of all nodes, as far as this node has them.
+#[derive(Default)]
+pub(crate) struct Telemetry(Mutex<State>);
+
+/// A time as records have it.
+pub(crate) fn millis(time: Instant) -> i64 {
+    time.since(Instant::default()).as_millis() as i64
+}
+
+impl Telemetry {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no holder panics")
+    }
+
+    /// Begins the run of this node.
+    pub fn begin(&self, info: RunInfo, unix_time: Duration) {
+        let mut state = self.lock();
+        let started = info.started;
+        let text = format!("{} has started, with version {}", info.name, info.version);
+        state.epoch_ms = unix_time.as_millis() as i64 - started;
+        state.own = Some(info.id);
+        state.runs.insert(info.id, Run { info, last: 0, records: VecDeque::new() });
+        state.record_event(started, EventKind::Node, text);
+    }
+
+    /// Records an event of this node.
+    pub fn event(&self, at: Instant, kind: EventKind, text: String) {
+        let mut state = self.lock();
+        if state.count(millis(at), Tally::Burst(kind)) <= BURST_MAX {
+            state.record_event(millis(at), kind, text);
+        }
+    }
+
+    /// Records a fact that belongs on the timeline. Other facts, such as those of requests, cost no lock and no clock.
+    #[inline]
+    pub fn fact(&self, fact: &Fact, now: impl FnOnce() -> Instant) {
+        if matches!(
+            fact,
+            Fact::BecameLeader { .. } | Fact::Quarantined { .. } | Fact::OperatorEnded { .. } | Fact::Decision(_)
+        ) {
+            self.rare_fact(fact, now());
+        }
+    }
+
+    fn rare_fact(&self, fact: &Fact, now: Instant) {
+        let name = self.lock().own_name();
+        match fact {
+            Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => {
+                self.event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
+            }
+            Fact::BecameLeader { .. } => {
+                self.lock().count(millis(now), Tally::Elections);
+            }
+            &Fact::OperatorEnded { kind, is_done } => {
+                self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
+            }
+            // The reason may have a key, which a viewer may not read.
+            Fact::Quarantined { shard, .. } => {
+                self.event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
+            }
+            Fact::Decision(text) => {
+                if let Some(kind) = kind_of_decision(text) {
+                    self.event(now, kind, text.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Records a sample of this node and the events that were counted since the previous one, and drops old records.
+    pub fn sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
+        let mut state = self.lock();
+        let now = millis(now);
+        let epoch_ms = unix_time.as_millis() as i64 - now;
+        // An event keeps its time from one answer to the next, although the two clocks are never read at one moment.
+        if epoch_ms.abs_diff(state.epoch_ms) > CLOCK_STEP_MS {
+            state.epoch_ms = epoch_ms;
+        }
+        if let Some(run) = state.own_run() {
+            run.info.store = store;
+        }
+        let name = state.own_name();
+        for (tally, (at, count)) in std::mem::take(&mut state.tallies) {
+            if let Some((kind, text)) = describe(tally, count, &name) {
+                state.record_event(at, kind, text);
+            }
+        }
+        state.record(now, Recorded::Sample(sample));
+        state.trim(now);
+    }
+
+    /// The records that this node has.
+    pub fn cursor(&self) -> TelemetryCursor {
+        self.lock().runs.iter().map(|(id, run)| (*id, run.last)).collect()
+    }
+
+    /// The first records behind `cursor`, for a peer.
+    pub fn page(&self, now: Instant, store: StoreId, cursor: &TelemetryCursor) -> TelemetryPage {
+        TelemetryPage { store, now: millis(now), runs: self.behind(cursor, PAGE_RECORDS_MAX) }
+    }
+
+    /// At most `limit` records behind `cursor`.
+    pub fn behind(&self, cursor: &TelemetryCursor, mut limit: usize) -> Vec<(RunInfo, Vec<Record>)> {
+        let mut runs = Vec::new();
+        for (id, run) in &self.lock().runs {
+            let known = cursor.get(id).copied().unwrap_or_default();
+            let first = run.records.partition_point(|record| record.number <= known);
+            let records: Vec<_> = run.records.range(first..).take(limit).cloned().collect();
+            limit -= records.len();
+            if !records.is_empty() {
+                runs.push((run.info.clone(), records));
+            }
+        }
+        runs
+    }
+
+    /// Takes the records of a peer's page that this node lacks.
+    pub fn merge(&self, now: Instant, page: TelemetryPage) {
+        let mut state = self.lock();
+        let shift = millis(now).saturating_sub(page.now);
+        for (info, records) in page.runs {
+            if state.own == Some(info.id) {
+                continue;
+            }
+            let store = info.store;
+            let info = RunInfo { started: info.started.saturating_add(shift), ..info };
+            let run = state.runs.entry(info.id).or_insert(Run { info, last: 0, records: VecDeque::new() });
+            run.info.store = run.info.store.max(store);
+            for record in records {
+                if record.number > run.last {
+                    run.last = record.number;
+                    run.records.push_back(Record { at: record.at.saturating_add(shift), ..record });
+                }
+            }
+        }
+    }
+
+    /// The time since 1970 at which the clock of the records was zero.
+    pub fn epoch_ms(&self) -> i64 {
+        self.lock().epoch_ms
+    }
+
+    /// The events of all nodes, the oldest first.
+    pub fn events(&self) -> Vec<Event> {
+        let state = self.lock();
+        let mut events = Vec::new();
+        for run in state.runs.values() {
+            for record in &run.records {
+                if let Recorded::Event(kind, text) = &record.content {
+                    let unix_ms = record.at.saturating_add(state.epoch_ms);
+                    events.push(Event { unix_ms, kind: *kind, text: text.clone(), node: run.info.name.clone() });
+                }
+            }
+        }
+        events.sort_by_key(|event| event.unix_ms);
+        events
+    }
+}
+
+impl State {
+    fn own_run(&mut self) -> Option<&mut Run> {
+        self.runs.get_mut(&self.own?)
+    }
+
+    fn own_name(&mut self) -> String {
+        self.own_run().map(|run| run.info.name.clone()).unwrap_or_default()
+    }
+
+    /// Counts an event, and returns the new count.
+    fn count(&mut self, at: i64, tally: Tally) -> u64 {
+        let (_, count) = self.tallies.entry(tally).or_insert((at, 0));
+        *count += 1;
+        *count
+    }
+
+    fn record_event(&mut self, at: i64, kind: EventKind, mut text: String) {
+        if text.len() > TEXT_BYTES_MAX {
+            text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+        }
+        self.record(at, Recorded::Event(kind, text));
+    }
+
+    fn record(&mut self, at: i64, content: Recorded) {
+        if let Some(run) = self.own_run() {
+            run.last += 1;
+            run.records.push_back(Record { number: run.last, at, content });
+        }
+    }
+
+    /// Drops the oldest samples, and the oldest events of each kind, that are beyond their limits.
+    fn trim(&mut self, now: i64) {
+        let kind_of = |record: &Record| match record.content {
+            Recorded::Sample(_) => None,
+            Recorded::Event(kind, _) => Some(kind),
+        };
+        let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();
+        for record in self.runs.values().flat_map(|run| &run.records) {
+            times.entry(kind_of(record)).or_default().push(record.at);
+        }
+        // For each kind, the latest time whose records go.
+        let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
+        for (kind, mut times) in times {
+            let limit = if kind.is_some() { EVENTS_MAX } else { SAMPLES_MAX };
+            if let Some(place) = times.len().checked_sub(limit + 1) {
+                let until = dropped.entry(kind).or_insert(i64::MIN);
+                *until = (*until).max(*times.select_nth_unstable(place).1);
+            }
+        }
+        let own = self.own;
+        self.runs.retain(|id, run| {
+            run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.at > *until));
+            // The run of a dead node may stay for a single event.
+            run.records.shrink_to(2 * run.records.len());
+            !run.records.is_empty() || own == Some(*id)
+        });
+    }
+}
+
+/// The kind of a line of Prophet's. That of an operator is `SHARD: KIND: REASON` at its start, and `SHARD: operator
+/// OUTCOME` at its end, which is left out since [`Tally::OperatorsEnded`] counts it.
+fn kind_of_decision(text: &str) -> Option<EventKind> {
+    let of_shard =
+        text.strip_prefix("shard-").map(|rest| rest.trim_start_matches(|letter: char| letter.is_ascii_digit()));
+    match of_shard.and_then(|rest| rest.strip_prefix(": ")) {
+        Some(rest) if rest.starts_with("operator ") => None,
+        Some(rest) if rest.starts_with("repair: ") => Some(EventKind::Repair),
+        Some(_) => Some(EventKind::Move),
+        None => Some(EventKind::Decision),
+    }
+}
+
+/// The event that stands for `count` events of a tally on the node `name`.
+fn describe(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)> {
+    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    match tally {
+        Tally::Elections => {
+            Some((EventKind::Election, format!("{name} has become the leader of {}", counted(count, "shard"))))
+        }
+        Tally::OperatorsEnded { kind, is_done } => {
+            let operators = counted(count, &format!("{kind} operator"));
+            let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
+            Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
+        }
+        Tally::Burst(kind) if count > BURST_MAX => {
+            let more = counted(count - BURST_MAX, &format!("more {} event", kind.name()));
+            Some((kind, format!("{name} has {more} within {} seconds", SAMPLE_EVERY.as_secs())))
+        }
+        Tally::Burst(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, NodeToken};
+
+    fn at(seconds: u64) -> Instant {
+        Instant::default() + Duration::from_secs(seconds)
+    }
+
+    fn node(number: u64, started: Instant) -> Telemetry {
+        let telemetry = Telemetry::default();
+        let info = RunInfo {
+            id: (NodeToken(number), Incarnation(1)),
+            store: StoreId(number),
+            name: format!("node{number}"),
+            version: "1".into(),
+            started: millis(started),
+        };
+        telemetry.begin(info, started.since(Instant::default()));
+        telemetry
+    }
+
+    fn sample(telemetry: &Telemetry, seconds: u64) {
+        telemetry.sample(at(seconds), Duration::from_secs(seconds), StoreId(1), LoadSample::default());
+    }
+
+    #[test]
+    fn a_flood_of_one_kind_is_bounded_and_displaces_no_other() {
+        let telemetry = node(1, at(0));
+        for round in 1..=1000 {
+            (0..10).for_each(|_| telemetry.event(at(round * 5), EventKind::Move, "é".repeat(400)));
+            sample(&telemetry, round * 5);
+        }
+        let events = telemetry.events();
+        assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
+        assert_eq!(events.last().unwrap().text, "node1 has 6 more move events within 5 seconds");
+        assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
+        assert_eq!(telemetry.behind(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
+    }
+
+    #[test]
+    fn records_pass_through_a_third_node_once_and_keep_their_age() {
+        let (first, second, third) = (node(1, at(9000)), node(2, at(0)), node(3, at(0)));
+        first.event(at(9010), EventKind::Command, "drain".into());
+        for _ in 0..2 {
+            second.merge(at(50), first.page(at(9020), StoreId(1), &TelemetryCursor::new()));
+            third.merge(at(7), second.page(at(60), StoreId(2), &third.cursor()));
+        }
+        let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
+        assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
+        assert!(second.page(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+    }
+}
