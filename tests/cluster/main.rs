@@ -74,6 +74,7 @@ mod story;
 mod strangers;
 mod support;
 mod tasks;
+mod timeline;
 mod transactions;
 mod transport;
 mod users;

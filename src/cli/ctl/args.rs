@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Command, Subcommand, ValueEnum};
 
-use super::{backup::BackupArgs, etcd::EtcdCommand, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
+use super::{backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
 use crate::cli::values;
 
 /// The options of `ctl`.
 #[derive(Debug, Args)]
+#[command(help_template = help::template(&CtlCommand::augment_subcommands(Command::new("ctl"))))]
 #[command(after_help = "Exit codes: 0 done, 1 not done or different, 2 usage, 3 the outcome of a write is unknown, \
                         4 there is no such key, shard, store or member, 5 the cluster is not healthy, 6 no node can be \
                         reached, 7 a lock was lost.")]
@@ -120,7 +121,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Merge the small shard that begins at KEY into the one before it, also where `split` has made this border
+    /// Merge the small shard that begins at KEY into the one before it, also where `split` has made this boundary
     Merge {
         /// The first key of the shard.
         key: String,
@@ -242,6 +243,9 @@ pub enum CtlCommand {
     },
     /// Show what Prophet is doing, what it did lately, and why
     Operators,
+    /// Show the recent events of all nodes, the oldest first. They are starts and silences of nodes, elections,
+    /// repairs, moves, Prophet's decisions such as on slow nodes, and commands
+    Timeline,
     /// Show the stores as Prophet knows them
     Stores,
     /// The busiest users, addresses and keys, and the latest slow requests. A terminal shows them anew until Ctrl-C
@@ -333,7 +337,7 @@ pub enum CtlCommand {
         /// Seconds after which a key is given up.
         give_up: u64,
     },
-    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR, all keys as of one moment.
+    /// Copy all keys with their TTLs, the users and the settings into the folder DIR, all keys as of one moment.
     /// If DIR has the beginning of a backup of this cluster, go on with it, or begin again if its moment is over
     #[command(name = "backup")]
     BackupWith(BackupArgs),

@@ -11,6 +11,7 @@ mod csv;
 mod etcd;
 mod file;
 mod goal;
+mod help;
 mod keys;
 mod load;
 mod lock;
@@ -26,6 +27,7 @@ mod scan;
 mod scrub;
 mod settled;
 mod show;
+mod timeline;
 mod top;
 mod txn;
 mod upgrade;
@@ -243,6 +245,10 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Operators => {
             let names = names(env, nodes).await;
             print_answer(get("/operators").await, |operators| show::operators(operators, &names))
+        }
+        CtlCommand::Timeline => {
+            let names = names(env, nodes).await;
+            print_answer(get("/timeline").await, |timeline| timeline::show(timeline, &names))
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
         CtlCommand::Etcd { command } => etcd::run(env, nodes, command).await,

@@ -53,7 +53,7 @@ impl Names {
     }
 
     /// `text` with the name of its node before each store that lacks it: `node0 (store-7)`.
-    fn add_to(&self, text: &str) -> String {
+    pub fn add_to(&self, text: &str) -> String {
         let mut parts = text.split("store-");
         let mut named = printable(parts.next().unwrap_or_default());
         for part in parts {

@@ -1,0 +1,35 @@
+//! The page of `ctl --help`, with the commands in groups. clap itself has one list for all commands.
+
+use clap::{Command, builder::Styles};
+
+/// The commands by task. A command that is missing here is listed under [`OTHERS`].
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Keys", &["get", "set", "delete", "scan", "txn", "watch", "lock"]),
+    ("Data sets", &["load", "verify", "backup", "restore", "etcd"]),
+    ("State of the cluster", &["status", "timeline", "top", "health", "settled", "stores", "operators"]),
+    ("Shards", &["shards", "shard", "where", "split", "merge", "transfer-leader", "add-replica", "remove-replica"]),
+    ("Nodes", &["drain", "undrain", "remove-store", "recover", "prophet", "upgrade"]),
+    ("Administration", &["config", "user", "bench"]),
+];
+const OTHERS: &str = "Other commands";
+
+/// The template for the subcommands of `ctl`. Each has its first sentence here, and the rest on its own page.
+pub(super) fn template(ctl: &Command) -> String {
+    let styles = Styles::default();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let shown: Vec<_> = ctl.get_subcommands().filter(|command| !command.is_hide_set()).collect();
+    let width = shown.iter().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
+    let others: Vec<_> = shown.iter().map(|command| command.get_name()).filter(|name| !is_grouped(name)).collect();
+    let mut page = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in GROUPS.into_iter().chain([(OTHERS, &others[..])]).filter(|(_, names)| !names.is_empty()) {
+        page += &format!("\n{header}{title}:{header:#}\n");
+        for command in names.iter().filter_map(|name| ctl.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let purpose = about.split(". ").next().unwrap_or_default();
+            page += &format!("  {literal}{:width$}{literal:#}  {purpose}\n", command.get_name());
+        }
+    }
+    page += "\n`matrixkv ctl help COMMAND` has the details of a command.\n";
+    page + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
+}
