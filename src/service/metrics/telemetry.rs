@@ -27,13 +27,20 @@ const SAMPLE_AGE_MAX_MS: i64 = 3_600_000;
 const SAMPLES_MAX: usize = 72_000;
 /// Events of each kind, of all nodes together.
 const EVENTS_MAX: usize = 200;
-/// A node records so many events of a kind between two samples, and only counts further ones.
-const BURST_MAX: u64 = 4;
 const TEXT_BYTES_MAX: usize = 300;
 /// Records in a page. Even as many of the longest events fit into the shortest frame.
 const PAGE_RECORDS_MAX: usize = 1500;
 /// The wall clock has been set if it differs by more than this from its earlier readings.
 const CLOCK_STEP_MS: u64 = 1000;
+
+/// A node records so many events of a kind between two samples, and only counts further ones.
+fn burst_max(kind: EventKind) -> u64 {
+    match kind {
+        // The operators of one moment mostly have the same reason.
+        EventKind::Repair | EventKind::Move => 3,
+        EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command => 20,
+    }
+}
 
 /// Events that are counted between two samples, since a node may have thousands of them in a second.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +62,7 @@ struct State {
     /// `None` until the node has started.
     own: Option<RunId>,
     runs: BTreeMap<RunId, Run>,
-    /// The time of the first event of each tally, and the number of its events.
+    /// The time of the last event of each tally, and the number of its events.
     tallies: BTreeMap<Tally, (i64, u64)>,
     /// The time since 1970 at which the monotonic clock was zero.
     epoch_ms: i64,
@@ -98,7 +105,7 @@ impl Telemetry {
     /// Records an event of this node.
     pub fn event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
-        if state.count(millis(at), Tally::Burst(kind)) <= BURST_MAX {
+        if state.count(millis(at), Tally::Burst(kind)) <= burst_max(kind) {
             state.record_event(millis(at), kind, text);
         }
     }
@@ -240,7 +247,8 @@ impl State {
 
     /// Counts an event, and returns the new count.
     fn count(&mut self, at: i64, tally: Tally) -> u64 {
-        let (_, count) = self.tallies.entry(tally).or_insert((at, 0));
+        let (last, count) = self.tallies.entry(tally).or_default();
+        *last = at;
         *count += 1;
         *count
     }
@@ -313,9 +321,9 @@ fn describe(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)>
             let text = format!("Prophet has {} {operators}", if is_done { "finished" } else { "cancelled" });
             Some((if kind == "repair" { EventKind::Repair } else { EventKind::Move }, text))
         }
-        Tally::Burst(kind) if count > BURST_MAX => {
-            let more = counted(count - BURST_MAX, &format!("more {} event", kind.name()));
-            Some((kind, format!("{name} has {more} within {} seconds", SAMPLE_EVERY.as_secs())))
+        Tally::Burst(kind) if count > burst_max(kind) => {
+            let more = counted(count - burst_max(kind), &format!("more {} event", kind.name()));
+            Some((kind, format!("{name} has counted {more}")))
         }
         Tally::Burst(_) => None,
     }
@@ -356,7 +364,7 @@ mod tests {
         }
         let events = telemetry.events();
         assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
-        assert_eq!(events.last().unwrap().text, "node1 has 6 more move events within 5 seconds");
+        assert_eq!(events.last().unwrap().text, "node1 has counted 7 more move events");
         assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
         assert_eq!(telemetry.behind(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
     }
