@@ -78,8 +78,8 @@ fn headers(kind: &'static str) -> [(HeaderName, &'static str); 3] {
 /// Hashes of the last events, by their names.
 type Sent = BTreeMap<&'static str, u64>;
 
-/// The counts of requests and the telemetry have a stream of their own, since a look at a cluster in trouble takes seconds. They come
-/// every second or two, so the page also knows by them that this node is not frozen.
+/// The counts of requests and the telemetry have a stream of their own, since a look at a cluster in trouble takes
+/// seconds. They come every second or two, so the page also knows by them that this node is not frozen.
 async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
     let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
         next_look(&front, sent.is_empty()).await?;
