@@ -33,7 +33,7 @@ pub use clients::{Clients, Mix, USUAL_ANSWER};
 pub use last_fault::LastFault;
 pub use lasting_fault::{Keeper, LastingFault};
 
-use crate::{span, workload::Etcd};
+use crate::span;
 
 /// The usual number of Prophet nodes; each of them is a store too. They are the first nodes.
 pub const PROPHET_NODES: usize = 3;
@@ -277,6 +277,13 @@ pub struct Knobs {
     /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
     #[serde(default)]
     pub speaks_redis: bool,
+    /// Clients that read and write keys through etcd's API, beside watchers and holders of leases. With 0 the nodes do
+    /// not serve it.
+    #[serde(default)]
+    pub etcd_clients: usize,
+    /// `[etcd] auto-compaction-retention`; with 0 only clients compact.
+    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    pub etcd_retention: Duration,
     /// Whether the cluster has a user, whose token all clients send.
     #[serde(default)]
     pub has_users: bool,
@@ -439,7 +446,7 @@ impl Knobs {
 
     /// Whether the nodes serve etcd's API.
     pub fn has_etcd(&self) -> bool {
-        self.get::<Etcd>().etcd_clients > 0
+        self.etcd_clients > 0
     }
 
     /// Whether the nodes find each other by the key `peers`.

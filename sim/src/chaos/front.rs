@@ -47,7 +47,7 @@ pub async fn open_http(cluster: &ProcessCluster, node: usize) -> Result<String, 
 /// not started yet.
 ///
 /// A node names its Redis address in `SENTINEL`, its port in `INFO`, and its etcd address in the list of members, and
-/// clients connect to those. So the proxy takes the node's address, and the node moves to the same port of another host.
+/// clients connect to those. So the proxy takes the node's address, and the node moves to that port of another host.
 pub async fn open_advertised(
     cluster: &ProcessCluster,
     node: usize,

@@ -202,6 +202,7 @@ impl Chaos {
         knobs.old_builds = self.old_server.is_some();
         if !knobs.has_redis() {
             knobs.speaks_redis = false;
+            knobs.etcd_clients = 0;
             knobs
                 .workloads
                 .retain(|workload| !matches!(workload, Clients::Counter | Clients::Leases | Clients::Commands));

@@ -13,13 +13,13 @@ use matrixkv::{
 
 use super::{
     Client, Observed, lifetime,
+    reserved::without_reserved,
     scan::{Rows, wrong},
 };
 use crate::{
     check::reads::Read,
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
-    workload::etcd::without_reserved,
 };
 
 /// Bytes of a page: few, so that a shard takes several.

@@ -11,6 +11,7 @@ pub mod once;
 mod operate;
 pub mod range;
 pub mod redis;
+pub(crate) mod reserved;
 pub mod resp;
 pub mod scan;
 pub mod swap;

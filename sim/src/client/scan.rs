@@ -13,13 +13,13 @@ use matrixkv::{client::Client as Program, types::KeyRange};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
+use super::reserved::without_reserved;
 use super::{BACK_OFF, Client, Observed, lifetime};
 use crate::{
     check::{Invariant, reads::Read},
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
     knobs::Clients,
-    workload::etcd::without_reserved,
 };
 
 /// Rows of a page: few, so that a scan goes on in the middle of a shard.

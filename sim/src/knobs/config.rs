@@ -5,7 +5,6 @@ use std::time::Duration;
 use matrixkv::config::Config;
 
 use super::{ETCD, Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
-use crate::workload::Etcd;
 
 impl Knobs {
     fn replicas_in_file(&self, node: usize) -> usize {
@@ -23,7 +22,7 @@ impl Knobs {
         if !self.has_etcd() {
             return String::new();
         }
-        let retention = self.get::<Etcd>().etcd_retention.as_millis();
+        let retention = self.etcd_retention.as_millis();
         format!(
             "[etcd]\naddr = \"{bind}:{port}\"\nadvertise-addr = \"{host}:{port}\"\n\
              auto-compaction-retention = \"{retention}ms\"\n",

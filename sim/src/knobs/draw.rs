@@ -202,6 +202,8 @@ impl Knobs {
             old_builds,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
+            etcd_clients: 0,
+            etcd_retention: Duration::ZERO,
             has_users,
             last_faults: Vec::new(),
             lasting_fault: None,

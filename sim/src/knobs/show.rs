@@ -79,6 +79,14 @@ impl Knobs {
         if !self.workloads.is_empty() {
             write!(f, "; beside them {}", list(self.workloads.iter().map(|workload| workload.name().to_owned())))?;
         }
+        if self.has_etcd() {
+            write!(
+                f,
+                "; {} clients of etcd's API, with a retention of {}",
+                self.etcd_clients,
+                time(self.etcd_retention)
+            )?;
+        }
         if let Some(bytes) = self.history_bytes {
             write!(f, "; {bytes} bytes of history")?;
         }

@@ -9,7 +9,7 @@ use matrixkv_sim::{
 
 use crate::support::secs;
 
-/// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 can ask for the address.
+/// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 has the address.
 const PLAN: &str = r#"
 heal-at = "20s"
 end-at = "21s"

@@ -5,16 +5,22 @@ use matrixkv_sim::{
     knobs::{KeyShape, Knobs},
     plan::Plan,
     target::Target,
-    workload::Etcd,
 };
 
 use crate::support::*;
 
 /// Three nodes, whose other clients hardly ask.
-fn serving_etcd(seed: u64, etcd: Etcd) -> Knobs {
+fn serving_etcd(seed: u64, etcd_clients: usize) -> Knobs {
     let knobs =
         Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, shard_capacity: 64 << 20, ..patient(busy(seed)) };
-    Knobs { clients: 1, think_max: secs(1), key_shape: KeyShape::Short, request_deadline: secs(2), ..knobs }.with(etcd)
+    Knobs {
+        clients: 1,
+        think_max: secs(1),
+        key_shape: KeyShape::Short,
+        request_deadline: secs(2),
+        etcd_clients,
+        ..knobs
+    }
 }
 
 /// A leader is killed, and later all nodes lose power.
@@ -27,7 +33,7 @@ fn crashes() -> Plan {
 /// Aims at the order of revisions, at watches and at leases.
 #[test]
 pub fn sequencers_change() {
-    let report = must_hold(serving_etcd(1, Etcd { etcd_clients: 8, ..Etcd::default() }), crashes());
+    let report = must_hold(serving_etcd(1, 8), crashes());
     for (counter, times) in
         [("etcd revisions", 50), ("etcd progress", 5), ("etcd keep-alives", 3), ("etcd keyspaces split", 1)]
     {
@@ -39,7 +45,7 @@ pub fn sequencers_change() {
 /// watcher gets one row of the log at a time, so progress is asked for while it is behind.
 #[test]
 pub fn a_user_has_tiny_limits_and_a_short_history() {
-    let mut knobs = Knobs { has_users: true, ..serving_etcd(2, Etcd { etcd_clients: 3, etcd_retention: secs(2) }) };
+    let mut knobs = Knobs { has_users: true, etcd_retention: secs(2), ..serving_etcd(2, 3) };
     let tiny = ["etcd-apply-keys", "etcd-page-rows", "etcd-part-bytes", "etcd-tail-bytes"];
     knobs.thresholds.extend(tiny.map(|name| (name.into(), 1)));
     at_least(&must_hold(knobs, crashes()), "etcd revisions", 10);

@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 use super::content::{Content, Row, Rows, has_rows};
 use crate::{
     check::{Invariant, ledger::Key, reads::Read},
-    client::BACK_OFF,
+    client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
     env::{SimDisk, SimEnv},
     knobs::{READERS, pick, seeded_rng},
-    workload::{etcd::without_reserved, transactions::Transactions},
+    workload::transactions::Transactions,
     world::World,
 };
 

@@ -1,4 +1,4 @@
-//! What the clients of a keyspace have asked and heard.
+//! The requests of a keyspace's clients, and the answers and events that they have got.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,5 @@
-//! A client that takes one lease after the other: it attaches a key, keeps the lease alive for a while, and then revokes
-//! or abandons it. The other clients attach their keys too.
+//! A client that takes one lease after the other: it attaches a key, keeps the lease alive for a while, and then
+//! revokes or abandons it. The other clients attach their keys too.
 
 use std::time::Duration;
 

@@ -10,16 +10,8 @@ mod model;
 mod requests;
 mod watcher;
 
-use std::time::Duration;
-
 use futures_util::future::{join_all, join4};
-use matrixkv::{
-    etcd_layer::{
-        proto::{Empty, LeaseLeasesResponse},
-        rows::RESERVED,
-    },
-    types::KeyRange,
-};
+use matrixkv::etcd_layer::proto::{Empty, LeaseLeasesResponse};
 use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
@@ -32,7 +24,6 @@ use crate::{
     cluster::probe::eventually,
     knobs::{Knobs, millis, pick, seeded_rng, thresholds},
     plan::Plan,
-    span,
     world::World,
 };
 
@@ -46,17 +37,9 @@ const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
 const WATCHERS: usize = 3;
 
-/// The knobs of etcd's API.
+/// The workload of etcd's API. Its knobs `etcd-clients` and `etcd-retention` are in the nodes' configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-pub struct Etcd {
-    /// Clients that read and write keys through etcd's API, beside watchers and holders of leases. With 0 the nodes do
-    /// not serve it.
-    pub etcd_clients: usize,
-    /// `[etcd] auto-compaction-retention`; with 0 only clients compact.
-    #[serde(with = "span")]
-    pub etcd_retention: Duration,
-}
+pub struct Etcd {}
 
 impl Etcd {
     /// Adds the workload to some seeds, after their families have shaped the cluster. A family of its own would change
@@ -66,24 +49,10 @@ impl Etcd {
         if knobs.old_builds || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
             return;
         }
-        let etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
-        knobs.set(Etcd { etcd_clients: rng.between(2, 4) as usize, etcd_retention });
+        knobs.etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
+        knobs.etcd_clients = rng.between(2, 4) as usize;
         if rng.chance(0.3) {
             knobs.thresholds.extend(thresholds::tiny_with_prefix("etcd-"));
-        }
-    }
-
-    /// Reports the first thing in the history that must not be. Whether there is none.
-    fn judge(self, world: &World, plan: &Plan, history: &Shared) -> bool {
-        if may_be_torn(world) {
-            return false;
-        }
-        match judge::judge(&history.lock(), &fast_clocks(plan), self.etcd_retention) {
-            Ok(()) => true,
-            Err((invariant, why)) => {
-                world.record().violation(invariant, world.now(), format!("etcd: {why}"));
-                false
-            }
         }
     }
 }
@@ -92,24 +61,24 @@ impl Workload for Etcd {
     const FAMILIES: &[Family] = &[];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.etcd_clients > CLIENTS_MAX {
-            return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", self.etcd_clients));
+        if knobs.etcd_clients > CLIENTS_MAX {
+            return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", knobs.etcd_clients));
         }
-        if self.etcd_clients > 0 && knobs.old_builds {
+        if knobs.etcd_clients > 0 && knobs.old_builds {
             return Err("etcd-clients: older builds do not serve etcd's API".into());
         }
         Ok(())
     }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
-        if self.etcd_clients == 0 {
+        if !world.knobs().has_etcd() {
             return;
         }
         let history = Shared::default();
-        let working = work(world.clone(), plan.clone(), history.clone(), self.etcd_clients);
+        let working = work(world.clone(), plan.clone(), history.clone());
         let watchers = world.watcher().spawn(working).await.expect("clients do not die");
         // A keyspace that a bug has broken may never pass the audit, which would hide the cause.
-        if !self.judge(&world, &plan, &history) {
+        if !passes(&world, &plan, &history) {
             return;
         }
         phases.wait_for(Phase::Healed).await;
@@ -117,15 +86,23 @@ impl Workload for Etcd {
             return;
         }
         world.watcher().spawn(audit(world.clone(), history.clone(), watchers)).await.expect("clients do not die");
-        self.judge(&world, &plan, &history);
+        passes(&world, &plan, &history);
         world.record().count("etcd revisions", history.lock().log.len() as u64);
     }
 }
 
-/// The part of `range` that the other protocols see. No key of their clients lies in the reserved range.
-pub(crate) fn without_reserved(range: KeyRange) -> KeyRange {
-    let end = if range.end.is_empty() { RESERVED } else { RESERVED.min(&range.end) };
-    KeyRange { start: RESERVED.min(&range.start).into(), end: end.into() }
+/// Reports the first thing in the history that must not be. Whether there is none.
+fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
+    if may_be_torn(world) {
+        return false;
+    }
+    match judge::judge(&history.lock(), &fast_clocks(plan), world.knobs().etcd_retention) {
+        Ok(()) => true,
+        Err((invariant, why)) => {
+            world.record().violation(invariant, world.now(), format!("etcd: {why}"));
+            false
+        }
+    }
 }
 
 /// A recovery from a lost majority may undo the writes of some shards of a keyspace.
@@ -134,11 +111,13 @@ fn may_be_torn(world: &World) -> bool {
 }
 
 /// Runs all clients to the end of `plan`. To be run on the watcher's machine.
-async fn work(world: World, plan: Plan, history: Shared, clients: usize) -> Vec<Watcher> {
+async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
     join4(
-        join_all((0..clients).map(|number| requests::ask_until(caller("client", number), plan.end_at))),
+        join_all(
+            (0..world.knobs().etcd_clients).map(|number| requests::ask_until(caller("client", number), plan.end_at)),
+        ),
         join_all((0..HOLDERS).map(|number| holder::hold_until(caller("holder", number), plan.end_at))),
         join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(plan.end_at))),
         faults::harm_keyspace(caller("nemesis", 0), &plan),

@@ -32,12 +32,11 @@ use crate::{
         reads::Read,
         watch::{Change, Heard, Watched, Wrong},
     },
-    client::BACK_OFF,
+    client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
     env::SimEnv,
     knobs::{pick, seeded_rng},
     show,
-    workload::etcd::without_reserved,
     world::World,
 };
 
