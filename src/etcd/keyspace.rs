@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     pub watchers: Arc<Semaphore>,
     /// One for each streaming call.
     pub streams: Arc<Semaphore>,
-    /// One for each watch stream that is reading rows of the log from the cluster.
+    /// One for each read of the log from the cluster, whose answer has up to a page.
     pub log_readers: Semaphore,
 }
 
@@ -210,6 +210,7 @@ impl Keyspace {
             return Ok(batches);
         }
         probe!("an etcd reader gets rows of the log that its node does not keep");
+        let _reading = self.shared.log_readers.acquire().await;
         let range =
             KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
         let (rows, _) = self.host().scan(range, ScanDetail::Values, PAGE_ROWS.get(), self.limits().part_bytes).await?;
@@ -226,6 +227,7 @@ impl Keyspace {
 
     /// A staged part of `batch`.
     pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Status> {
+        let _reading = self.shared.log_readers.acquire().await;
         let row = self.host().get(self.rows.part(batch.row.after, batch.row.commits, number)).await?;
         Batch::decode(row.ok_or(Status::COMPACTED)?)
     }

@@ -23,7 +23,7 @@ use crate::{
     rows::{self, Head},
 };
 
-/// Watch streams of a node that read rows of the log from the cluster at once.
+/// Reads of the log from the cluster that a node makes at once.
 const LOG_READERS: usize = 4;
 /// The time for another node to name its URL.
 const URL_TIMEOUT: Duration = Duration::from_millis(500);

@@ -33,8 +33,11 @@ use crate::{
 
 /// The first bytes of a connection with HTTP/2.
 pub const HTTP2_BEGINNING: [u8; 4] = *b"PRI ";
-/// Bytes that a connection, and one call on it, may send ahead of what the node has read and counted.
-const WINDOW_BYTES: u32 = 256 << 10;
+/// Bytes that one call may send ahead of what the node has read and counted.
+const CALL_WINDOW_BYTES: u32 = 64 << 10;
+/// The same for a connection. `h2` closes one whose unread frames, at 256 bytes each, exceed half of this, and the window
+/// of one call has room for 9,000 keep-alives.
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Bytes of a call's responses that may wait for its client, beside the last response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 /// hyper's minimum for HTTP/1.
@@ -76,9 +79,11 @@ impl Layer {
             builder
                 .auto_date_header(false)
                 .max_concurrent_streams(shared.limits.calls)
+                // A client whose deadlines pass together cancels all its calls at once.
+                .max_pending_accept_reset_streams(shared.limits.calls as usize)
                 .max_header_list_size(shared.limits.header_bytes as u32)
-                .initial_connection_window_size(4 * WINDOW_BYTES)
-                .initial_stream_window_size(WINDOW_BYTES)
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .initial_stream_window_size(CALL_WINDOW_BYTES)
                 .max_send_buf_size(SEND_BUFFER_BYTES);
             run!(builder.serve_connection(socket, service));
         } else {

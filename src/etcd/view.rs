@@ -17,6 +17,7 @@ use prost::Message;
 
 use crate::{
     Status,
+    host::{Budget, Pool},
     keyspace::Keyspace,
     proto::{Event, KeyValue},
     rows::Head,
@@ -82,6 +83,11 @@ impl<'a> View<'a> {
                 None => self.keyspace.sync().await?,
             };
             let mut page = self.rows(range, want, &before).await?;
+            // The sync may take long, and meanwhile further reads get their pages.
+            let mut budget = Budget::new(self.keyspace.host(), Pool::Answers, usize::MAX);
+            if !self.is_of_sequencer {
+                budget.take(page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())?;
+            }
             let after = if self.is_of_sequencer { before.clone() } else { self.keyspace.sync().await? };
             let own = self.head.get_or_init(|| after.clone());
             if own.generation != after.generation {

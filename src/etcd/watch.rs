@@ -218,7 +218,6 @@ impl Stream<'_> {
         let batches = match keyspace.cached_log(first - 1, head) {
             Some(batches) => Ok(batches),
             None => {
-                let _reading = keyspace.shared.log_readers.acquire().await;
                 // The rows count only if no tool has replaced the keyspace meanwhile.
                 let batches = keyspace.log(first - 1, head).await;
                 if !keyspace.sync().await.is_ok_and(|after| after.generation == head.generation) {

@@ -55,7 +55,6 @@ impl Watcher {
         let mut responses = Responses::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next) {
             for number in batch.parts_in(&self.range) {
-                let _reading = keyspace.shared.log_readers.acquire().await;
                 let part = keyspace.part(batch, number).await?;
                 self.add(&mut responses, &part, keyspace, header)?;
             }
