@@ -14,7 +14,7 @@ use crate::{
     users::add,
 };
 
-fn etcd_address(node: &Node) -> String {
+pub fn etcd_address(node: &Node) -> String {
     format!("{}:2479", node.plan.host)
 }
 
@@ -26,7 +26,7 @@ fn start_with_etcd(plan: Plan) -> Node {
     node
 }
 
-fn with_etcd(folder: &Folder, before: &str) -> Node {
+pub fn with_etcd(folder: &Folder, before: &str) -> Node {
     start_with_etcd(Plan::member(&folder.0, &next_host(), "", before))
 }
 

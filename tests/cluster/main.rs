@@ -17,6 +17,7 @@ mod damage;
 mod demo;
 mod disasters;
 mod drills;
+mod etcd;
 mod failover;
 mod files;
 mod first_start;

@@ -49,7 +49,7 @@ fn the_messages_of_raft_are_generated_without_protoc() {
 /// The macros of `tracing` would name the inner crate, which no filter in `MATRIXKV_LOG` does.
 #[test]
 fn inner_crates_log_under_their_public_paths() {
-    let wrong = wrong_lines(&["src/core", "src/service"], |line| {
+    let wrong = wrong_lines(&["src/core", "src/etcd", "src/service"], |line| {
         comment(line).is_none() && line.replace("tracing::field", "").contains("tracing::")
     });
     assert!(wrong.is_empty(), "use the macros of `crate::log`:\n{}", wrong.join("\n"));
@@ -58,7 +58,7 @@ fn inner_crates_log_under_their_public_paths() {
 /// Cargo.toml turns debug assertions off for these crates, so one there would never run.
 #[test]
 fn only_the_core_has_debug_assertions() {
-    let folders = ["src/service", "src/real", "sim", "tests/core", "tests/stories"];
+    let folders = ["src/etcd", "src/service", "src/real", "sim", "tests/core", "tests/stories"];
     let wrong = wrong_lines(&folders, |line| line.contains("debug_assert"));
     assert!(wrong.is_empty(), "use `assert!`:\n{}", wrong.join("\n"));
 }

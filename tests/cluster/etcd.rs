@@ -1,0 +1,249 @@
+//! The port for etcd's clients: bad input, limits, large revisions and users. The simulator judges its consistency, and
+//! `tests/soak/etcd` compares it with a real etcd.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use matrixkv::{
+    env::{
+        Env as _,
+        real::{RealEnv, Tls, TlsFiles},
+    },
+    etcd_layer::{Code, Message, Spawner, Status, client::Connection, proto::*},
+};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::{
+    keyspaces::{etcd_address, with_etcd},
+    security::{self, cert, section},
+    support::{Folder, Line, Node, Plan, asked, done, next_host, within},
+    users::add,
+    watch_http::send,
+};
+
+/// A connection whose calls block.
+struct Client(Runtime, Connection);
+
+impl Client {
+    fn connect(node: &Node, tls: Option<Tls>) -> Client {
+        let (runtime, address) = (Builder::new_current_thread().enable_all().build().unwrap(), etcd_address(node));
+        let connection = runtime.block_on(async {
+            let env = RealEnv::connected(None, tls);
+            let socket = Box::new(env.connect(&address).await.unwrap());
+            Connection::open(socket, &address, Spawner(Arc::new(move |task| env.spawn("gRPC", task)))).await.unwrap()
+        });
+        Client(runtime, connection)
+    }
+
+    fn login(node: &Node, name: &str, password: &str) -> Result<Client, Status> {
+        let mut client = Client::connect(node, None);
+        let request = AuthenticateRequest { name: name.into(), password: password.into() };
+        let AuthenticateResponse { token, .. } = client.call("Auth/Authenticate", &request)?;
+        client.1.token = Some(token.try_into().unwrap());
+        Ok(client)
+    }
+
+    fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        self.0.block_on(self.1.call(method, request))
+    }
+
+    fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
+        let request = PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
+        self.call("KV/Put", &request).map(|response: PutResponse| response.header.unwrap().revision)
+    }
+
+    fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        self.call("KV/Range", &request)
+    }
+
+    /// The revision, and all keys with spaces between them.
+    fn keys(&self) -> Result<(i64, String), Status> {
+        let RangeResponse { header, kvs, .. } = self.range(RangeRequest { keys_only: true, ..everything() })?;
+        Ok((header.unwrap().revision, Vec::from_iter(kvs.iter().map(|kv| str::from_utf8(&kv.key).unwrap())).join(" ")))
+    }
+}
+
+fn everything() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+}
+
+fn watch_everything() -> WatchRequest {
+    let create = WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    WatchRequest { create_request: Some(create), ..Default::default() }
+}
+
+/// The head and the body of the answer to `body`. Its announced length is `missing` bytes more.
+fn post(node: &Node, path: &str, head: &str, body: &[u8], missing: usize) -> String {
+    let mut line = Line::open(&etcd_address(node));
+    let length = body.len() + missing;
+    line.send(
+        &[format!("POST {path} HTTP/1.1\r\nhost: x\r\n{head}content-length: {length}\r\n\r\n").as_bytes(), body]
+            .concat(),
+    );
+    let answer = line.answer();
+    answer.head + &answer.body
+}
+
+#[test]
+fn bad_input_gets_an_error_at_once_and_changes_nothing() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nwatchers-max = 1");
+    let framed = |message: &[u8]| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let put = framed(&PutRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
+    for (method, body, missing, why) in [
+        ("KV/Put", vec![0, 0xff, 0xff, 0xff, 0xff], 1 << 20, "larger than max"),
+        ("KV/Put", vec![1, 0, 0, 0, 9], 9, "compressed"),
+        ("KV/Put", framed(&[0x0a, 0x7f, 1]), 0, "failed to decode"),
+        ("KV/Put", put[..6].to_vec(), 0, "incomplete"),
+        ("KV/Put", put.repeat(2), 0, "one request"),
+        ("KV/Txn", framed(&[0x12, 0].repeat(100_000)), 0, "too many operations"),
+        ("Maintenance/Snapshot", framed(&[]), 0, "ctl backup"),
+    ] {
+        let answer =
+            post(&node, &format!("/etcdserverpb.{method}"), "content-type: application/grpc\r\n", &body, missing);
+        assert!(answer.contains("grpc-status") && answer.contains(why), "{why}: {answer}");
+    }
+    for (head, body, why) in [
+        ("", r#"{"key":"YQ==","vlaue":"YQ=="}"#, "vlaue"),
+        ("", r#"{"key":"not base64"}"#, "base64"),
+        ("", r#"{"key":"YQ==","lease":1.5}"#, "whole number"),
+        ("", r#"{"key":"YQ==""#, "incomplete"),
+        ("", r#"{"key":"YQ=="}{"key":"Yg=="}"#, "one request"),
+        ("", "", "key is not provided"),
+        ("origin: http://example.com\r\n", r#"{"key":"YQ=="}"#, "web pages"),
+    ] {
+        let answer = post(&node, "/v3/kv/put", head, body.as_bytes(), 0);
+        assert!(answer.contains(r#""code":"#) && answer.contains(why), "{why}: {answer}");
+    }
+    let client = Client::connect(&node, None);
+    assert_eq!(client.put("a", vec![0; 1600 << 10]), Err(Status::TOO_LARGE));
+    assert!(client.put(&"k".repeat(5000), "").unwrap_err().message.contains("limits.key-bytes-max"));
+    assert_eq!(client.keys(), Ok((1, String::new())));
+
+    client.0.block_on(async {
+        let (requests, mut responses) = client.1.stream("Watch/Watch", &watch_everything()).await.unwrap();
+        requests.send(&watch_everything());
+        for is_refused in [false, true] {
+            let response: WatchResponse = responses.next().await.unwrap().unwrap();
+            assert_eq!(response.cancel_reason.contains("limits.watchers-max"), is_refused, "{response:?}");
+        }
+        let second = client.1.stream("Watch/Watch", &watch_everything()).await;
+        assert!(second.err().unwrap().message.contains("too many streams"));
+    });
+    client.put("busy-key", "").unwrap();
+    let metrics = node.request("GET", "/metrics", b"").body;
+    assert!(
+        metrics.contains(r#"kind="etcd_put",outcome="done""#) && metrics.contains(r#""etcd_put",outcome="invalid""#)
+    );
+    assert!(asked(&node, "/top").to_string().contains("busy-key"));
+}
+
+#[test]
+fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
+    const KEYS: i64 = 12;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
+    let client = Client::connect(&node, None);
+    let value = |number: i64| Bytes::from(vec![number as u8; 1 << 20]);
+    let full = (0..KEYS).map(|number| client.put(&format!("k{number:02}"), value(number)).unwrap()).max().unwrap();
+    assert_eq!(client.range(everything()).unwrap_err().code, Code::RESOURCE_EXHAUSTED);
+
+    let (_requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
+    let mut next_response = || client.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap();
+    assert!(next_response().created);
+    let delete = |prev_kv| {
+        let request = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv };
+        client.call::<DeleteRangeResponse>("KV/DeleteRange", &request)
+    };
+    // It fails after it has staged some parts.
+    assert_eq!(delete(true).unwrap_err().code, Code::RESOURCE_EXHAUSTED);
+    assert_eq!(client.keys().unwrap().0, full);
+    assert_eq!(delete(false).unwrap().deleted, KEYS);
+    assert_eq!(client.keys(), Ok((full + 1, String::new())));
+    let revisions = Vec::from_iter(next_response().events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+    assert_eq!(revisions, [full + 1; KEYS as usize]);
+
+    let mut key = Bytes::from("k");
+    for first in (0..KEYS).step_by(4) {
+        let page = client.range(RangeRequest { key, limit: 4, revision: full, ..everything() }).unwrap();
+        assert_eq!((page.count, page.more), (KEYS - first, first + 4 < KEYS));
+        assert!(page.kvs.iter().map(|kv| kv.value.clone()).eq((first..first + 4).map(value)));
+        key = [&page.kvs[3].key[..], b"\0"].concat().into();
+    }
+
+    let revision = client.put("last", "").unwrap();
+    client.call::<HeaderResponse>("KV/Compact", &CompactionRequest { revision, physical: true }).unwrap();
+    assert_eq!(client.range(RangeRequest { revision: full, ..everything() }), Err(Status::COMPACTED));
+    // The reservation, the key, its row of the log, the head, the applier and its step.
+    within("only six rows are left", || {
+        let page = send(&node, "GET /scan?keys-only=true", "etcd-rows: true\r\n", "").answer().body;
+        serde_json::from_str::<serde_json::Value>(&page).unwrap()["rows"].as_array().unwrap().len() == 6
+    });
+}
+
+#[test]
+fn each_user_has_a_keyspace_and_no_keys_are_orphaned() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let anonymous = Client::connect(&node, None);
+    anonymous.put("old", "").unwrap();
+    assert_eq!(Client::login(&node, "a", "b").err(), Some(Status::AUTH_NOT_ENABLED));
+    let (_requests, mut events) = anonymous.0.block_on(anonymous.1.stream("Watch/Watch", &watch_everything())).unwrap();
+
+    let root = add(None, &node, &["root", "--role", "admin"]);
+    let add_user = |name, grant| (name, add(Some(&root), &node, &[name, grant, "x/"]));
+    let users = [add_user("first", "--write"), add_user("second", "--write"), add_user("reader", "--read")];
+    let [first, second, reader] = users.each_ref().map(|(name, token)| Client::login(&node, name, token).unwrap());
+    assert_eq!(anonymous.keys(), Err(Status::USER_EMPTY));
+    let end = std::iter::repeat_with(|| anonymous.0.block_on(events.next::<WatchResponse>())).find_map(Result::err);
+    assert_eq!(end, Some(Status::INVALID_TOKEN));
+    assert_eq!(Client::login(&node, "first", &users[1].1).err(), Some(Status::AUTH_FAILED));
+    assert!(first.keys().unwrap_err().message.contains("ctl etcd give"));
+
+    done(&node, &["--token", &root, "etcd", "give", "first"]);
+    assert_eq!(second.put("own", ""), Ok(2));
+    assert_eq!(reader.put("any", ""), Err(Status::PERMISSION_DENIED));
+    let expected = [(2, "old"), (2, "own"), (1, "")].map(|(revision, keys)| Ok((revision, keys.to_owned())));
+    assert_eq!([&first, &second, &reader].map(Client::keys), expected);
+
+    done(&node, &["--token", &root, "user", "remove", "second"]);
+    assert_eq!(second.keys(), Err(Status::INVALID_TOKEN));
+    let (name, token) = add_user("second", "--write");
+    assert_eq!(Client::login(&node, name, &token).unwrap().keys(), expected[1]);
+}
+
+#[test]
+fn a_certificate_names_its_user() {
+    let (folder, host) = (Folder::new(), next_host());
+    let dir = folder.0.join("certs");
+    for arguments in [&["ca"][..], &["node", &host], &["client", "alice"], &["client", "bob"]] {
+        cert(&dir, arguments);
+    }
+    let config = format!("{}\n[etcd]\naddr = \"{host}:2479\"", section(&dir, &host, ""));
+    let node = Plan::member(&folder.0, &host, "", &config).start();
+    within("the node is ready", || security::ctl(&node, &dir, "alice", &["health", "--ready"]).0);
+    let (is_done, output) = security::ctl(&node, &dir, "alice", &["user", "add", "alice", "--role", "admin"]);
+    assert!(is_done, "{output}");
+    let connect = |name: &str| {
+        let own = Some((dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))));
+        Client::connect(&node, Some(Tls::read(TlsFiles { ca: dir.join("ca.crt"), own }, false).unwrap()))
+    };
+    assert_eq!(connect("alice").put("a", ""), Ok(2));
+    assert_eq!(connect("bob").keys(), Err(Status::PERMISSION_DENIED));
+}
+
+#[test]
+fn a_burst_of_keep_alives_keeps_its_connection() {
+    const BURST: usize = 6000;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let client = Client::connect(&node, None);
+    let LeaseResponse { id, .. } = client.call("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 600 }).unwrap();
+    client.0.block_on(async {
+        let (requests, mut responses) = client.1.stream("Lease/LeaseKeepAlive", &LeaseId { id }).await.unwrap();
+        (1..BURST).for_each(|_| requests.send(&LeaseId { id }));
+        for _ in 0..BURST {
+            assert_eq!(responses.next::<LeaseResponse>().await.unwrap().unwrap().ttl, 600);
+        }
+    });
+}
