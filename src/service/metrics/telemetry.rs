@@ -29,7 +29,7 @@ const SAMPLES_MAX: usize = 72_000;
 const EVENTS_MAX: usize = 200;
 const TEXT_BYTES_MAX: usize = 300;
 /// Records in a page. Even as many of the longest events fit into the shortest frame.
-const PAGE_RECORDS_MAX: usize = 1500;
+const PAGE_RECORDS_MAX: usize = 4000;
 /// The wall clock has been set if it differs by more than this from its earlier readings.
 const CLOCK_STEP_MS: u64 = 1000;
 

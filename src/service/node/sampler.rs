@@ -13,6 +13,9 @@ use crate::{
 
 /// A node copies from so many stores, those that follow its own by their ids. They pass on what they have copied.
 const NEIGHBOURS: usize = 3;
+/// The pauses before the copies that precede the first sample. In a rolling restart the neighbours may go soon, and the
+/// first try may come before this node's store is open.
+const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 
 impl<E: Env> Parts<E> {
     /// The samples and events that a peer lacks.
@@ -40,6 +43,10 @@ async fn run<E: Env>(parts: Arc<Parts<E>>) {
     let checker = HealthChecker::new(parts.router.clone());
     let read = || Reading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
     let mut before = read();
+    for pause in CATCH_UP {
+        env.sleep(pause).await;
+        checker.copy_telemetry(&metrics.telemetry, NEIGHBOURS).await;
+    }
     let mut silences = Silences::default();
     loop {
         env.sleep((before.at + telemetry::SAMPLE_EVERY).since(env.now())).await;
