@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// All paths that [`look`] judges.
-pub const PATHS: [&str; 20] = [
+pub const PATHS: [&str; 21] = [
     "/status",
     "/shards",
     "/shards?local=true",
@@ -32,6 +32,7 @@ pub const PATHS: [&str; 20] = [
     "/config",
     "/users",
     "/top",
+    "/timeline",
     "/metrics",
     "/health",
     "/ready",
@@ -130,6 +131,10 @@ impl Look<'_> {
             ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
             ("/top", _) => top(&view),
+            ("/timeline", _) => {
+                let times = elements(&view["events"]).iter().map(|event| event["at-ms"].as_u64());
+                demand(view["events"].is_array() && times.is_sorted(), "it is unsorted")
+            }
             ("/metrics", _) => metrics(&text),
             ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),
             ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
