@@ -1,8 +1,8 @@
 //! Writes the log into the current rows and attachments, and removes the history that is compacted.
 //!
 //! Invariants:
-//! - each write demands that the applier row has this sequencer's name. A mark alone would not keep a predecessor's late
-//!   write from overwriting a newer row;
+//! - each write demands that the applier row has this sequencer's name. A mark alone would not keep a
+//!   predecessor's late write from overwriting a newer row;
 //! - the mark rises only after all its rows are written, and a successor begins at the mark of the head. It may write
 //!   older contents into a row then, which readers correct by the log;
 //! - a log row goes only below both the mark and the compacted revision, whose own events stay.

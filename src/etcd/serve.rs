@@ -35,8 +35,8 @@ use crate::{
 pub const HTTP2_BEGINNING: [u8; 4] = *b"PRI ";
 /// Bytes that one call may send ahead of what the node has read and counted.
 const CALL_WINDOW_BYTES: u32 = 64 << 10;
-/// The same for a connection. `h2` closes one whose unread frames, at 256 bytes each, exceed half of this, and the window
-/// of one call has room for 9,000 keep-alives.
+/// The same for a connection. `h2` closes one whose unread frames, at 256 bytes each, exceed half of this, and the
+/// window of one call has room for 9,000 keep-alives.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Bytes of a call's responses that may wait for its client, beside the last response.
 const SEND_BUFFER_BYTES: usize = 16 << 10;

@@ -17,7 +17,6 @@ impl Code {
     pub const FAILED_PRECONDITION: Code = Code(9);
     pub const OUT_OF_RANGE: Code = Code(11);
     pub const UNIMPLEMENTED: Code = Code(12);
-    pub const INTERNAL: Code = Code(13);
     pub const UNAVAILABLE: Code = Code(14);
     pub const DATA_LOSS: Code = Code(15);
     pub const UNAUTHENTICATED: Code = Code(16);

@@ -1,7 +1,7 @@
 //! Evaluates a transaction on a draft. A single range, put or deletion is a transaction with that one operation.
 //!
-//! As in etcd, all compares see the keyspace as it was before the transaction, also those of nested ones, and the chosen
-//! operations are checked before the first of them runs.
+//! As in etcd, all compares see the keyspace as it was before the transaction, also those of nested ones, and the
+//! chosen operations are checked before the first of them runs.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
