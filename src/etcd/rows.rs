@@ -81,6 +81,9 @@ pub struct Head {
     /// The node of the sequencer; zero if there is none.
     #[prost(uint64, tag = 10)]
     pub node: u64,
+    /// The highest revision of earlier generations, which clients may have seen.
+    #[prost(int64, tag = 11)]
+    pub former_revision: i64,
 }
 
 impl Head {
@@ -102,11 +105,17 @@ impl Head {
         self.revision == 1 && !self.is_closed
     }
 
-    /// The head that a restored keyspace with this one gets, and the log row that leads to it.
-    pub fn raised(&self, generation: u64) -> (Head, LogRow) {
-        let revision = self.revision + RESTORE_RAISE;
+    /// The highest revision that the keyspace has ever had.
+    pub fn highest_revision(&self) -> i64 {
+        self.revision.max(self.former_revision)
+    }
+
+    /// The head that a restored keyspace with this one gets, and the log row that leads to it. `replaced` is the
+    /// highest revision of the keyspace whose place it takes, which may stem from a restore of the same backup.
+    pub fn raised(&self, replaced: i64) -> (Head, LogRow) {
+        let revision = self.highest_revision().max(replaced) + RESTORE_RAISE;
         let (applied, commits) = (self.applied, self.commits + 1);
-        let head = Head { revision, compacted: revision, applied, commits, generation, ..Head::default() };
+        let head = Head { revision, compacted: revision, applied, commits, ..Head::default() };
         (head, LogRow { after: self.revision, last: revision, ..LogRow::default() })
     }
 }

@@ -113,6 +113,10 @@ fn a_restore_brings_a_keyspace_back_wholly_or_not_at_all() {
     serves(&old, 1, &Value::Null);
     done(&old, &["restore", increment, "--overwrite"]);
     serves(&old, revision + 1_000_000_000, &keys);
+    // A watcher from between two restores of one backup must not find its revision again.
+    done(&old, &["etcd", "delete", "default", "--yes"]);
+    done(&old, &["restore", increment, "--overwrite"]);
+    serves(&old, revision + 2_000_000_000, &keys);
 }
 
 /// Relays one connection to `source`, and calls `change` before the first value `trigger` passes.

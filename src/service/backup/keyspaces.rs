@@ -181,13 +181,16 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     /// `None` if a condition of `txn` does not hold.
     async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'_, E>>, Failure> {
         let rows = Rows::of(name);
-        let head = Head { is_closed: true, generation: self.generation(), ..Head::empty() }.encode_to_vec();
+        // Clients may still add a few revisions, which are nothing beside the raise of a restore.
+        let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
+        let head = Head { is_closed: true, generation: self.generation(), former_revision, ..Head::empty() };
+        let head = head.encode_to_vec();
         // Without its row, an applier that still runs can write nothing more.
         if !self.commit(&txn.then(Step::set(rows.head(), &head)).then(Step::delete(rows.applier()))).await? {
             return Ok(None);
         }
         let keyspace = Keyspace { name: name.into(), row: Some(head.into()) };
-        let mut closed = Closed { keyspaces: self, keyspace, rows, batch_bytes: BATCH_BYTES_MAX };
+        let mut closed = Closed { keyspaces: self, keyspace, rows, former_revision, batch_bytes: BATCH_BYTES_MAX };
         closed.wipe().await?;
         Ok(Some(closed))
     }
@@ -225,6 +228,8 @@ pub struct Closed<'a, E: Env> {
     keyspace: Keyspace,
     /// The keys of its rows.
     pub rows: Rows,
+    /// The highest revision that it had before.
+    pub former_revision: i64,
     batch_bytes: usize,
 }
 
@@ -257,7 +262,7 @@ impl<E: Env> Closed<'_, E> {
 
     /// Lets the keyspace serve again, with `head` in a new generation. The `last` steps happen at the same moment.
     pub async fn open(self, head: Head, mut last: Vec<Step>) -> Result<(), Failure> {
-        let head = Head { generation: self.keyspaces.generation(), ..head };
+        let head = Head { generation: self.keyspaces.generation(), former_revision: self.former_revision, ..head };
         last.push(Step::set(self.rows.head(), head.encode_to_vec()));
         self.commit(last).await
     }

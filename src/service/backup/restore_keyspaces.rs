@@ -108,8 +108,7 @@ async fn restore_one<E: Env>(
         let changes = Vec::from_iter(changes.filter(|(key, _)| !left_out.contains(key)));
         closed.write(&changes).await.map_err(ended_early)?;
     }
-    // `open` draws the generation.
-    let (head, log) = head.raised(0);
+    let (head, log) = head.raised(closed.former_revision);
     let (revision, log) = (head.revision, Step::set(closed.rows.log(head.revision), log.encode_to_vec()));
     closed.open(head, vec![log]).await.map_err(ended_early)?;
     Ok(revision)
