@@ -72,6 +72,11 @@ impl Leases {
         self.by_deadline.insert((deadline, id));
     }
 
+    /// Gives each lease its full TTL from `now`.
+    pub fn renew_all(&mut self, now: Instant) {
+        std::mem::take(self).by_id.into_iter().for_each(|(id, lease)| self.start(id, lease.ttl, now));
+    }
+
     pub fn remove(&mut self, id: i64) {
         if let Some(lease) = self.by_id.remove(&id) {
             self.by_deadline.remove(&(lease.deadline, id));

@@ -41,6 +41,8 @@ use crate::{
 const COMMANDS_MAX: usize = 500;
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
+/// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed.
+const OUTAGE: Duration = Duration::from_millis(1500);
 /// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
 const COMMIT_TRIES: usize = 3;
 
@@ -104,11 +106,16 @@ impl<'a> Sequencer<'a> {
     /// Works until it must end, and says why.
     async fn serve(&mut self, jobs: &mut VecDeque<Job>) -> Status {
         let host = self.keyspace.host();
-        let mut next_tick = host.now() + TICK;
+        let (mut next_tick, mut last_round) = (host.now() + TICK, host.now());
         loop {
             host.let_others_run().await;
+            if host.now().since(last_round) > OUTAGE {
+                probe!(self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
+                self.leases.renew_all(host.now());
+            }
             // The time comes first: a keep-alive that has arrived by then is among the jobs.
             let now = host.now();
+            last_round = now;
             self.keyspace.inbox.move_to(jobs);
             let is_behind = self.progress.is_behind();
             let batch = take_batch(jobs, is_behind, now);
