@@ -37,6 +37,8 @@ pub(crate) struct Shared {
     pub keyspaces: AtomicUsize,
     /// One for each watcher.
     pub watchers: Arc<Semaphore>,
+    /// Counts the times that a watcher has found no memory for its events.
+    pub refused_events: AtomicU64,
     /// One for each streaming call.
     pub streams: Arc<Semaphore>,
     /// One for each read of the log from the cluster, whose answer has up to a page.

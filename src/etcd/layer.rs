@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
-use matrixkv_base::config::Config;
+use matrixkv_base::{config::Config, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -20,7 +20,7 @@ use crate::{
     keyspace::{Keyspace, Shared},
     proto::{Empty, Member, ResponseHeader},
     routing,
-    rows::{self, Head},
+    rows::{self, Head, Rows},
 };
 
 /// Reads of the log from the cluster that a node makes at once.
@@ -52,7 +52,15 @@ impl Layer {
         let limits = Limits::new(config);
         let places = || Arc::new(Semaphore::new(limits.watchers));
         let (watchers, streams, log_readers) = (places(), places(), Semaphore::new(LOG_READERS));
-        let shared = Arc::new(Shared { host, limits, keyspaces: 0.into(), watchers, streams, log_readers });
+        let shared = Arc::new(Shared {
+            host,
+            limits,
+            keyspaces: 0.into(),
+            refused_events: 0.into(),
+            watchers,
+            streams,
+            log_readers,
+        });
         let (keyspaces, default_owner, urls) = Default::default();
         Layer { shared, keyspaces, default_owner, url: url.unwrap_or_default(), urls }
     }
@@ -90,6 +98,11 @@ impl Layer {
         if !caller.user().is_empty() && keyspace.known().is_none_or(|head| head.is_unused()) {
             keyspace = Box::pin(self.own_or_inherited(keyspace)).await?;
         }
+        self.follow(&keyspace);
+        Ok(Session { caller, keyspace })
+    }
+
+    fn follow(&self, keyspace: &Arc<Keyspace>) {
         if !keyspace.is_followed.swap(true, SeqCst) {
             let followed = keyspace.clone();
             let follow = async move {
@@ -97,7 +110,23 @@ impl Layer {
             };
             self.shared.host.spawn("follow an etcd keyspace", Box::pin(follow));
         }
-        Ok(Session { caller, keyspace })
+    }
+
+    /// Starts the timers of all leases, which must expire although no client comes after a restart of all nodes.
+    pub async fn resume(&self) -> Result<(), Status> {
+        let first_key = async |range| {
+            let (rows, next) = self.shared.host.scan(range, ScanDetail::Keys, 1, self.shared.limits.part_bytes).await?;
+            Ok::<_, Status>(rows.into_iter().map(|(key, _)| key).chain(next).next())
+        };
+        let mut rest = rows::keyspaces();
+        while let Some(name) = first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from)) {
+            let rows = Rows::of(&name);
+            if first_key(rows.leases()).await?.is_some() {
+                self.follow(&self.keyspace(&name));
+            }
+            rest.start = rows.all().end;
+        }
+        Ok(())
     }
 
     /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so

@@ -7,6 +7,7 @@
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
 mod applier;
+mod backlog;
 mod call;
 
 pub mod client;

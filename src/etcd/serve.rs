@@ -3,10 +3,7 @@
 use std::{convert::Infallible, pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{
-    future::{Either, select},
-    stream,
-};
+use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::{
@@ -15,11 +12,13 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
+use matrixkv_base::log;
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::{
     Code, Layer, Peer, Socket, Spawner, Status,
+    backlog::Backlog,
     grpc::{self, Body, PREFIX_BYTES, frame},
     host::{Budget, Pool, holding},
     inbound::Inbound,
@@ -45,12 +44,31 @@ const HEADER_BYTES_MIN: usize = 8 << 10;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The responses of a streaming call.
-pub(crate) struct Outbound(mpsc::Sender<Result<Bytes, Status>>);
+pub(crate) struct Outbound {
+    sender: mpsc::Sender<Result<Bytes, Status>>,
+    connection: Arc<Connection>,
+}
+
+/// The state that the calls of a connection share.
+struct Connection {
+    layer: Arc<Layer>,
+    peer: Arc<dyn Peer>,
+    backlog: Arc<Backlog>,
+}
+
+impl Connection {
+    fn track(&self, response: Bytes) -> Bytes {
+        self.backlog.track(response, self.layer.shared.host.now())
+    }
+}
 
 impl Outbound {
     /// Sends a framed response, when the client has taken the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
-        self.0.send(Ok(response)).await.map_err(|_| Status::unavailable("the client has gone"))
+        self.sender
+            .send(Ok(self.connection.track(response)))
+            .await
+            .map_err(|_| Status::unavailable("the client has gone"))
     }
 }
 
@@ -58,18 +76,27 @@ impl Layer {
     /// Serves a connection until it ends. When the node stops, the calls under way are answered first.
     pub async fn serve(self: Arc<Layer>, socket: Box<dyn Socket>, is_http2: bool, peer: Arc<dyn Peer>) {
         let (shared, socket) = (self.shared.clone(), TokioIo::new(socket));
+        let backlog = Arc::new(Backlog::default());
+        let connection = Arc::new(Connection { layer: self, peer, backlog: backlog.clone() });
         let service = service_fn(move |request| {
-            let (layer, peer) = (self.clone(), peer.clone());
-            Box::pin(async move { Ok::<_, Infallible>(respond(&layer, &*peer, request).await) })
+            let connection = connection.clone();
+            Box::pin(async move { Ok::<_, Infallible>(respond(&connection, request).await) })
         });
         // The two kinds of connection have the same methods, but no trait for them.
         macro_rules! run {
             ($connection:expr) => {{
                 let mut connection = pin!($connection);
-                if let Either::Right(_) = select(connection.as_mut(), shared.host.stopped()).await {
-                    connection.as_mut().graceful_shutdown();
-                    // A failure concerns the client alone.
-                    let _ = connection.await;
+                tokio::select! {
+                    biased;
+                    _ = connection.as_mut() => {}
+                    () = backlog.overdue(&shared) => {
+                        log::warn!("a client of etcd does not read its responses, so its connection is closed");
+                    }
+                    () = shared.host.stopped() => {
+                        connection.as_mut().graceful_shutdown();
+                        // A failure concerns the client alone.
+                        let _ = connection.await;
+                    }
                 }
             }};
         }
@@ -96,13 +123,13 @@ impl Layer {
     }
 }
 
-async fn respond(layer: &Layer, peer: &dyn Peer, request: Request<Incoming>) -> Response<Body> {
+async fn respond(connection: &Arc<Connection>, request: Request<Incoming>) -> Response<Body> {
     let content_type = request.headers().get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     let is_grpc = content_type.starts_with(b"application/grpc");
     let outcome = if request.method() == http::Method::POST {
-        call(layer, peer, request, is_grpc).await
+        call(connection, request, is_grpc).await
     } else {
-        Box::pin(page(layer, request.uri().path())).await
+        Box::pin(page(&connection.layer, request.uri().path())).await
     };
     outcome.unwrap_or_else(|status| {
         if is_grpc {
@@ -141,11 +168,11 @@ async fn page(layer: &Layer, path: &str) -> Result<Response<Body>, Status> {
 }
 
 async fn call(
-    layer: &Layer,
-    peer: &dyn Peer,
+    connection: &Arc<Connection>,
     request: Request<Incoming>,
     is_grpc: bool,
 ) -> Result<Response<Body>, Status> {
+    let (layer, peer) = (&*connection.layer, &*connection.peer);
     let (head, body) = request.into_parts();
     // Any page could else make its visitor's browser write to a node on that visitor's machine.
     if head.headers.contains_key(header::ORIGIN) {
@@ -155,7 +182,7 @@ async fn call(
     let requests = Inbound::new(layer.shared.clone(), body, (!is_grpc).then(route.request));
     let json = (!is_grpc).then(route.response);
     if matches!(route.method, Method::Watch | Method::KeepAlive) {
-        return Box::pin(streaming(layer, peer, &head.headers, route, requests, json)).await;
+        return Box::pin(streaming(connection, &head.headers, route, requests, json)).await;
     }
     let mut response = single(layer, peer, &head.headers, route, requests).await?;
     if let Some(fields) = json {
@@ -167,7 +194,7 @@ async fn call(
         // A write has happened by now, so its client must not hear that it was refused.
         let refusal = if route.method == Method::Range { Status::TOO_MANY_REQUESTS } else { Status::TIMED_OUT };
         let permit = layer.shared.host.memory(Pool::Answers, response.len()).ok_or(refusal)?;
-        response = holding(response, permit);
+        response = connection.track(holding(response, permit));
     }
     if json.is_some() {
         return Ok(with_type(JSON, Full::new(response).boxed_unsync()));
@@ -207,20 +234,21 @@ async fn single(
 }
 
 async fn streaming(
-    layer: &Layer,
-    peer: &dyn Peer,
+    connection: &Arc<Connection>,
     headers: &HeaderMap,
     route: &Route,
     requests: Inbound,
     json: Option<&'static [Field]>,
 ) -> Result<Response<Body>, Status> {
+    let (layer, peer) = (&*connection.layer, &*connection.peer);
     let session = layer.session(login::caller(peer, headers).await?).await?;
     let place = layer.shared.streams.clone().try_acquire_owned();
     let place = place.map_err(|_| Status::unavailable("this node has too many streams (limits.watchers-max)"))?;
     let needs_leader = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader")).is_some();
     let ((sender, mut receiver), is_watch) = (mpsc::channel(1), route.method == Method::Watch);
+    let out = Outbound { sender, connection: connection.clone() };
     let run = async move {
-        let (out, _place) = (Outbound(sender), place);
+        let _place = place;
         let work = async {
             if is_watch {
                 watch::serve(&session, requests, &out, needs_leader).await
@@ -230,13 +258,13 @@ async fn streaming(
         };
         let outcome = tokio::select! {
             biased;
-            () = out.0.closed() => return,
+            () = out.sender.closed() => return,
             () = session.keyspace.host().stopped() => Err(Status::STOPPED),
             outcome = work => outcome,
         };
         if let Err(status) = outcome {
             // The client may have gone.
-            let _ = out.0.send(Err(status)).await;
+            let _ = out.sender.send(Err(status)).await;
         }
     };
     layer.shared.host.spawn("etcd stream", Box::pin(run));

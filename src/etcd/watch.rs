@@ -41,7 +41,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A stream that demands a leader ends after so long without a head, so that its client tries another node.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The pause after a failed read, and while there is no memory for events.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(200);
 /// Bytes of responses after which the stream waits for its client, before it serves further watchers.
 const ROUND_BYTES: usize = 1 << 20;
 
@@ -242,6 +242,7 @@ impl Stream<'_> {
                     };
                     if responses.events > 0 {
                         let Some(permit) = keyspace.host().memory(Pool::Events, responses.bytes) else {
+                            keyspace.shared.refused_events.fetch_add(1, SeqCst);
                             has_all = false;
                             break;
                         };

@@ -1,13 +1,14 @@
 //! The port for etcd's clients: bad input, limits, large revisions and users. The simulator judges its consistency, and
 //! `tests/soak/etcd` compares it with a real etcd.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
     env::{
         Env as _,
         real::{RealEnv, Tls, TlsFiles},
+        within as within_time,
     },
     etcd_layer::{Code, Message, Spawner, Status, client::Connection, proto::*},
 };
@@ -16,7 +17,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{
     keyspaces::{etcd_address, with_etcd},
     security::{self, cert, section},
-    support::{Folder, Line, Node, Plan, asked, done, next_host, within},
+    support::{Folder, Line, Node, PATIENCE, Plan, asked, done, next_host, signal, within},
     users::add,
     watch_http::send,
 };
@@ -246,4 +247,54 @@ fn a_burst_of_keep_alives_keeps_its_connection() {
             assert_eq!(responses.next::<LeaseResponse>().await.unwrap().unwrap().ttl, 600);
         }
     });
+}
+
+#[test]
+fn a_lease_expires_after_a_restart_although_no_client_comes() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let client = Client::connect(&node, None);
+    client.call::<LeaseResponse>("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 3 }).unwrap();
+    client.call::<PutResponse>("KV/Put", &PutRequest { key: "a".into(), lease: 1, ..Default::default() }).unwrap();
+    let mut node = node.kill().start();
+    node.wait_until_ready();
+    // `ctl` reads the head through the HTTP port.
+    within("the key is deleted", || {
+        let list: serde_json::Value = serde_json::from_str(&done(&node, &["-o", "json", "etcd", "list"])).unwrap();
+        list["keyspaces"][0]["revision"] == 3
+    });
+}
+
+#[test]
+fn watchers_that_do_not_read_hold_up_no_other_one() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
+    let (stalled, client) = (Client::connect(&node, None), Client::connect(&node, None));
+    let watch = |client: &Client| {
+        let (requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
+        assert!(client.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap().created);
+        (requests, events)
+    };
+    // Their runtime does not run from here on. Together they need more than the 16 MB for events.
+    let _streams = Vec::from_iter((0..30).map(|_| watch(&stalled)));
+    let (_requests, mut events) = watch(&client);
+    for _ in 0..3 {
+        client.put("a", vec![1; 1 << 20]).unwrap();
+        let next =
+            client.0.block_on(async { within_time(&RealEnv::new(), PATIENCE, events.next::<WatchResponse>()).await });
+        assert_eq!(next.expect("the event comes").unwrap().unwrap().events.len(), 1);
+    }
+}
+
+#[test]
+fn a_pause_of_the_cluster_expires_no_lease() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let client = Client::connect(&node, None);
+    client.call::<LeaseResponse>("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 4 }).unwrap();
+    signal("STOP", node.pid());
+    std::thread::sleep(Duration::from_millis(4500));
+    signal("CONT", node.pid());
+    let request = LeaseTimeToLiveRequest { id: 1, keys: false };
+    assert_eq!(client.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).unwrap().granted_ttl, 4);
 }

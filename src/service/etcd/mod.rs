@@ -18,8 +18,8 @@ use crate::{
     log,
 };
 
-/// The pause before another attempt to reserve the range.
-const RESERVE_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before another attempt to prepare the layer.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// The layer of the node with this front.
 pub(crate) fn layer<E: Env>(front: &Front<E>, config: &Config) -> Arc<Layer> {
@@ -40,18 +40,21 @@ fn client_url(config: &Config) -> Option<String> {
 
 /// Serves etcd's clients until the node stops.
 pub(crate) async fn serve<E: Env>(front: Front<E>, listener: E::Listener, layer: Arc<Layer>) {
-    front.env.spawn("reserve the range of etcd", reserve(front.clone()));
+    front.env.spawn("prepare the etcd layer", prepare(front.clone(), layer.clone()));
     let run = |stream, from: &str, _| connection(front.for_client(from), stream, layer.clone());
     accept(front.env.clone(), listener, front.limits.clone(), front.stop.clone(), 0, run).await;
 }
 
 /// Reserves the range as soon as the cluster can, so that an administrator hears of an obstacle before a client does.
-async fn reserve<E: Env>(front: Front<E>) {
+async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
     while let Err(failure) = front.router.reserve().await {
         if let Failure::Invalid(why) = failure {
             return log::error!("clients of etcd are refused: {why}");
         }
-        front.env.sleep(RESERVE_PAUSE).await;
+        front.env.sleep(PAUSE).await;
+    }
+    while layer.resume().await.is_err() {
+        front.env.sleep(PAUSE).await;
     }
 }
 
