@@ -49,6 +49,9 @@ fn a_lock_does_not_write_its_value_again() {
         counts.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
     };
     let mut line = crate::redis::connect(&node);
+    // A new node writes that file in the background, and its bytes would count.
+    let ballast = || fs::metadata(node.plan.data().join("ballast")).map_or(0, |file| file.len());
+    within("the ballast is written", || ballast() >= 128 * MB);
     // The journal has all earlier batches after this.
     assert!(node.writes("b", "short"));
     let before = written();
