@@ -292,9 +292,9 @@ fn a_pause_of_the_cluster_expires_no_lease() {
     let node = with_etcd(&folder, "");
     let client = Client::connect(&node, None);
     client.call::<LeaseResponse>("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 4 }).unwrap();
-    signal("STOP", node.pid());
+    signal("-STOP", node.pid());
     std::thread::sleep(Duration::from_millis(4500));
-    signal("CONT", node.pid());
+    signal("-CONT", node.pid());
     let request = LeaseTimeToLiveRequest { id: 1, keys: false };
     assert_eq!(client.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).unwrap().granted_ttl, 4);
 }
