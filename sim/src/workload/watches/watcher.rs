@@ -342,6 +342,8 @@ impl Watch {
     /// Changes the mirror. Gives the event as the check takes it, if it concerns keys.
     fn apply(&mut self, event: Event) -> Option<Heard> {
         let mut set = |key: &Bytes, value| self.mirror.insert(key.clone(), value);
+        // The end of all keys stands for the end of the clients' keys, here as in the range of the watch.
+        let range = |start: Bytes, end: Bytes| without_reserved(KeyRange { start: start.into(), end: end.into() });
         let heard = match event {
             Event::Put { key, value, version, listed, .. } => {
                 set(&key, Some(value));
@@ -355,8 +357,8 @@ impl Watch {
                 set(&key, None);
                 Heard::Key(key, Change::Expire)
             }
-            Event::DeleteRange { start, end } => Heard::Range(KeyRange { start: start.into(), end: end.into() }),
-            Event::ReadAgain { start, end } => Heard::ReadAgain(KeyRange { start: start.into(), end: end.into() }),
+            Event::DeleteRange { start, end } => Heard::Range(range(start, end)),
+            Event::ReadAgain { start, end } => Heard::ReadAgain(range(start, end)),
             Event::Listed => Heard::Listed,
             Event::Position | Event::Error { .. } => return None,
         };
