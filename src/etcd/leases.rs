@@ -1,5 +1,5 @@
-//! The timers of a keyspace's leases. Only the sequencer has them, so a new one gives each lease its full TTL, and an
-//! outage expires nothing.
+//! The timers of a keyspace's leases. Only the sequencer has them, so a new one gives each lease its full TTL. So does
+//! an outage, in which no keep-alive could be confirmed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +24,8 @@ pub(crate) struct Lease {
     /// Seconds.
     pub ttl: i64,
     pub deadline: Instant,
+    /// Whether an outage has renewed it since its holder did.
+    was_spared: bool,
 }
 
 /// The leases that are committed.
@@ -67,14 +69,22 @@ impl Leases {
     /// Lets a new or a renewed lease last for `ttl` seconds from `now`.
     pub fn start(&mut self, id: i64, ttl: i64, now: Instant) {
         self.remove(id);
-        let deadline = now + Duration::from_secs(ttl.max(0) as u64);
-        self.by_id.insert(id, Lease { ttl, deadline });
-        self.by_deadline.insert((deadline, id));
+        self.insert(id, Lease { ttl, deadline: now + Duration::from_secs(ttl.max(0) as u64), was_spared: false });
     }
 
-    /// Gives each lease its full TTL from `now`.
-    pub fn renew_all(&mut self, now: Instant) {
-        std::mem::take(self).by_id.into_iter().for_each(|(id, lease)| self.start(id, lease.ttl, now));
+    fn insert(&mut self, id: i64, lease: Lease) {
+        self.by_id.insert(id, lease);
+        self.by_deadline.insert((lease.deadline, id));
+    }
+
+    /// Gives each lease its full TTL from `now`, after an outage. Until its next keep-alive, further outages only add
+    /// the time that they have `lost`. Otherwise no lease would expire in a cluster whose commits are all slow.
+    pub fn survive_outage(&mut self, lost: Duration, now: Instant) {
+        for (id, lease) in std::mem::take(self).by_id {
+            let full = now + Duration::from_secs(lease.ttl.max(0) as u64);
+            let deadline = if lease.was_spared { lease.deadline + lost } else { full };
+            self.insert(id, Lease { deadline, was_spared: true, ..lease });
+        }
     }
 
     pub fn remove(&mut self, id: i64) {

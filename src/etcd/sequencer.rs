@@ -109,12 +109,12 @@ impl<'a> Sequencer<'a> {
         let (mut next_tick, mut last_round) = (host.now() + TICK, host.now());
         loop {
             host.let_others_run().await;
-            if host.now().since(last_round) > OUTAGE {
-                probe!(self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
-                self.leases.renew_all(host.now());
-            }
             // The time comes first: a keep-alive that has arrived by then is among the jobs.
             let now = host.now();
+            if now.since(last_round) > OUTAGE {
+                probe!(self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
+                self.leases.survive_outage(now.since(last_round) - OUTAGE, now);
+            }
             last_round = now;
             self.keyspace.inbox.move_to(jobs);
             let is_behind = self.progress.is_behind();

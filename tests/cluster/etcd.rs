@@ -298,3 +298,19 @@ fn a_pause_of_the_cluster_expires_no_lease() {
     let request = LeaseTimeToLiveRequest { id: 1, keys: false };
     assert_eq!(client.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).unwrap().granted_ttl, 4);
 }
+
+#[test]
+fn a_lease_expires_although_one_pause_follows_another() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let client = Client::connect(&node, None);
+    client.call::<LeaseResponse>("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 2 }).unwrap();
+    let request = LeaseTimeToLiveRequest { id: 1, keys: false };
+    let has_expired = (0..8).any(|_| {
+        signal("-STOP", node.pid());
+        std::thread::sleep(Duration::from_millis(1600));
+        signal("-CONT", node.pid());
+        client.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).unwrap().ttl == -1
+    });
+    assert!(has_expired, "each pause has renewed the lease");
+}
