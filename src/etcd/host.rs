@@ -20,7 +20,7 @@ pub(crate) const PAGE_ROWS: Threshold<usize> = threshold!("etcd-page-rows", 1000
 /// Bytes of the log that a node keeps in memory, for all keyspaces together.
 const TAIL_BYTES: Threshold<usize> = threshold!("etcd-tail-bytes", 32 << 20);
 /// etcd's default for the longest write.
-const REQUEST_BYTES: usize = 3 << 19;
+pub const REQUEST_BYTES: usize = 3 << 19;
 /// Bytes of an event beside its keys and values, with room to spare.
 const EVENT_OVERHEAD: usize = 256;
 /// Bytes of `memory-max` for each lease that a keyspace may have.

@@ -41,7 +41,7 @@ mod watch;
 mod watcher;
 
 pub use grpc::{Socket, Spawner};
-pub use host::{Caller, Host, Node, Peer, Pending, Permit, Pool, RowPage};
+pub use host::{Caller, Host, Node, Peer, Pending, Permit, Pool, REQUEST_BYTES, RowPage};
 pub use layer::Layer;
 pub use prost::Message;
 pub use serve::HTTP2_BEGINNING;

@@ -12,6 +12,7 @@ use crate::{
     client::Failure,
     env::Env,
     etcd_layer::{
+        REQUEST_BYTES,
         proto::RangeResponse,
         rows::{Head, current_value, lease_value},
     },
@@ -22,8 +23,6 @@ use crate::{
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS_MAX: usize = 2000;
 const PAGE_BYTES: usize = 8 << 20;
-/// Bytes of a key and its value. The layer takes no longer write, so a client could never update such a key.
-const PAIR_BYTES_MAX: usize = 3 << 19;
 /// Leases whose TTLs are asked at once.
 const LEASES_AT_ONCE: usize = 32;
 
@@ -100,9 +99,10 @@ async fn copy_keys<E: Env>(
                 longest = kv.key.len();
             }
             let pair_bytes = kv.key.len() + kv.value.len();
-            if pair_bytes > PAIR_BYTES_MAX {
+            // The layer takes no longer write, so a client could never update such a key.
+            if pair_bytes > REQUEST_BYTES {
                 let why =
-                    format!("{} has {pair_bytes} bytes with its value; {PAIR_BYTES_MAX} are valid", brief(&kv.key));
+                    format!("{} has {pair_bytes} bytes with its value; {REQUEST_BYTES} are valid", brief(&kv.key));
                 return Err(Failure::Invalid(format!("the key {why}")));
             }
             bytes += pair_bytes;
