@@ -198,11 +198,14 @@ impl Cursor {
         for (place, KeyRange { start, end }) in deleted.iter().enumerate() {
             self.advance_behind(item, (!item.is_last || place + 1 < deleted.len()).then_some(end));
             self.output.events += 1;
-            // A deletion up to the end of all keys stops before the range of the etcd layer. A client that compares
-            // keys as text could not use that end.
-            let end = if end == RESERVED { &self.token.end } else { end };
-            self.send(&Event::DeleteRange { start: start.clone().into(), end: end.clone().into() });
+            self.send(&Event::DeleteRange { start: start.clone().into(), end: self.shown_end(end) });
         }
+    }
+
+    /// A range up to the end of all keys stops before the range of the etcd layer. A client that compares keys as text
+    /// could not use that end.
+    fn shown_end(&self, end: &[u8]) -> Bytes {
+        Bytes::copy_from_slice(if end == RESERVED { &self.token.end } else { end })
     }
 
     /// Moves behind `item`. While more events of its revision follow, only the keys up to `end` move.
@@ -234,7 +237,7 @@ impl Cursor {
             self.token.is_listing = self.token.lists;
             self.set(lost.clone(), (!self.token.lists).then_some(revision));
             self.output.read_agains += 1;
-            self.send(&Event::ReadAgain { start: lost.start.into(), end: lost.end.into() });
+            self.send(&Event::ReadAgain { start: lost.start.into(), end: self.shown_end(&lost.end) });
         }
     }
 

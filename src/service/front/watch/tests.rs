@@ -9,6 +9,7 @@ use super::*;
 use crate::{
     api::watch::{Message, Parser, Position},
     config::Config,
+    etcd_layer::rows::RESERVED,
     router::watch::{Entry, Gap, Item, Memory},
     wire::{Changed, Found, Happened},
 };
@@ -136,6 +137,16 @@ fn a_gap_concerns_the_keys_that_have_missed_it() {
     assert_eq!(events(token(revisions(), false), &gap(9, 2)), [read_again(0, 2), read_again(3, KEYS)], "a recovery");
     let (_, listing) = messages(Token { lists: true, ..token(revisions(), false) }, &gap(5, 9)).remove(0);
     assert_eq!(Cursor::new(listing, Vec::new()).unlisted(), Some(range(0, 2)));
+}
+
+#[test]
+fn a_gap_up_to_the_reserved_range_ends_with_the_watch() {
+    let (mut spans, before) = (RangeMap::default(), KeyRange { start: Vec::new(), end: RESERVED.to_vec() });
+    spans.set(&[], RESERVED, Some(5));
+    spans.set(RESERVED, &[], Some(UNWATCHED));
+    let all = Token { cluster: 1, start: Vec::new(), end: Vec::new(), lists: false, is_listing: false, spans };
+    let gap = Entry::Gap(Arc::new(Gap { range: before, from: 5, to: 9 }));
+    assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
 }
 
 #[test]
