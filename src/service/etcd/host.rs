@@ -9,7 +9,7 @@ use matrixkv_etcd::{Code, Host, Node, Pending, Permit, Pool, RowPage, Status};
 use crate::{
     client::Failure,
     env::Env,
-    front::{self, Front, Tally},
+    front::Front,
     router::{Answer, CallError, Origin, no_page},
     types::{Instant, KeyRange, StoreId},
     wire::{EtcdMessage, Forwarded, Op, Program, Ran, Response, ScanDetail},
@@ -58,13 +58,11 @@ impl<E: Env> Host for NodeHost<E> {
 
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            Pool::Requests => front::Pool::Requests,
-            Pool::Answers => front::Pool::Answers,
-            Pool::Events => front::Pool::Pipelines,
+            Pool::Requests => &self.0.budget.requests,
+            Pool::Answers => &self.0.budget.answers,
+            Pool::Events => &self.0.budget.pipelines,
         };
-        let mut tally = Tally::default();
-        self.0.memory.resize(pool, &mut tally, bytes).ok()?;
-        Some(Box::new(tally))
+        Some(Box::new(pool.take_or_all(bytes).ok()?))
     }
 
     fn count_watches(&self, watchers: i64, events: u64) {

@@ -14,7 +14,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 
-use super::{Front, Pool, Tally};
+use super::{Front, Share};
 use crate::{
     client::Failure,
     coordinator::txn::{SHARDS_AT_ONCE, Try},
@@ -47,7 +47,7 @@ pub(super) struct Wanted<'a> {
 pub(super) struct Taken {
     pub own: Try,
     pub deadline: Instant,
-    _memory: Tally,
+    _memory: Share,
 }
 
 /// The end of an earlier try with the same id.
@@ -77,7 +77,7 @@ struct Gathering<'a, T> {
     deadline: Instant,
     /// The number of requests so far.
     requests: usize,
-    memory: Tally,
+    memory: Share,
 }
 
 impl<E: Env> Front<E> {
@@ -189,7 +189,7 @@ impl<E: Env> Front<E> {
         keys: &[(Bytes, KeyUse)],
         Wanted { uses, id, may_grow, waits, deadline }: Wanted<'_>,
         yields: bool,
-    ) -> Result<(Gathered, Tally), Failure> {
+    ) -> Result<(Gathered, Share), Failure> {
         if self.transactions.stalls.has_any() {
             Box::pin(self.transactions.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
         }
@@ -221,7 +221,7 @@ impl<E: Env> Front<E> {
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
         let parts = self.router.by_shard(keys).into();
-        Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Tally::default() }
+        Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Share::default() }
     }
 
     /// Sends `op` for the keys of each shard. `note` hears of the places that a request may hold, and that it has not.
@@ -299,16 +299,16 @@ impl<E: Env> Front<E> {
         }
     }
 
-    fn count_read(&self, memory: &mut Tally, bytes: usize) -> Result<(), Failure> {
+    fn count_read(&self, memory: &mut Share, bytes: usize) -> Result<(), Failure> {
         // The other half is for the answer that the caller makes of the values.
-        let max = (self.memory.capacity(Pool::Answers) / 2).max(self.limits.value_bytes_max);
+        let max = (self.budget.answers.size() / 2).max(self.limits.value_bytes_max);
         if bytes > max {
             return Err(Failure::Invalid(format!(
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"
             )));
         }
-        let counted = bytes.saturating_sub(FREE_BYTES).min(self.memory.capacity(Pool::Answers) / 2);
-        self.memory.resize(Pool::Answers, memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
+        let counted = bytes.saturating_sub(FREE_BYTES).min(self.budget.answers.size() / 2);
+        self.budget.answers.resize(memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
     }
 }
 

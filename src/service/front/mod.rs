@@ -5,13 +5,13 @@
 
 mod accept;
 mod access;
+mod budget;
 mod clients;
 mod cuts;
 mod gather;
 mod hint;
 mod layer;
 mod measure;
-mod memory;
 mod requests;
 mod reserved;
 mod subject;
@@ -20,8 +20,8 @@ mod watch;
 
 pub use accept::{SPARE_CONNECTIONS, accept};
 pub use access::{Access, Caller, Token, hash_digits};
-pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
-pub(crate) use memory::{Pool, Tally};
+pub(crate) use budget::{Budget, PAGE_BYTES_MAX, Pool, Share};
+pub use budget::{COUNTED_BYTES_MIN, Full};
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;
 pub(crate) use watch::{Abridged, Ids, Start, Watcher};

@@ -14,10 +14,9 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 
 use super::{
-    Access, BodyMemory, Caller, Token,
+    Access, Budget, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
     subject::{Subject, answer_bytes},
-    watch::Watches,
 };
 use crate::{
     client::Failure,
@@ -29,7 +28,7 @@ use crate::{
     metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
     probe::probe,
-    router::{Answer, Router},
+    router::{Answer, Router, watch::Feeds},
     types::{ClusterVersion, KeyRange, Role, brief},
     wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, Written},
 };
@@ -62,8 +61,7 @@ pub struct Parts<E: Env> {
     pub router: Router<E>,
     /// `[limits]`.
     pub limits: Limits,
-    /// Memory for requests and answers.
-    pub memory: BodyMemory,
+    pub(crate) budget: Budget,
     /// The users.
     pub access: Arc<Access>,
     /// Raised when the node stops.
@@ -73,7 +71,7 @@ pub struct Parts<E: Env> {
     pub(super) transactions: Arc<TxnCoordinator<E>>,
     pub(super) cuts: CutCoordinator<E>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(super) watches: Watches<E>,
+    pub(super) feeds: Arc<Feeds<E>>,
     in_flight: AtomicUsize,
     clients: Clients,
 }
@@ -124,9 +122,10 @@ impl<E: Env> Front<E> {
         metrics: Arc<Metrics>,
         stop: Signal,
     ) -> Front<E> {
-        let (memory, limits, in_flight) = (BodyMemory::new(limits), limits.clone(), AtomicUsize::new(0));
+        let (limits, in_flight) = (limits.clone(), AtomicUsize::new(0));
         let caller = access.caller(None);
-        let watches = Watches::new(router.clone(), &limits);
+        let feeds = Feeds::new(router.clone(), &limits);
+        let budget = Budget::new(&limits, feeds.memory.bytes_max);
         Front {
             parts: Arc::new(Parts {
                 health: HealthChecker::new(router.clone()),
@@ -136,11 +135,11 @@ impl<E: Env> Front<E> {
                 env,
                 router,
                 limits,
-                memory,
+                budget,
                 access,
                 stop,
                 metrics,
-                watches,
+                feeds,
                 in_flight,
                 clients: Clients::default(),
             }),

@@ -9,13 +9,12 @@ use axum::{
 };
 
 use super::{
+    admission,
     answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
     batch, console, cuts,
     event_source::EventSource,
-    export, json_keys, kv, operate, parse,
-    places::Places,
-    ranges, recovery,
+    export, json_keys, kv, operate, parse, ranges, recovery,
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     scan,
@@ -40,7 +39,6 @@ use crate::{
 pub struct Api<E: Env> {
     front: Front<E>,
     other_paths: App,
-    places: Places,
     /// Whether its connection is beyond the limits.
     is_for_probes: bool,
 }
@@ -51,7 +49,7 @@ const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version
 impl<E: Env> Api<E> {
     /// The API over `front`.
     pub fn new(front: Front<E>) -> Api<E> {
-        Api { other_paths: other_paths(front.clone()), places: Places::new(&front.limits), is_for_probes: false, front }
+        Api { other_paths: other_paths(front.clone()), is_for_probes: false, front }
     }
 
     /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
@@ -67,7 +65,7 @@ impl<E: Env> Api<E> {
                 return wrong_method(&request, std::slice::from_ref(method));
             }
             None if path.strip_prefix(kv::PATH).is_none_or(str::is_empty) => {
-                return Box::pin(self.places.answer(&self.front, &self.other_paths, request)).await;
+                return Box::pin(admission::answer(&self.front, &self.other_paths, request)).await;
             }
             _ => {}
         }
@@ -91,12 +89,7 @@ impl<E: Env> Api<E> {
 
 impl<E: Env> Handler for Api<E> {
     fn for_client(&self, address: &str) -> Self {
-        Api {
-            front: self.front.for_client(address),
-            other_paths: self.other_paths.clone(),
-            places: self.places.clone(),
-            is_for_probes: false,
-        }
+        Api { front: self.front.for_client(address), other_paths: self.other_paths.clone(), is_for_probes: false }
     }
 
     fn for_probes(self) -> Self {

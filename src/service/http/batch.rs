@@ -31,7 +31,7 @@ use crate::{
     api::batch::{MEDIA_TYPE, field_bytes_max, put_bytes},
     client::Failure,
     env::Env,
-    front::{Front, Full, Pool, Tally},
+    front::{Front, Full, Share},
     planted::{Bug, planted},
     probe::probe,
     types::ClusterVersion,
@@ -58,9 +58,9 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
     let detail = if front.router.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
     let (limits, caller, unix_time) = (&front.limits, &front.caller, front.env.unix_time());
     let parts = Reader { body: &body.bytes, limits, caller, unix_time, detail }.parts()?;
-    let mut line_memory = Tally::default();
+    let mut line_memory = Share::default();
     let line_bytes = parts.len() * LINE_BYTES;
-    let counted = front.memory.resize(Pool::Answers, &mut line_memory, line_bytes.saturating_sub(FREE_BYTES));
+    let counted = front.budget.answers.resize(&mut line_memory, line_bytes.saturating_sub(FREE_BYTES));
     counted.map_err(|full| ApiError::overloaded("", &full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = Lines { wants_hints, free_bytes: FREE_BYTES.saturating_sub(line_bytes), ..Lines::default() };
@@ -140,7 +140,7 @@ async fn execute<E: Env>(front: &Front<E>, part: usize, op: Result<Op, ApiError>
 struct Lines {
     json: Vec<u8>,
     /// The memory of its values and hints.
-    memory: Tally,
+    memory: Share,
     /// The rest of [`FREE_BYTES`].
     free_bytes: usize,
     wants_hints: bool,
@@ -208,8 +208,8 @@ impl Lines {
             self.free_bytes = rest;
             return Ok(());
         }
-        let total = self.memory.bytes() + bytes;
-        front.memory.resize(Pool::Answers, &mut self.memory, total)
+        let total = self.memory.size() + bytes;
+        front.budget.answers.resize(&mut self.memory, total)
     }
 
     fn take(&mut self) -> Bytes {

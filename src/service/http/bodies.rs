@@ -1,4 +1,4 @@
-//! Bodies of requests and answers, which count as [`crate::front::BodyMemory`].
+//! Bodies of requests and answers, which count in the [`Budget`].
 
 use std::ops::Deref;
 
@@ -15,19 +15,20 @@ use super::{
 };
 use crate::{
     env::{Env, within},
-    front::{BodyMemory, COUNTED_BYTES_MIN, Front, Full, Share},
+    front::{Budget, COUNTED_BYTES_MIN, Front, Full, Share},
 };
 
 /// Bytes of the longest command of an administrator. Its JSON is parsed into many times as much memory.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Counts the body of an answer until the client has read it or is gone.
-pub(super) async fn hold(memory: &BodyMemory, answer: Response) -> Result<Response, Full> {
+pub(super) async fn hold(budget: &Budget, answer: Response) -> Result<Response, Full> {
     let bytes = answer.body().size_hint().lower();
     if bytes < COUNTED_BYTES_MIN {
         return Ok(answer);
     }
-    hold_with(memory.for_answer(bytes)?, answer).await
+    // A value near the limit is longer than that as JSON, so it passes if nothing else is counted.
+    hold_with(budget.answers.take_or_all(bytes as usize)?, answer).await
 }
 
 /// Keeps `share` until the client has read the answer or is gone.
@@ -90,7 +91,7 @@ async fn read_at_most<E: Env>(
     too_long: impl FnOnce() -> ApiError,
 ) -> Result<Received, ApiError> {
     let patience = front.limits.request_deadline;
-    let Some(read) = within(&front.env, patience, receive(body, max, &front.memory)).await else {
+    let Some(read) = within(&front.env, patience, receive(body, max, &front.budget)).await else {
         let why = format!("the body did not arrive within {patience:?} (limits.request-deadline)");
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "", why));
     };
@@ -99,7 +100,7 @@ async fn read_at_most<E: Env>(
 
 /// `None` for a body of more than `max` bytes. The buffer grows when bytes arrive, so that a client which announces a
 /// long body and sends nothing takes no memory. Parts are copied, since each would keep a buffer of hyper alive.
-async fn receive(mut body: Body, max: usize, memory: &BodyMemory) -> Result<Option<Received>, ApiError> {
+async fn receive(mut body: Body, max: usize, budget: &Budget) -> Result<Option<Received>, ApiError> {
     let (mut bytes, mut shares) = (Vec::new(), Vec::new());
     let most = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
     if most > max {
@@ -114,7 +115,9 @@ async fn receive(mut body: Body, max: usize, memory: &BodyMemory) -> Result<Opti
         }
         if needed > bytes.capacity() {
             let capacity = needed.max(2 * bytes.capacity()).min(most);
-            let share = memory.for_part_of(capacity - bytes.capacity(), most);
+            let (more, is_short) = (capacity - bytes.capacity(), most as u64 <= COUNTED_BYTES_MIN);
+            let spare = |full| if is_short { budget.short_requests.take(more) } else { Err(full) };
+            let share = budget.requests.take(more).or_else(spare);
             shares.push(share.map_err(|full| ApiError::overloaded("", &full))?);
             bytes.reserve_exact(capacity - bytes.len());
         }

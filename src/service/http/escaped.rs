@@ -24,7 +24,7 @@ use serde_json::ser::Formatter;
 use super::{answers::json_body, bodies::held, rows};
 use crate::{
     env::Env,
-    front::{BodyMemory, COUNTED_BYTES_MIN, Front, Full, Share},
+    front::{COUNTED_BYTES_MIN, Front, Full, Pool, Share},
     threshold::{Threshold, threshold},
 };
 
@@ -43,7 +43,7 @@ pub(super) enum Form {
 
 /// An answer that is being built.
 pub(super) struct Escaped<'a> {
-    memory: &'a BodyMemory,
+    memory: &'a Pool,
     /// The bytes that may still be counted. An answer that needs more passes if nothing else is counted.
     countable: usize,
     /// The escaped bytes that wait in a connection at most.
@@ -61,7 +61,7 @@ pub(super) struct Escaped<'a> {
 impl Escaped<'_> {
     pub fn new<E: Env>(front: &Front<E>) -> Escaped<'_> {
         Escaped {
-            memory: &front.memory,
+            memory: &front.budget.answers,
             countable: front.limits.bodies_bytes_max(),
             buffered: front.limits.header_bytes_max + 7 * PIECE_BYTES.get(),
             shares: Vec::new(),
@@ -146,7 +146,7 @@ impl Escaped<'_> {
     fn count(&mut self, bytes: usize) -> Result<(), Full> {
         let bytes = bytes.min(self.countable);
         self.countable -= bytes;
-        self.shares.push(self.memory.for_answer(bytes as u64)?);
+        self.shares.push(self.memory.take_or_all(bytes)?);
         Ok(())
     }
 }

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Bytes of keys and values in a page, about.
-pub const BYTES_MAX: u32 = 1 << 20;
+pub const BYTES_MAX: u32 = crate::front::PAGE_BYTES_MAX;
 
 /// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
 const PROPHET_PATIENCE: Duration = Duration::from_secs(3);

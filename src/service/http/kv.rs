@@ -143,7 +143,7 @@ async fn get<E: Env>(
         None if method == Method::HEAD => ([(header::CONTENT_LENGTH, value.len())], Bytes::new()).into_response(),
         None => {
             let answer = asked_part(name, headers, &tag, value);
-            hold(&front.memory, answer).await.map_err(|full| ApiError::overloaded(name, &full))?
+            hold(&front.budget, answer).await.map_err(|full| ApiError::overloaded(name, &full))?
         }
     };
     let ttl = millis_left.map(|millis| [(TTL, format!("{millis}ms"))]);

@@ -6,12 +6,12 @@
 //! - heads and views of the cluster are limited here, bodies and the other answers by [`crate::front`];
 //! - hyper uses the Env's clock.
 
+mod admission;
 mod answers;
 mod api;
 mod authorized;
 mod batch;
 mod bodies;
-mod budget;
 mod console;
 mod cuts;
 mod discovery;
@@ -22,7 +22,6 @@ mod json_keys;
 pub mod kv;
 mod operate;
 mod parse;
-mod places;
 mod ranges;
 mod recovery;
 mod request;

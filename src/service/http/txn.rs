@@ -33,7 +33,7 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let entries = conditions.len() + then.len() + otherwise.len();
     // A request passes if nothing else is counted.
     let counted = spare.min(entries * ENTRY_BYTES);
-    let _entries = front.memory.for_request(counted).map_err(|full| ApiError::overloaded("", &full))?;
+    let _entries = front.budget.requests.take(counted).map_err(|full| ApiError::overloaded("", &full))?;
     let _in_flight = front.admit("txn").map_err(|full| ApiError::overloaded("", &full))?;
     let (then, otherwise) = (Kinds::of(then), Kinds::of(otherwise));
     let id = match session {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
-    front::{Front, Pool, Tally},
+    front::{Front, Share},
     router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
@@ -99,12 +99,12 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, F
 /// `KEYS`.
 pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<Held, Halt> {
     let (mut found, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
-    let mut memory = Tally::default();
+    let mut memory = Share::default();
     while let Some(start) = next {
         let (keys, more) = page(&batch.front, start, ROWS.get()).await?;
         let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
-        if bytes > KEYS_BYTES_MAX.min(batch.front.memory.capacity(Pool::Answers)) {
+        if bytes > KEYS_BYTES_MAX.min(batch.front.budget.answers.size()) {
             return Err(Failure::Invalid("too many keys match; SCAN finds them in parts".into()).into());
         }
         batch.count(&mut memory, bytes)?;

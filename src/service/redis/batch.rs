@@ -9,7 +9,7 @@ use super::{outage::OutageDetector, resp::Reply, slot::Clock};
 use crate::{
     client::Failure,
     env::{Env, within},
-    front::{Front, Full, InFlight, Pool, Tally},
+    front::{Front, Full, InFlight, Pool, Share},
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
@@ -61,13 +61,13 @@ pub(super) struct Batch<E: Env> {
 /// A reply with its memory.
 pub(super) struct Held {
     pub reply: Reply,
-    pub memory: Tally,
+    pub memory: Share,
 }
 
 impl From<Reply> for Held {
     /// For a reply that is short, or a part of its request.
     fn from(reply: Reply) -> Held {
-        Held { reply, memory: Tally::default() }
+        Held { reply, memory: Share::default() }
     }
 }
 
@@ -242,14 +242,14 @@ impl<E: Env> Batch<E> {
     }
 
     /// Lets `memory` count a reply of `bytes`.
-    pub fn count(&self, memory: &mut Tally, bytes: usize) -> Result<(), Halt> {
+    pub fn count(&self, memory: &mut Share, bytes: usize) -> Result<(), Halt> {
         let counted = if self.is_counted(bytes) { bytes } else { 0 };
-        self.front.memory.resize(Pool::Answers, memory, counted).map_err(|_| Halt::Lacks(bytes))
+        self.front.budget.answers.resize(memory, counted).map_err(|_| Halt::Lacks(bytes))
     }
 
     /// Lets `memory` count `bytes`, as soon as other commands have freed them.
-    pub async fn reserve(&self, pool: Pool, memory: &mut Tally, bytes: usize) -> Result<(), Failure> {
-        while let Err(full) = self.front.memory.resize(pool, memory, bytes) {
+    pub async fn reserve(&self, pool: &Pool, memory: &mut Share, bytes: usize) -> Result<(), Failure> {
+        while let Err(full) = pool.resize(memory, bytes) {
             // The wait ends before the command's time does, while a write is known not to have happened.
             if self.until - self.front.env.now() <= 2 * PAUSE {
                 self.is_late.store(true, Ordering::Relaxed);
@@ -272,7 +272,9 @@ impl<E: Env> Batch<E> {
                 Err(Halt::Lacks(_)) if self.until <= self.front.env.now() => {
                     return Err(Failure::NotNow(Full.to_string()));
                 }
-                Err(Halt::Lacks(bytes)) => self.reserve(Pool::Answers, &mut Tally::default(), bytes).await?,
+                Err(Halt::Lacks(bytes)) => {
+                    self.reserve(&self.front.budget.answers, &mut Share::default(), bytes).await?
+                }
             }
         }
     }

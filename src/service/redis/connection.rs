@@ -18,7 +18,7 @@ use super::{
 use crate::{
     client::Failure,
     env::{Env, Signal, within},
-    front::{Caller, Front, Full, Pool, Tally},
+    front::{Caller, Front, Full, Share},
     log,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -71,14 +71,14 @@ struct Arrived {
     /// The memory of `requests`, and of the commands and keys that wait for `EXEC`.
     bytes: usize,
     /// That and the reader's, as far as they are counted.
-    memory: Tally,
+    memory: Share,
 }
 
 impl Arrived {
     /// Whether there is memory for all.
     fn count<E: Env>(&mut self, front: &Front<E>) -> bool {
         let bytes = (self.bytes + self.reader.memory()).saturating_sub(FREE_BYTES);
-        front.memory.resize(Pool::Requests, &mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
+        front.budget.requests.resize(&mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
     }
 
     /// Takes the requests that are there, as many as run together.
@@ -104,7 +104,7 @@ impl Arrived {
                 }
                 None => {
                     let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES.get();
-                    if !(fits && is_short && front.memory.can_spare(Pool::Requests, 0) && socket.read_now()) {
+                    if !(fits && is_short && front.budget.requests.can_spare(0) && socket.read_now()) {
                         break;
                     }
                 }
@@ -140,7 +140,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         let requests = std::mem::take(&mut arrived.requests);
         if requests.is_empty() && taken.is_ok() {
             probe!(arrived.reader.is_waiting(), "a Redis request arrives in parts");
-            let is_open = match arrived.memory.bytes() {
+            let is_open = match arrived.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
             };

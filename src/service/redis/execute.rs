@@ -15,7 +15,7 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
-    front::{Pool, Tally},
+    front::Share,
     log,
     metrics::RedisEvent,
     probe::probe,
@@ -32,7 +32,7 @@ impl<E: Env> Batch<E> {
         {
             return Ok(held);
         }
-        let mut memory = Tally::default();
+        let mut memory = Share::default();
         let replies = match &keys[..] {
             [(key, command)] => {
                 let reply = self.on_key(key, command, &mut memory).await?;
@@ -90,9 +90,9 @@ impl<E: Env> Batch<E> {
     }
 
     /// Counts each value as it arrives, and ends with the first failure.
-    async fn read_keys(&self, keys: &[(Bytes, OnKey)], memory: &mut Tally) -> Result<Vec<Reply>, Halt> {
+    async fn read_keys(&self, keys: &[(Bytes, OnKey)], memory: &mut Share) -> Result<Vec<Reply>, Halt> {
         let (mut replies, mut bytes) = (vec![Reply::Nil; keys.len()], 0);
-        let max = self.front.memory.capacity(Pool::Answers);
+        let max = self.front.budget.answers.size();
         for (keys, replies) in keys.chunks(KEYS_AT_ONCE.get()).zip(replies.chunks_mut(KEYS_AT_ONCE.get())) {
             let mut running = FuturesUnordered::new();
             for (place, on_key) in keys.iter().enumerate() {
@@ -131,11 +131,11 @@ impl<E: Env> Batch<E> {
     }
 
     async fn one_of_several(&self, (key, command): &(Bytes, OnKey)) -> Result<Reply, Failure> {
-        self.on_key(key, command, &mut Tally::default()).await.map_err(Halt::into_failure)
+        self.on_key(key, command, &mut Share::default()).await.map_err(Halt::into_failure)
     }
 
     /// `memory` is for the reply.
-    async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Tally) -> Result<Reply, Halt> {
+    async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Share) -> Result<Reply, Halt> {
         let Some(op) = command.op(key, || self.clock()) else {
             let command = KeyCommand::Each((vec![(key.clone(), command.clone())], Combine::One));
             let held = Box::pin(self.transact_one(Job::OnKeys(command))).await?;
@@ -158,9 +158,9 @@ impl<E: Env> Batch<E> {
     /// The old value of a write must find memory, since the write cannot be taken back. So memory for the longest value
     /// is reserved. Where that is scarce the value is read and counted first, and the write depends on its version.
     /// Gives the reply if the command is done in that way.
-    async fn provide_for_old(&self, write: &Write, memory: &mut Tally) -> Result<Option<Reply>, Halt> {
-        let (pools, longest) = (&self.front.memory, self.front.limits.value_bytes_max);
-        if pools.can_spare(Pool::Answers, longest) && pools.resize(Pool::Answers, memory, longest).is_ok() {
+    async fn provide_for_old(&self, write: &Write, memory: &mut Share) -> Result<Option<Reply>, Halt> {
+        let (answers, longest) = (&self.front.budget.answers, self.front.limits.value_bytes_max);
+        if answers.can_spare(longest) && answers.resize(memory, longest).is_ok() {
             return Ok(None);
         }
         let found = fetch(&self.front, &write.key).await?.found;
@@ -177,11 +177,11 @@ impl<E: Env> Batch<E> {
         }
         // Others write to the key, and might win every race.
         drop(reply);
-        *memory = Tally::default();
+        *memory = Share::default();
         if !may_take {
             return Err(Halt::Lacks(longest));
         }
-        self.reserve(Pool::Answers, memory, longest).await?;
+        self.reserve(&self.front.budget.answers, memory, longest).await?;
         Ok(None)
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
 use crate::{
     env::{Env, within},
-    front::{Front, Pool, Tally},
+    front::{Front, Share},
     types::Instant,
 };
 
@@ -98,8 +98,8 @@ fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'s
 
 /// The line of database 0. There is none without keys, or if they cannot be counted.
 async fn keyspace<E: Env>(front: &Front<E>) -> Option<String> {
-    let mut page = Tally::default();
-    front.memory.resize(Pool::Requests, &mut page, all_keys::PAGE_BYTES).ok()?;
+    let mut page = Share::default();
+    front.budget.requests.resize(&mut page, all_keys::PAGE_BYTES).ok()?;
     let census = within(&front.env, KEYSPACE_TIME_MAX, all_keys::census(front)).await?.ok()??;
     let all_keys::Census { keys, with_lifetime, mean_millis } = census;
     (keys > 0).then(|| format!("db0:keys={keys},expires={with_lifetime},avg_ttl={mean_millis}"))

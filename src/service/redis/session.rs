@@ -25,7 +25,7 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
-    front::{Caller, Front, Full, Pool, Tally, Token},
+    front::{Caller, Front, Full, Share, Token},
     planted::{Bug, planted},
     router::{ScanPosition, lock},
     types::Role,
@@ -320,7 +320,7 @@ impl<E: Env> Session<E> {
         let is_other_database = self.database.is_other;
         let replies_max = self.front.limits.body_bytes_max;
         let result = async {
-            let mut memory = Tally::default();
+            let mut memory = Share::default();
             let jobs = self.jobs(commands, &mut memory, batch).await?;
             let transaction = Transaction { jobs, watched, replies_max };
             batch.with_memory(|| batch.transact(&transaction)).await
@@ -338,7 +338,7 @@ impl<E: Env> Session<E> {
     async fn jobs(
         &mut self,
         commands: Vec<Command>,
-        memory: &mut Tally,
+        memory: &mut Share,
         batch: &Batch<E>,
     ) -> Result<Vec<Job>, Failure> {
         let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
@@ -355,7 +355,7 @@ impl<E: Env> Session<E> {
                 if bytes > self.front.limits.body_bytes_max {
                     return Err(replies_too_long(self.front.limits.body_bytes_max));
                 }
-                batch.reserve(Pool::Requests, memory, bytes.saturating_sub(FREE_BYTES)).await?;
+                batch.reserve(&batch.front.budget.requests, memory, bytes.saturating_sub(FREE_BYTES)).await?;
             }
             jobs.push(job);
         }
@@ -364,8 +364,8 @@ impl<E: Env> Session<E> {
 
     async fn on_all_keys(&self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
         batch.check_open()?;
-        let mut page = Tally::default();
-        batch.reserve(Pool::Requests, &mut page, all_keys::PAGE_BYTES).await?;
+        let mut page = Share::default();
+        batch.reserve(&batch.front.budget.requests, &mut page, all_keys::PAGE_BYTES).await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
         match (name, args) {
             (Name::DbSize, _) => all_keys::count(&batch.front).await.map(Held::from),
@@ -531,7 +531,7 @@ impl<E: Env> Session<E> {
         let (keys, next) = all_keys::page(&batch.front, start.key, count).await?;
         let mut keys: Vec<_> = keys.into_iter().map(empty_key::named).collect();
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
-        let mut memory = Tally::default();
+        let mut memory = Share::default();
         batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;
         let next = next.map_or(0, |key| router.issue_cursor(ScanPosition { key, restarts: start.restarts }));
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     env::{Env, Signal, within},
-    front::{Front, Pool, Tally},
+    front::{Front, Share},
 };
 
 /// Bytes that one read takes.
@@ -31,7 +31,7 @@ const QUIET: Duration = Duration::from_millis(100);
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// Bytes that arrived while a write waited, with their memory.
-type Ahead = VecDeque<(BytesMut, Tally)>;
+type Ahead = VecDeque<(BytesMut, Share)>;
 
 pub(super) struct Socket<E: Env> {
     front: Front<E>,
@@ -43,7 +43,7 @@ pub(super) struct Socket<E: Env> {
     ahead: Ahead,
     output: Output,
     /// The memory of the replies in `output`.
-    held: Vec<Tally>,
+    held: Vec<Share>,
 }
 
 impl<E: Env> Socket<E> {
@@ -101,7 +101,7 @@ impl<E: Env> Socket<E> {
     /// Adds a reply in this version of the protocol.
     pub fn put(&mut self, Held { reply, memory }: Held, protocol: u8) {
         reply.write(protocol, &mut self.output);
-        self.held.extend(Some(memory).filter(|memory| memory.bytes() > 0));
+        self.held.extend(Some(memory).filter(|memory| memory.size() > 0));
     }
 
     /// Before further commands of `batch` run: long replies are written, which frees their memory, and so are those
@@ -164,8 +164,8 @@ async fn read_ahead<E: Env>(
     ahead: &mut Ahead,
 ) -> io::Result<()> {
     if ahead.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BYTES) {
-        let mut memory = Tally::default();
-        while front.memory.resize(Pool::Pipelines, &mut memory, READ_BYTES).is_err() {
+        let mut memory = Share::default();
+        while front.budget.pipelines.resize(&mut memory, READ_BYTES).is_err() {
             front.env.sleep(PAUSE).await;
         }
         ahead.push_back((BytesMut::with_capacity(READ_BYTES), memory));

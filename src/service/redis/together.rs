@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     env::Env,
-    front::Tally,
+    front::Share,
     planted::{Bug, planted},
     probe::probe,
     threshold::{Threshold, threshold},
@@ -107,7 +107,7 @@ impl<E: Env> Writer<'_, E> {
             if matches!(name, Name::Get | Name::Mget) {
                 batch.note_read(&held.reply);
             }
-            self.longest = self.longest.max(held.memory.bytes());
+            self.longest = self.longest.max(held.memory.size());
             self.socket.put(held, self.protocol);
             count += 1;
         }
@@ -174,7 +174,7 @@ fn share_replies<E: Env>(starts: &[Start], replies: &mut [Option<Held>], batch: 
         if let Start::Like(first) = *start
             && let (Some(Held { reply, .. }), None) = (&replies[first], &replies[place])
         {
-            let mut memory = Tally::default();
+            let mut memory = Share::default();
             replies[place] =
                 batch.count(&mut memory, reply.bytes()).ok().map(|()| Held { reply: reply.clone(), memory });
         }

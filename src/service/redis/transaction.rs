@@ -17,7 +17,7 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
-    front::{Front, Full, Pool, Tally},
+    front::{Front, Full, Share},
     probe::probe,
     types::ClusterVersion,
     wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},
@@ -95,7 +95,7 @@ impl Transaction {
 impl<E: Env> Batch<E> {
     /// Runs one command as a transaction.
     pub async fn transact_one(&self, job: Job) -> Result<Held, Halt> {
-        let replies_max = self.front.memory.capacity(Pool::Answers);
+        let replies_max = self.front.budget.answers.size();
         let transaction = Transaction { jobs: vec![job], watched: Sight::new(), replies_max };
         let Held { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
@@ -113,7 +113,7 @@ impl<E: Env> Batch<E> {
         }
         let is_read = keys.values().all(|key_use| !key_use.may_write);
         let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
-        let mut memory = Tally::default();
+        let mut memory = Share::default();
         let replies = if is_read {
             let seen = self.see(transaction, &keys).await?;
             self.evaluate(transaction, &seen, &mut memory).await?.replies
@@ -129,7 +129,7 @@ impl<E: Env> Batch<E> {
         &self,
         transaction: &Transaction,
         keys: BTreeMap<Bytes, KeyUse>,
-        memory: &mut Tally,
+        memory: &mut Share,
     ) -> Result<Option<Vec<Reply>>, Halt> {
         if let Some(program) = self.program(transaction) {
             match self.run_program(transaction, program, memory).await {
@@ -138,7 +138,7 @@ impl<E: Env> Batch<E> {
                 result => return result,
             }
         }
-        let (mut values, can_hold) = (Tally::default(), self.has_transactions());
+        let (mut values, can_hold) = (Share::default(), self.has_transactions());
         // A condition on the version does not notice that a watched key has come and gone.
         let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_hold);
         for _ in 0..TRIES {
@@ -147,7 +147,7 @@ impl<E: Env> Batch<E> {
                 let outcome = self.evaluate(transaction, &seen, memory).await?;
                 if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
                     drop((seen, outcome));
-                    self.reserve(Pool::Requests, &mut values, bytes).await?;
+                    self.reserve(&self.front.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
@@ -177,7 +177,7 @@ impl<E: Env> Batch<E> {
                 let outcome = self.evaluate(transaction, holding.seen(), memory).await?;
                 if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
                     drop((holding, outcome));
-                    self.reserve(Pool::Requests, &mut values, bytes).await?;
+                    self.reserve(&self.front.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
                 self.in_time(outcome.changes.is_empty(), holding.commit(outcome.changes)).await?;
@@ -211,7 +211,7 @@ impl<E: Env> Batch<E> {
         &self,
         transaction: &Transaction,
         program: Program,
-        memory: &mut Tally,
+        memory: &mut Share,
     ) -> Result<Option<Vec<Reply>>, Halt> {
         let known = |job: &Job| if let Job::Answered(reply) = job { reply.bytes() } else { 0 };
         self.count(memory, transaction.jobs.iter().map(known).sum())?;
@@ -247,14 +247,14 @@ impl<E: Env> Batch<E> {
     fn for_values(&self, halt: Halt) -> Halt {
         match halt {
             Halt::Failed(failure) if Full::behind(&failure).is_some() => {
-                Halt::Lacks(self.front.memory.capacity(Pool::Answers) / 2)
+                Halt::Lacks(self.front.budget.answers.size() / 2)
             }
             other => other,
         }
     }
 
     /// `memory` counts the replies, since a write cannot be taken back when they find none.
-    async fn evaluate(&self, transaction: &Transaction, seen: &Sight, memory: &mut Tally) -> Result<Outcome, Halt> {
+    async fn evaluate(&self, transaction: &Transaction, seen: &Sight, memory: &mut Share) -> Result<Outcome, Halt> {
         if transaction.is_disturbed(seen) {
             return Ok(Outcome::ABORTED);
         }
@@ -277,11 +277,11 @@ impl<E: Env> Batch<E> {
 
     /// A short command may make a long value, which counts as if the client had sent it. The error has the bytes that
     /// `values` must count.
-    fn count_values(&self, transaction: &Transaction, outcome: &Outcome, values: &mut Tally) -> Result<(), usize> {
+    fn count_values(&self, transaction: &Transaction, outcome: &Outcome, values: &mut Share) -> Result<(), usize> {
         let sent = FREE_BYTES / self.running + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
-        self.front.memory.resize(Pool::Requests, values, made).map_err(|_| {
-            *values = Tally::default();
+        self.front.budget.requests.resize(values, made).map_err(|_| {
+            *values = Share::default();
             made
         })
     }

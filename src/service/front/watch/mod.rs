@@ -5,18 +5,18 @@
 //! - a watcher takes the next changes only when its connection has taken the last ones.
 
 mod abridged;
+mod admission;
 mod cursor;
-mod places;
 mod revisions;
 #[cfg(test)]
 mod tests;
 mod watcher;
 
 pub(crate) use abridged::Abridged;
-pub(super) use places::Watches;
 pub(crate) use watcher::Watcher;
 
 use self::{
+    admission::Place,
     cursor::{Cursor, joined},
     revisions::{LOST, UNWATCHED},
 };
@@ -82,8 +82,8 @@ impl<E: Env> Front<E> {
         }
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
         demand_readable(&self.caller, &ranges)?;
-        let mut place = self.watches.admit(&self.client, &self.metrics)?;
-        let (subscription, now, fed) = self.watches.feeds.subscribe(ranges).await?;
+        let mut place = Place::take(self)?;
+        let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
         // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
         if let Some(issuer) = issuer

@@ -3,15 +3,14 @@
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Ids, cursor::Cursor, demand_readable, places::Place};
+use super::{Ids, admission::Place, cursor::Cursor, demand_readable};
 use crate::{
     api::watch::{Code, Event},
     client::Failure,
     env::{Env, within},
     etcd_layer::rows::{RESERVED, is_reserved_key},
-    front::{Caller, Front},
+    front::{Budget, Caller, Front, Share},
     planted::{Bug, planted},
     probe::probe,
     router::watch::{Entry, Item, Page, Subscription},
@@ -34,14 +33,14 @@ pub(crate) struct Watcher<E: Env> {
     front: Front<E>,
     subscription: Subscription<E>,
     cursor: Cursor,
-    place: Place,
+    place: Place<E>,
     ids: Ids,
     /// Entries that the watcher has fetched itself. They go before those of its queue.
     fetched: VecDeque<Entry>,
     /// The memory of those.
-    page: Option<OwnedSemaphorePermit>,
+    page: Option<Share>,
     /// The memory that was lacking for the long values of the last page, which is therefore fetched again.
-    lacking: u32,
+    lacking: usize,
     /// Entries of the queue that go before the next page of the list, so that neither starves the other.
     before_page: usize,
     next_position: Instant,
@@ -81,7 +80,7 @@ impl<E: Env> Watcher<E> {
         front: Front<E>,
         subscription: Subscription<E>,
         cursor: Cursor,
-        place: Place,
+        place: Place<E>,
         ids: Ids,
     ) -> Watcher<E> {
         Watcher {
@@ -129,7 +128,8 @@ impl<E: Env> Watcher<E> {
 
     /// Whether a connection that takes nothing should be closed now.
     pub fn is_in_the_way(&self) -> bool {
-        self.front.watches.is_short_of_memory()
+        let Budget { watch_pages, watch_values, .. } = &self.front.budget;
+        self.front.feeds.memory.is_over() || watch_pages.is_used_up() || watch_values.is_used_up()
     }
 
     /// The connection is closed because it takes nothing.
@@ -245,31 +245,30 @@ impl<E: Env> Watcher<E> {
     }
 
     /// Waits for the memory of a page, and returns that for its long values. `None` if a keep-alive is due first.
-    async fn reserve_page(&mut self) -> Option<OwnedSemaphorePermit> {
-        let env = &self.front.env;
-        let for_long_values = self.front.watches.long_values.clone().acquire_many_owned(self.lacking);
-        let page = self.front.watches.pages.clone().acquire_owned();
+    async fn reserve_page(&mut self) -> Option<Share> {
+        let (env, budget) = (&self.front.env, &self.front.budget);
         // In this order, a watcher that waits with a long value keeps no page from other watchers.
-        let both = async { Some((for_long_values.await.ok()?, page.await.ok()?)) };
-        let (for_long_values, page) = within(env, self.next_position.since(env.now()), both).await??;
+        let both = async { (budget.watch_values.wait_for(self.lacking).await, budget.watch_pages.wait_for(1).await) };
+        let (for_long_values, page) = within(env, self.next_position.since(env.now()), both).await?;
         self.page = Some(page);
         Some(for_long_values)
     }
 
     /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
-    fn reserve_long_values(&mut self, reserved: &mut OwnedSemaphorePermit, bytes: usize) -> bool {
-        let watches = &self.front.watches;
-        self.lacking = watches.share_for_long_values(bytes);
-        let more = self.lacking.saturating_sub(reserved.num_permits() as u32);
-        let Ok(more) = watches.long_values.clone().try_acquire_many_owned(more) else { return false };
-        reserved.merge(more);
+    fn reserve_long_values(&mut self, reserved: &mut Share, bytes: usize) -> bool {
+        let pool = &self.front.budget.watch_values;
+        // One slow watcher never takes all.
+        self.lacking = bytes.min(pool.size() / 2);
+        if pool.resize(reserved, self.lacking.max(reserved.size())).is_err() {
+            return false;
+        }
         self.lacking = 0;
         true
     }
 
     /// Leaves `reserved` to the fetched long values that have no reservation yet.
-    fn keep_reserved(&self, reserved: OwnedSemaphorePermit) {
-        if reserved.num_permits() == 0 {
+    fn keep_reserved(&self, reserved: Share) {
+        if reserved.size() == 0 {
             return;
         }
         let reserved = Arc::new(reserved);
@@ -291,7 +290,7 @@ impl<E: Env> Watcher<E> {
                 // The next page ends before that range.
                 return Ok(());
             }
-            let memory = &self.front.watches.feeds.memory.clone();
+            let memory = &self.front.feeds.memory.clone();
             let long = rows.iter().map(|(key, row)| memory.long_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_long_values(&mut reserved, long.sum()) {
                 let page = Arc::new(span.range.clone());
@@ -328,7 +327,7 @@ impl<E: Env> Watcher<E> {
     /// Bytes of the long values in `news` that no other watcher holds.
     fn unshared_bytes(&self, news: &News) -> usize {
         let News::Changes(changes, _) = news else { return 0 };
-        let long_values = &self.front.watches.feeds.memory.long_values;
+        let long_values = &self.front.feeds.memory.long_values;
         let bytes = changes.iter().map(|change| match &change.happened {
             Happened::Put { value, version, .. } => long_values.unshared_bytes(&change.key, *version, value),
             _ => 0,
@@ -340,7 +339,7 @@ impl<E: Env> Watcher<E> {
         let News::Changes(changes, revision) = news else {
             return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| Entry::Gap(Arc::new(gap))));
         };
-        let (part, memory) = (Arc::new(range.clone()), &self.front.watches.feeds.memory);
+        let (part, memory) = (Arc::new(range.clone()), &self.front.feeds.memory);
         for (place, change) in changes.iter().enumerate() {
             let item = Item::of_change(change, changes.get(place + 1), &part, memory);
             self.fetched.push_back(Entry::Change(Arc::new(item)));

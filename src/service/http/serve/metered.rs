@@ -13,10 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
     config::Limits,
-    http::{
-        budget::{Budget, Taken},
-        event_source,
-    },
+    front::{Pool, Share},
+    http::event_source,
 };
 
 /// Bytes of hyper's first buffer, which is also its smallest.
@@ -28,15 +26,15 @@ const SHORT_READ_BYTES: usize = BUFFER_MIN / 2;
 #[derive(Clone)]
 pub struct Buffers {
     /// Places of connections that read much at once. The others read long bodies in more steps.
-    long_reads: Budget,
+    long_reads: Pool,
     /// Bytes of heads beyond [`BUFFER_MIN`].
-    heads: Budget,
+    heads: Pool,
 }
 
 impl Buffers {
     pub fn new(limits: &Limits) -> Buffers {
         let bytes = limits.bodies_bytes_max() / 2;
-        Buffers { long_reads: Budget::new(bytes / (2 * limits.header_bytes_max)), heads: Budget::new(bytes) }
+        Buffers { long_reads: Pool::new((bytes / (2 * limits.header_bytes_max)).max(1)), heads: Pool::new(bytes) }
     }
 }
 
@@ -69,8 +67,8 @@ pub struct Metered<'a, S> {
     stream: &'a mut S,
     buffers: Buffers,
     progress: &'a Progress,
-    long_reads: Option<Taken>,
-    head: Vec<Taken>,
+    long_reads: Option<Share>,
+    head: Vec<Share>,
     /// The longest head that is paid for.
     head_bytes_max: usize,
     /// Whether a head was refused.
@@ -99,7 +97,7 @@ impl<'a, S> Metered<'a, S> {
         let bytes = self.progress.head_bytes.load(Relaxed);
         if !self.progress.is_in_request() && bytes > self.head_bytes_max {
             let more = (bytes - self.head_bytes_max).next_multiple_of(SHORT_READ_BYTES);
-            let taken = self.buffers.heads.take(more).inspect_err(|_| self.is_full = true);
+            let taken = self.buffers.heads.take_or_all(more).inspect_err(|_| self.is_full = true);
             self.head.push(taken.map_err(io::Error::other)?);
             self.head_bytes_max += more;
         }

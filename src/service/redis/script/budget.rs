@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     env::Env,
-    front::{Front, Pool},
+    front::Front,
     types::{Instant, Rng},
 };
 
@@ -37,7 +37,7 @@ impl Budget {
             steps: Cell::new(STEPS_MAX),
             until: env.now() + TIME_MAX,
             now: Box::new(move || env.now()),
-            memory_max: front.memory.capacity(Pool::Answers).min(MEMORY_MAX),
+            memory_max: front.budget.answers.size().min(MEMORY_MAX),
             rng: RefCell::new(rng),
             end: RefCell::new(None),
         }

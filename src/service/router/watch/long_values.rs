@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::PAGE_BYTES;
 use crate::{api::watch::Event, router::lock};
@@ -29,7 +28,7 @@ pub(crate) struct LongValues {
 pub(crate) struct LongValue {
     text: OnceLock<Box<[u8]>>,
     /// The memory that a watcher has reserved for the text. It stays reserved until the last watcher is done.
-    pub reserved: OnceLock<Arc<OwnedSemaphorePermit>>,
+    pub reserved: OnceLock<Arc<dyn Send + Sync>>,
     all_bytes: Arc<AtomicUsize>,
 }
 

@@ -1,0 +1,144 @@
+//! The memory and the places that the clients of a node share. Each pool has a limit of its own, so that clients which
+//! fill one leave the others free.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{client::Failure, config::Limits, router::watch::PAGE_BYTES};
+
+/// Bytes. Shorter answers need not be counted: their connection needs more memory.
+pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
+/// Bytes of the longest page of a scan or an export.
+pub(crate) const PAGE_BYTES_MAX: u32 = 1 << 20;
+/// Short requests have this part of the bytes for requests in addition.
+const SPARE_PART: usize = 16;
+/// Consoles that are open at once. Each looks at the whole cluster every second.
+const CONSOLES_MAX: usize = 64;
+/// As events, the rows of a watch's page take about so many times their bytes.
+const PAGE_GROWTH: usize = 4;
+
+/// The pools of a node.
+pub(crate) struct Budget {
+    /// Bytes of requests, until they are in the log.
+    pub requests: Pool,
+    /// Bytes of short requests, while long ones have taken all of `requests`.
+    pub short_requests: Pool,
+    /// Bytes of answers, until their clients have read them.
+    pub answers: Pool,
+    /// Bytes that wait until their client has read earlier answers: Redis pipelines, and the events of etcd's watches.
+    pub pipelines: Pool,
+    /// Bytes of views, such as `/status`. Slow readers of values cannot take them from the monitoring.
+    pub views: Pool,
+    /// One place for each page of a scan or an export whose rows are being read.
+    pub pages: Pool,
+    pub consoles: Pool,
+    pub watchers: Pool,
+    /// Bytes of the positions of watchers over many shards.
+    pub watch_spans: Pool,
+    /// One place for each page that a watcher has fetched for itself and not yet written.
+    pub watch_pages: Pool,
+    /// Bytes of the values in those pages that are longer than a page should be.
+    pub watch_values: Pool,
+}
+
+impl Budget {
+    /// `event_bytes` is the limit for the events that wait on this node.
+    pub fn new(limits: &Limits, event_bytes: usize) -> Budget {
+        let bodies = limits.bodies_bytes_max();
+        Budget {
+            requests: Pool::new(bodies),
+            short_requests: Pool::new(bodies / SPARE_PART),
+            answers: Pool::new(bodies),
+            pipelines: Pool::new(limits.pipelines_bytes_max()),
+            views: Pool::new(bodies / 2),
+            pages: Pool::new((bodies / PAGE_BYTES_MAX as usize).max(1)),
+            consoles: Pool::new(CONSOLES_MAX),
+            watchers: Pool::new(limits.watchers_max),
+            watch_spans: Pool::new(bodies / 2),
+            watch_pages: Pool::new((event_bytes / 2 / (PAGE_GROWTH * PAGE_BYTES.get())).max(4)),
+            watch_values: Pool::new(event_bytes),
+        }
+    }
+}
+
+/// Bytes or places. Its clones share them.
+#[derive(Clone)]
+pub(crate) struct Pool {
+    free: Arc<Semaphore>,
+    size: usize,
+}
+
+/// A part of one pool, until it is dropped.
+#[derive(Default)]
+pub(crate) struct Share(Option<OwnedSemaphorePermit>);
+
+/// A pool has no room now.
+#[derive(Debug, thiserror::Error)]
+#[error("the node has no memory for more requests now (limits.memory-max)")]
+pub struct Full;
+
+impl Full {
+    /// The error behind `failure`, if it is this one. Programs match on all variants of [`Failure`], so that type
+    /// cannot get one for it.
+    pub(crate) fn behind(failure: &Failure) -> Option<Full> {
+        matches!(failure, Failure::NotNow(why) if *why == Full.to_string()).then_some(Full)
+    }
+}
+
+impl Pool {
+    pub fn new(size: usize) -> Pool {
+        // A permit of tokio counts in 32 bits.
+        let size = size.min(u32::MAX as usize);
+        Pool { free: Arc::new(Semaphore::new(size)), size }
+    }
+
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    pub fn is_used_up(&self) -> bool {
+        self.free.available_permits() == 0
+    }
+
+    /// Whether half of the pool stays free without `count`, so that it may be taken only to save time.
+    pub fn can_spare(&self, count: usize) -> bool {
+        self.free.available_permits() >= count + self.size / 2
+    }
+
+    pub fn take(&self, count: usize) -> Result<Share, Full> {
+        let count = u32::try_from(count).map_err(|_| Full)?;
+        self.free.clone().try_acquire_many_owned(count).map(|permit| Share(Some(permit))).map_err(|_| Full)
+    }
+
+    /// As [`Self::take`], but more than the whole pool passes if nothing else is taken.
+    pub fn take_or_all(&self, count: usize) -> Result<Share, Full> {
+        self.take(count.min(self.size))
+    }
+
+    /// Waits for `count`, or for the whole pool if that has less.
+    pub async fn wait_for(&self, count: usize) -> Share {
+        let permit = self.free.clone().acquire_many_owned(count.min(self.size) as u32);
+        Share(Some(permit.await.expect("the semaphore is never closed")))
+    }
+
+    /// Lets `share` have `count`, or the whole pool if that has less. After an error it has as much as before.
+    pub fn resize(&self, share: &mut Share, count: usize) -> Result<(), Full> {
+        let (before, after) = (share.size(), count.min(self.size));
+        if after > before {
+            match (&mut share.0, self.take(after - before)?.0) {
+                (Some(permit), Some(more)) => permit.merge(more),
+                (permit, more) => *permit = more,
+            }
+        } else if after < before {
+            share.0 = share.0.take().and_then(|mut permit| permit.split(after));
+        }
+        Ok(())
+    }
+}
+
+impl Share {
+    pub fn size(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+}

@@ -1,0 +1,62 @@
+//! Bounds the work of the routes whose answers grow with the data or with the cluster.
+
+use axum::{
+    Router as App,
+    body::{Body, HttpBody},
+    extract::Request,
+    response::Response,
+};
+use http_body_util::BodyExt;
+
+use super::{answers::plain_error, bodies::hold_with, parse::ApiError, request::head::is_read, serve::Handler};
+use crate::{
+    env::{Env, within},
+    front::{Front, Full, Pool},
+};
+
+/// Bytes that count for a view of the cluster while it is collected.
+const VIEW_BYTES: usize = 32 << 10;
+
+/// The answer of `app`, or 503 if there is no place for the request.
+pub(super) async fn answer<E: Env>(front: &Front<E>, app: &App, mut request: Request) -> Response {
+    // It counts for the address of its client, which the state of `app` does not know.
+    request.extensions_mut().insert(front.clone());
+    let answer = match request.uri().path() {
+        "/scan" | "/export" => page(front, app, request).await,
+        "/ui/events" => return console(&front.budget.consoles, app, request).await,
+        "/watch" | "/delete-range" => return app.answer(request).await,
+        // These need no token, and their answers are short or constant.
+        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(app.answer(request).await),
+        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(app.answer(request).await),
+        _ => view(&front.budget.views, app, request).await,
+    };
+    answer.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+}
+
+async fn page<E: Env>(front: &Front<E>, app: &App, request: Request) -> Result<Response, Full> {
+    let _place = within(&front.env, front.limits.request_deadline, front.budget.pages.wait_for(1)).await.ok_or(Full)?;
+    Ok(app.answer(request).await)
+}
+
+async fn view(views: &Pool, app: &App, request: Request) -> Result<Response, Full> {
+    let collecting = views.take_or_all(VIEW_BYTES)?;
+    let answer = app.answer(request).await;
+    drop(collecting);
+    if !answer.status().is_success() {
+        return Ok(answer);
+    }
+    let taken = views.take_or_all(answer.body().size_hint().lower() as usize)?;
+    hold_with(taken, answer).await
+}
+
+async fn console(consoles: &Pool, app: &App, request: Request) -> Response {
+    let Ok(place) = consoles.take(1) else {
+        let why = format!("{} consoles are open on this node", consoles.size());
+        return plain_error(&ApiError::overloaded("", &why));
+    };
+    let keeping_place = move |frame| {
+        let _place = &place;
+        frame
+    };
+    app.answer(request).await.map(|body| Body::new(body.map_frame(keeping_place)))
+}
