@@ -1,8 +1,7 @@
 //! Checks keys that must fit together.
 
-use super::cluster::ClusterSettings;
 use super::error::{ConfigError, Warning};
-use super::model::Config;
+use super::keys::{ClusterSettings, Config};
 use super::units::{MB, bare_address, format_size, is_loopback, is_wildcard, split_address};
 use crate::text::lookalike;
 

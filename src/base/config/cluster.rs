@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use toml::Value;
 
 use super::{
-    keys::{Fallback, KeyInfo},
+    keys::{ClusterSettings, Fallback, KeyInfo},
     kind::{Kind, Setting},
     units::TB,
 };
@@ -25,8 +24,6 @@ const TEXT_BYTES_MAX: usize = 1024;
 pub const SHARD_CAPACITY_MIN: u64 = 16;
 /// Bytes.
 pub const SHARD_CAPACITY_MAX: u64 = 1024 * 1024 * TB;
-/// The shard capacity of a cluster that was founded without `--shard-capacity`.
-pub(super) const SHARD_CAPACITY: u64 = 64 << 20;
 
 /// The one setting that a flag gives, `--shard-capacity`, and not the file.
 pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
@@ -35,57 +32,6 @@ pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
     kind: Kind::Size(SHARD_CAPACITY_MIN, SHARD_CAPACITY_MAX),
     meaning: "a shard splits once its keys and values exceed this many bytes",
 };
-
-/// The settings of a cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
-pub struct ClusterSettings {
-    /// Replicas of each shard.
-    pub max_replicas: usize,
-    /// Labels by which replicas are placed apart. The first one counts most.
-    pub location_labels: Vec<String>,
-    /// A replica that was silent for longer is replaced.
-    pub max_peer_down_time: Duration,
-    /// A store that was silent for longer is Down.
-    pub max_store_down_time: Duration,
-    /// Transfers of leaderships at once, for balance.
-    pub leader_limit: u64,
-    /// Moves of replicas at once, for balance.
-    pub shard_limit: u64,
-    /// Repairs at once.
-    pub repair_limit: u64,
-    /// Snapshots to one store at once.
-    pub max_snapshots: u64,
-    /// Lagging replicas on one store.
-    pub max_pending_peers: u64,
-    /// A store fuller than this takes no replica. 0 to 1.
-    pub low_space_ratio: f64,
-    /// A fuller store takes a replica only if no other one does. 0 to 1.
-    pub high_space_ratio: f64,
-    /// A shard with more bytes of keys and values is split.
-    pub shard_capacity: u64,
-    /// A small shard that has not changed for so long is merged; zero is never.
-    #[serde(default = "merge_after")]
-    pub merge_after: Duration,
-    /// Requests a second over which a shard is split by load; zero is never.
-    #[serde(default = "split_load")]
-    pub split_load: u64,
-    /// The names of the nodes that lead only where no other one can.
-    #[serde(default)]
-    pub avoid_leaders: Vec<String>,
-    /// Leaders go to the stores with all these labels.
-    #[serde(default)]
-    pub prefer_leaders: Vec<(String, String)>,
-}
-
-/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
-pub(super) fn merge_after() -> Duration {
-    Duration::from_secs(3600)
-}
-
-pub(super) fn split_load() -> u64 {
-    3000
-}
 
 /// A setting as administrators see it.
 #[derive(Clone, Debug, PartialEq, Eq)]

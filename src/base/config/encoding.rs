@@ -9,7 +9,7 @@ use serde::{
     de::{Error, SeqAccess, Visitor},
 };
 
-use super::cluster::{ClusterSettings, merge_after, split_load};
+use super::keys::{ClusterSettings, merge_after, split_load};
 use crate::types::ClusterVersion;
 
 impl ClusterSettings {

@@ -1,9 +1,15 @@
-//! All keys with their defaults and ranges. The code, the reference and the default file use this list.
+//! The configuration with one declaration for each key. The code, the reference and the default file use it.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use super::kind::Kind::{self, *};
-use super::units::{GB, KB, MB, TB};
+use serde::{Deserialize, Serialize};
+
+use super::declare::{Values, configuration, field};
+use super::kind::Kind;
+use super::units::{GB, KB, MB, TB, bare_address};
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
@@ -11,6 +17,8 @@ const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 /// The highest limit of any queue or list.
 const MANY: u64 = 16_777_216;
+/// The shard capacity of a cluster that was founded without `--shard-capacity`.
+const SHARD_CAPACITY: u64 = 64 << 20;
 
 /// A key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,10 +45,6 @@ pub enum Fallback {
 }
 
 impl KeyInfo {
-    const fn new(path: &'static str, default: Fallback, kind: Kind, meaning: &'static str) -> Self {
-        Self { path, default, kind, meaning }
-    }
-
     /// The section, `""` for keys above all sections.
     pub fn section(&self) -> &'static str {
         self.path.rsplit_once('.').map_or("", |(section, _)| section)
@@ -72,223 +76,405 @@ impl fmt::Display for Fallback {
     }
 }
 
-const fn key(path: &'static str, default: &'static str, kind: Kind, meaning: &'static str) -> KeyInfo {
-    KeyInfo::new(path, Fallback::Value(default), kind, meaning)
+configuration! {
+    /// The configuration of a node.
+    struct Config {
+        /// the name or IP address at which others reach this node; it gives the defaults of all addresses and of
+        /// prophet.name
+        host: Option<String> = "host", Found("none, or with peers the machine's name"), Name;
+        // In lower case, ascending.
+        /// the hosts of Prophet's members, the same list on every node; any other host is a store only
+        peers: Vec<String> = "peers", Value("[]"), Names;
+        /// the interface on which a node with host listens
+        bind: Option<String> = "bind", Found("host, or [::] in the image"), Name;
+        /// bound for raft messages and snapshots between stores
+        addr_raft: String = "addr-raft", Value(r#""127.0.0.1:20001""#), Address;
+        /// what other stores dial for raft
+        addr_advertise_raft: String = "addr-advertise-raft", SameAs("addr-raft"), Address;
+        /// bound for requests that other nodes pass on to this one; programs use the HTTP address instead
+        addr_client: String = "addr-client", Value(r#""127.0.0.1:20002""#), Address;
+        /// what others dial for requests
+        addr_advertise_client: String = "addr-advertise-client", SameAs("addr-client"), Address;
+        /// where data is kept; capacity and free space of its disk are reported to Prophet
+        dir_data: PathBuf = "dir-data", Value(r#""/tmp/matrixkv""#), Directory;
+        /// what this store is labelled with, for placement
+        labels: Vec<(String, String)> = "labels", Value("[]"), Labels;
+        /// what to report to Prophet instead of the disk's size
+        capacity: Option<u64> = "capacity", Found("disk size"), Size(1, 1024 * 1024 * TB);
+        /// how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending
+        /// first
+        shutdown_delay: Duration = "shutdown-delay", Value(r#""0s""#), Duration(0, HOUR);
+        /// keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade
+        /// --finish`
+        hold_upgrade: bool = "hold-upgrade", Value("false"), Flag;
+        /// for a node that is refused wrongly as an old copy: what other nodes remember of its incarnations up to this
+        /// number was a copy's, and is given up
+        disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
+        /// bound for clients of Redis
+        redis_addr: Option<String> = "redis.addr", Found("none, and the Redis protocol is off"), Address;
+        /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback
+        /// address
+        redis_advertise_addr: Option<String> = "redis.advertise-addr",
+            Found("redis.addr, with the advertised host for all interfaces"), Address;
+        /// bound for clients of etcd, with gRPC and the JSON gateway
+        etcd_addr: Option<String> = "etcd.addr", Found("none, and the API of etcd is off"), Address;
+        /// the client URL of this node in the list of members
+        etcd_advertise_addr: Option<String> = "etcd.advertise-addr",
+            Found("etcd.addr, with the advertised host for all interfaces"), Address;
+        /// old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with "0s"
+        /// only clients compact
+        etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
+    }
+    sections {
+        /// Section `[security]`.
+        security: SecurityConfig;
+        /// Section `[raft]`.
+        raft: RaftConfig;
+        /// Section `[snapshot]`.
+        snapshot: SnapshotConfig;
+        /// Section `[replication]`.
+        replication: ReplicationConfig;
+        /// Section `[prophet]`.
+        prophet: ProphetConfig;
+        /// Section `[limits]`.
+        limits: Limits;
+        /// The settings with which this node would found a cluster. In an existing cluster those of Prophet's group
+        /// count.
+        cluster: ClusterSettings;
+    }
+    derived {
+        /// The default of `--addr` that follows from `host`.
+        http_address: Option<String>;
+        /// The reason why `dir_data` will not last, if the start has found one. No key sets it.
+        volatile_data: Option<&'static str>;
+        /// A likely mistake in the addresses, which only the machine's names show. No key sets this.
+        address_doubt: Option<String>;
+        /// The keys of `cluster` that this node's file or flags set to another value than the default.
+        cluster_keys: BTreeSet<&'static str>;
+    }
+
+    /// Section `[security]`.
+    struct SecurityConfig {
+        /// certificate of the authority that has signed those of all nodes and clients, in PEM; with the next two keys
+        /// every port speaks TLS. `matrixkv cert` makes the files, and new ones are taken into use without a restart
+        ca_path: Option<PathBuf> = "security.ca-path", Found("none, and connections are not encrypted"), File;
+        /// certificate of this node; it must name the host of each address at which others reach the node
+        cert_path: Option<PathBuf> = "security.cert-path", Found("none"), File;
+        /// private key of this certificate
+        key_path: Option<PathBuf> = "security.key-path", Found("none"), File;
+        /// clients need a certificate too; nodes always do
+        client_cert_auth: bool = "security.client-cert-auth", Value("true"), Flag;
+        /// once the cluster has users, requests need the token of one; false admits every client that reaches this
+        /// node, for an administrator who has lost all tokens
+        token_auth: bool = "security.token-auth", Value("true"), Flag;
+        /// lets every client that reaches an open port read and write; without it and without certificates a node takes
+        /// connections from loopback and private addresses only
+        insecure: bool = "security.insecure", Value("false"), Flag;
+    }
+
+    /// Section `[raft]`.
+    struct RaftConfig {
+        /// raft's clock
+        tick_interval: Duration = "raft.tick-interval", Value(r#""100ms""#), Duration(1, MINUTE);
+        /// ticks between a leader's heartbeats
+        heartbeat_ticks: usize = "raft.heartbeat-ticks", Value("2"), Count(1, 1000);
+        /// ticks without a leader until an election; over twice heartbeat-ticks
+        election_timeout_ticks: usize = "raft.election-timeout-ticks", Value("10"), Count(3, 10_000);
+        /// ticks without traffic after which a shard sends no heartbeats of its own; 0 is never
+        quiet_after_ticks: u64 = "raft.quiet-after-ticks", Value("30"), Count(0, 1_000_000);
+        /// no proposal is larger; one request over it is refused; fits a frame
+        max_entry_bytes: u64 = "raft.max-entry-bytes", Value(r#""10MB""#), Size(KB, GB);
+        /// bytes of entries in one append message; one entry always goes, whatever its size
+        max_size_per_msg: u64 = "raft.max-size-per-msg", Value(r#""1MB""#), Size(KB, GB);
+        /// append messages under way to one follower
+        max_inflight_msgs: usize = "raft.max-inflight-msgs", Value("256"), Count(1, MANY);
+        /// limit of one batched proposal, so that a large batch does not starve heartbeats; never over max-entry-bytes
+        batch_bytes_max: u64 = "raft.batch-bytes-max", Value(r#""256KB""#), Size(1, GB);
+    }
+    sections {
+        /// Section `[raft.raft-log]`.
+        raft_log: RaftLogConfig;
+    }
+
+    /// Section `[raft.raft-log]`.
+    struct RaftLogConfig {
+        /// entries kept before the log is compacted; four times as many for a follower that lags
+        compact_threshold: u64 = "raft.raft-log.compact-threshold", Value("256"), Count(1, MANY);
+        /// applied entries kept of those that every replica has; entries that are removed this early never reach the
+        /// data file
+        keep_replicated: u64 = "raft.raft-log.keep-replicated", Value("1"), Count(1, MANY);
+        /// bytes of entries over which fewer are kept; four times as many for a follower that lags
+        compact_bytes: u64 = "raft.raft-log.compact-bytes", Value(r#""16MB""#), Size(1, TB);
+    }
+
+    /// Section `[snapshot]`.
+    struct SnapshotConfig {
+        /// bytes of keys and values in one chunk of a snapshot, about: a row is never cut
+        snap_chunk_size: u64 = "snapshot.snap-chunk-size", Value(r#""512KB""#), Size(64, GB);
+        /// snapshot chunks that one store has under way at once
+        max_concurrency_snap_chunks: usize = "snapshot.max-concurrency-snap-chunks", Value("8"), Count(1, 1024);
+    }
+    cluster {
+        /// a replica unreachable longer is held permanently failed and is replaced
+        max_peer_down_time = "replication.max-peer-down-time", Value(r#""30m""#), Duration(SECOND, 365 * DAY);
+    }
+
+    /// Section `[replication]`.
+    struct ReplicationConfig {
+        /// how often a leader reports its shard; lowered to a fifth of the shorter down-time
+        shard_heartbeat_duration: Duration = "replication.shard-heartbeat-duration",
+            Value(r#""2s""#), Duration(10, HOUR);
+        /// how often a store reports itself; lowered to a fifth of the shorter down-time
+        store_heartbeat_duration: Duration = "replication.store-heartbeat-duration",
+            Value(r#""10s""#), Duration(10, HOUR);
+        /// how often a replica asks whether it is still a member
+        shard_state_check_duration: Duration = "replication.shard-state-check-duration",
+            Value(r#""60s""#), Duration(10, DAY);
+    }
+
+    /// Section `[prophet]`.
+    struct ProphetConfig {
+        /// this node's name, unique in the cluster
+        name: String = "prophet.name", Found("prophet-<hostname>"), Name;
+        /// bound on a Prophet node for heartbeats and look-ups
+        rpc_addr: String = "prophet.rpc-addr", Value(r#""127.0.0.1:10001""#), Address;
+        /// what stores dial for heartbeats and look-ups
+        rpc_advertise_addr: String = "prophet.rpc-advertise-addr", SameAs("prophet.rpc-addr"), Address;
+        /// whether this node is a Prophet member
+        prophet_node: bool = "prophet.prophet-node", Value("false"), Flag;
+        /// on a node that is no Prophet member: the members' client URLs
+        external_etcd: Vec<String> = "prophet.external-etcd", Value("[]"), Urls;
+        /// how long an empty first Prophet node listens for a running cluster before it founds one
+        founding_wait: Duration = "prophet.founding-wait", Value(r#""3s""#), Duration(0, HOUR);
+    }
+    sections {
+        /// Section `[prophet.embed-etcd]`.
+        embed_etcd: EmbedEtcdConfig;
+    }
+    derived {
+        /// False for the name of a machine, which a new container changes. The data folder is not tied to such a name.
+        is_name_chosen: bool;
+        /// `[prophet.replication] initial-split-keys`.
+        initial_split_keys: Vec<String>;
+    }
+    cluster {
+        /// a store without heartbeat this long is Down and what it had is rebuilt elsewhere
+        max_store_down_time = "prophet.schedule.max-container-down-time",
+            Value(r#""30m""#), Duration(SECOND, 365 * DAY);
+        /// leader moves under way at once; 0 is none
+        leader_limit = "prophet.schedule.leader-schedule-limit", Value("4"), Count(0, MANY);
+        /// shard moves under way at once; 0 is none
+        shard_limit = "prophet.schedule.resource-schedule-limit", Value("2048"), Count(0, MANY);
+        /// repairs under way at once; 0 is none
+        repair_limit = "prophet.schedule.replica-schedule-limit", Value("64"), Count(0, MANY);
+        /// a store with more snapshots under way gets no more replicas; those under 1MB do not count
+        max_snapshots = "prophet.schedule.max-snapshot-count", Value("3"), Count(1, MANY);
+        /// a store with more replicas that lag gets no more
+        max_pending_peers = "prophet.schedule.max-pending-peer-count", Value("16"), Count(1, MANY);
+        /// a shard of at most 256KB that has not changed for so long is merged into the one before it; "0s" turns this
+        /// off
+        merge_after = "prophet.schedule.merge-after", Value(r#""1h""#), Duration(0, 365 * DAY);
+        /// requests a second over which a shard that takes most of the traffic is split, however small it is; 0 turns
+        /// this off
+        split_load = "prophet.schedule.split-load", Value("3000"), Count(0, 1_000_000_000);
+        /// names of nodes that lead a shard only if no other replica can
+        avoid_leaders = "prophet.schedule.avoid-leaders", Value("[]"), Names;
+        /// leaders go to the stores with all these labels, such as a zone, while those are sound
+        prefer_leaders = "prophet.schedule.prefer-leaders", Value("[]"), Labels;
+        /// a store fuller than this gets no more replicas; over high-space-ratio
+        low_space_ratio = "prophet.schedule.low-space-ratio", Value("0.8"), Ratio;
+        /// up to here a store counts as having space enough
+        high_space_ratio = "prophet.schedule.high-space-ratio", Value("0.7"), Ratio;
+    }
+
+    /// Section `[prophet.embed-etcd]`; no etcd is embedded, the metadata group is Prophet's own.
+    struct EmbedEtcdConfig {
+        /// empty on the first Prophet node; on a later one, peer URLs of existing members
+        join: Vec<String> = "prophet.embed-etcd.join", Value(r#""""#), UrlsWithCommas;
+        /// "existing" forbids to found a cluster: with an empty join and an empty folder the node waits for its old one
+        initial_cluster_state: String = "prophet.embed-etcd.initial-cluster-state",
+            Value(r#""new""#), OneOf(&["new", "existing"]);
+        /// bound on a Prophet node: where stores find Prophet, by HTTP with JSON, over TLS if the node has certificates
+        client_urls: String = "prophet.embed-etcd.client-urls", Value(r#""http://127.0.0.1:2379""#), Url;
+        /// what others dial to find Prophet
+        advertise_client_urls: String = "prophet.embed-etcd.advertise-client-urls",
+            SameAs("prophet.embed-etcd.client-urls"), Url;
+        /// bound on a Prophet node for Prophet's own raft traffic
+        peer_urls: String = "prophet.embed-etcd.peer-urls", Value(r#""http://127.0.0.1:2380""#), Url;
+        /// what other Prophet members dial
+        advertise_peer_urls: String = "prophet.embed-etcd.advertise-peer-urls",
+            SameAs("prophet.embed-etcd.peer-urls"), Url;
+    }
+    cluster {
+        /// replicas that each shard is given
+        max_replicas = "prophet.replication.max-replicas", Value("3"), Count(1, 9);
+        /// labels by which replicas are kept apart
+        location_labels = "prophet.replication.location-labels", Value("[]"), Names;
+        // `ProphetConfig` has the field.
+        /// the first shard is created cut at these keys; none longer than limits.key-bytes-max
+        "prophet.replication.initial-split-keys", Value("[]"), AscendingKeys;
+    }
+
+    /// Section `[limits]`. Over each limit a client gets an error, instead of the node growing.
+    struct Limits {
+        /// how long a request may take until it is answered 503 or 504
+        request_deadline: Duration = "limits.request-deadline", Value(r#""5s""#), Duration(10, HOUR);
+        /// a request that takes longer is logged, with where its time went
+        slow_request: Duration = "limits.slow-request", Value(r#""1s""#), Duration(1, HOUR);
+        /// how long writes pause at most for a backup or a consistent scan
+        cut_pause_max: Duration = "limits.cut-pause-max",
+            Found("50ms, and up to 1s where distant nodes or slow disks need it"), Duration(1, 1000);
+        /// longest key
+        key_bytes_max: usize = "limits.key-bytes-max", Value(r#""4KB""#), Size(1, MB);
+        /// longest value
+        value_bytes_max: usize = "limits.value-bytes-max", Value(r#""8MB""#), Size(1, GB);
+        /// longest HTTP body, as sent: what JSON escapes add counts
+        body_bytes_max: usize = "limits.body-bytes-max",
+            Found("value-bytes-max + key-bytes-max + 64KB"), Size(1, 2 * GB);
+        /// headers of one request
+        headers_max: usize = "limits.headers-max", Value("64"), Count(1, 1024);
+        /// bytes of all headers of one request together
+        header_bytes_max: usize = "limits.header-bytes-max", Value(r#""64KB""#), Size(8 * KB, MB);
+        /// how long a connection may take to send its headers
+        header_timeout: Duration = "limits.header-timeout", Value(r#""10s""#), Duration(10, HOUR);
+        /// connections of HTTP clients at once, and as many of clients of Redis
+        connections_max: usize = "limits.connections-max", Value("4096"), Count(1, MANY);
+        /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
+        /// proxy
+        connections_per_client_max: usize = "limits.connections-per-client-max",
+            SameAs("limits.connections-max"), Count(1, MANY);
+        /// requests of clients at once; one more is answered 503, or waits if it came by the Redis protocol. A store
+        /// has eight times as many under way, from all nodes together
+        requests_in_flight_max: usize = "limits.requests-in-flight-max", Value("4096"), Count(1, MANY);
+        /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
+        /// proxy
+        requests_per_client_max: usize = "limits.requests-per-client-max",
+            SameAs("limits.requests-in-flight-max"), Count(1, MANY);
+        /// wrong tokens a second from one address; the answer to each further one waits a second. Valid tokens never
+        /// wait
+        failed_logins_per_client_max: usize = "limits.failed-logins-per-client-max", Value("10"), Count(1, MANY);
+        /// watches that a node serves at once; one more is refused
+        watchers_max: usize = "limits.watchers-max", Value("10000"), Count(0, MANY);
+        /// memory for a store's last changes, from which watches resume, limited to 1/16 of memory-max; a watcher that
+        /// is further behind has to read again
+        watch_history_bytes: u64 = "limits.watch-history-bytes", Value(r#""16MB""#), Size(0, 16 * GB);
+        /// messages waiting for the store's loop, and for Prophet's
+        inbox_messages_max: usize = "limits.inbox-messages-max", Value("65536"), Count(16, MANY);
+        /// bytes waiting to be sent to one peer on one channel
+        peer_queue_bytes_max: u64 = "limits.peer-queue-bytes-max", Value(r#""64MB""#), Size(KB, 16 * GB);
+        /// messages waiting to be sent to one peer on one channel
+        peer_queue_messages_max: usize = "limits.peer-queue-messages-max", Value("8192"), Count(1, MANY);
+        /// longest message between nodes; 1MB over max-entry-bytes and max-size-per-msg at least, and over a chunk with
+        /// a value
+        frame_bytes_max: u64 = "limits.frame-bytes-max", Value(r#""256MB""#), Size(2 * MB, 2 * GB);
+        /// writes of one shard that wait for their decision
+        proposals_pending_max: usize = "limits.proposals-pending-max", Value("16384"), Count(1, MANY);
+        /// reads of one shard that wait for their read index
+        reads_pending_max: usize = "limits.reads-pending-max", Value("16384"), Count(1, MANY);
+        /// size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max and of
+        /// disk-reserve. The rows of a full segment are flushed to the data file in the background, and stay in memory
+        /// until then. A higher value applies to new data folders only
+        journal_bytes_max: usize = "limits.journal-bytes-max", Value(r#""16MB""#), Size(1, 64 * MB);
+        /// unused bytes in the data files over which a node gives their space back to the disk
+        file_slack_max: u64 = "limits.file-slack-max", Value(r#""64MB""#), Size(1, TB);
+        /// time in which a node reads all its data once, to find and repair damage; 0 turns this off
+        scrub_interval: Duration = "limits.scrub-interval", Value(r#""7d""#), Duration(0, 366 * DAY);
+        /// memory for request bodies, logs, caches and queues; what the process uses beside them is not counted
+        memory_max: Option<u64> = "limits.memory-max",
+            Found("half of the memory of the machine or container, 4GB at most"), Size(64 * MB, 1024 * TB);
+        /// a read or a commit that takes longer ends the node, so that others lead what it led
+        disk_stall_max: Duration = "limits.disk-stall-max", Value(r#""60s""#), Duration(SECOND, DAY);
+        /// free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it
+        /// the node also refuses deletions, and entries from leaders. The file `ballast` takes up to a quarter of this
+        /// size, 128MB at most, so that the node can start on a full disk. Keep it at 32MB or more, since rows take
+        /// their space only when they are flushed
+        disk_reserve: u64 = "limits.disk-reserve", Value(r#""512MB""#), Size(0, 1024 * TB);
+    }
+    derived {
+        /// Whether the file lacks `cut-pause-max`, so that a slow cluster may take longer.
+        cut_pause_grows: bool;
+    }
 }
 
-const fn same(path: &'static str, other: &'static str, kind: Kind, meaning: &'static str) -> KeyInfo {
-    KeyInfo::new(path, Fallback::SameAs(other), kind, meaning)
+/// The settings of a cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct ClusterSettings {
+    /// Replicas of each shard.
+    pub max_replicas: usize,
+    /// Labels by which replicas are placed apart. The first one counts most.
+    pub location_labels: Vec<String>,
+    /// A replica that was silent for longer is replaced.
+    pub max_peer_down_time: Duration,
+    /// A store that was silent for longer is Down.
+    pub max_store_down_time: Duration,
+    /// Transfers of leaderships at once, for balance.
+    pub leader_limit: u64,
+    /// Moves of replicas at once, for balance.
+    pub shard_limit: u64,
+    /// Repairs at once.
+    pub repair_limit: u64,
+    /// Snapshots to one store at once.
+    pub max_snapshots: u64,
+    /// Lagging replicas on one store.
+    pub max_pending_peers: u64,
+    /// A store fuller than this takes no replica. 0 to 1.
+    pub low_space_ratio: f64,
+    /// A fuller store takes a replica only if no other one does. 0 to 1.
+    pub high_space_ratio: f64,
+    /// A shard with more bytes of keys and values is split.
+    pub shard_capacity: u64,
+    /// A small shard that has not changed for so long is merged; zero is never.
+    #[serde(default = "merge_after")]
+    pub merge_after: Duration,
+    /// Requests a second over which a shard is split by load; zero is never.
+    #[serde(default = "split_load")]
+    pub split_load: u64,
+    /// The names of the nodes that lead only where no other one can.
+    #[serde(default)]
+    pub avoid_leaders: Vec<String>,
+    /// Leaders go to the stores with all these labels.
+    #[serde(default)]
+    pub prefer_leaders: Vec<(String, String)>,
 }
 
-const fn found(path: &'static str, words: &'static str, kind: Kind, meaning: &'static str) -> KeyInfo {
-    KeyInfo::new(path, Fallback::Found(words), kind, meaning)
+/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
+pub(super) fn merge_after() -> Duration {
+    Duration::from_secs(3600)
 }
 
-/// Every key, in the order of the reference; keys of one section stand together.
-// One key in two lines reads as a table; the formatter would make six of them.
-#[rustfmt::skip]
-pub const KEYS: &[KeyInfo] = &[
-    found("host", "none, or with peers the machine's name", Name,
-        "the name or IP address at which others reach this node; it gives the defaults of all addresses and of prophet.name"),
-    key("peers", "[]", Names,
-        "the hosts of Prophet's members, the same list on every node; any other host is a store only"),
-    found("bind", "host, or [::] in the image", Name,
-        "the interface on which a node with host listens"),
-    key("addr-raft", r#""127.0.0.1:20001""#, Address,
-        "bound for raft messages and snapshots between stores"),
-    same("addr-advertise-raft", "addr-raft", Address,
-        "what other stores dial for raft"),
-    key("addr-client", r#""127.0.0.1:20002""#, Address,
-        "bound for requests that other nodes pass on to this one; programs use the HTTP address instead"),
-    same("addr-advertise-client", "addr-client", Address,
-        "what others dial for requests"),
-    key("dir-data", r#""/tmp/matrixkv""#, Directory,
-        "where data is kept; capacity and free space of its disk are reported to Prophet"),
-    key("labels", "[]", Labels,
-        "what this store is labelled with, for placement"),
-    found("capacity", "disk size", Size(1, 1024 * 1024 * TB),
-        "what to report to Prophet instead of the disk's size"),
-    key("shutdown-delay", r#""0s""#, Duration(0, HOUR),
-        "how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending first"),
-    key("hold-upgrade", "false", Flag,
-        "keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade --finish`"),
-    key("disown-incarnation", "0", Count(0, 1_000_000_000),
-        "for a node that is refused wrongly as an old copy: what other nodes remember of its incarnations up to this number was a copy's, and is given up"),
+pub(super) fn split_load() -> u64 {
+    3000
+}
 
-    found("redis.addr", "none, and the Redis protocol is off", Address,
-        "bound for clients of Redis"),
-    found("redis.advertise-addr", "redis.addr, with the advertised host for all interfaces", Address,
-        "what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback address"),
+impl Config {
+    /// `host:port` at which other members of Prophet reach this one.
+    pub fn peer_address(&self) -> String {
+        bare_address(&self.prophet.embed_etcd.advertise_peer_urls).to_owned()
+    }
 
-    found("etcd.addr", "none, and the API of etcd is off", Address,
-        "bound for clients of etcd, with gRPC and the JSON gateway"),
-    found("etcd.advertise-addr", "etcd.addr, with the advertised host for all interfaces", Address,
-        "the client URL of this node in the list of members"),
-    key("etcd.auto-compaction-retention", r#""1h""#, Duration(0, 24 * 366 * HOUR),
-        "old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with \"0s\" only clients compact"),
+    /// `host:port` at which this member of Prophet listens for others.
+    pub fn peer_bind_address(&self) -> String {
+        bare_address(&self.prophet.embed_etcd.peer_urls).to_owned()
+    }
 
-    found("security.ca-path", "none, and connections are not encrypted", File,
-        "certificate of the authority that has signed those of all nodes and clients, in PEM; with the next two keys every port speaks TLS. `matrixkv cert` makes the files, and new ones are taken into use without a restart"),
-    found("security.cert-path", "none", File,
-        "certificate of this node; it must name the host of each address at which others reach the node"),
-    found("security.key-path", "none", File,
-        "private key of this certificate"),
-    key("security.client-cert-auth", "true", Flag,
-        "clients need a certificate too; nodes always do"),
-    key("security.token-auth", "true", Flag,
-        "once the cluster has users, requests need the token of one; false admits every client that reaches this node, for an administrator who has lost all tokens"),
-    key("security.insecure", "false", Flag,
-        "lets every client that reaches an open port read and write; without it and without certificates a node takes connections from loopback and private addresses only"),
+    /// `host:port` of the client URL, as others reach it.
+    pub fn client_url_address(&self) -> String {
+        bare_address(&self.prophet.embed_etcd.advertise_client_urls).to_owned()
+    }
 
-    key("raft.tick-interval", r#""100ms""#, Duration(1, MINUTE),
-        "raft's clock"),
-    key("raft.heartbeat-ticks", "2", Count(1, 1000),
-        "ticks between a leader's heartbeats"),
-    key("raft.election-timeout-ticks", "10", Count(3, 10_000),
-        "ticks without a leader until an election; over twice heartbeat-ticks"),
-    key("raft.quiet-after-ticks", "30", Count(0, 1_000_000),
-        "ticks without traffic after which a shard sends no heartbeats of its own; 0 is never"),
-    key("raft.max-entry-bytes", r#""10MB""#, Size(KB, GB),
-        "no proposal is larger; one request over it is refused; fits a frame"),
-    key("raft.max-size-per-msg", r#""1MB""#, Size(KB, GB),
-        "bytes of entries in one append message; one entry always goes, whatever its size"),
-    key("raft.max-inflight-msgs", "256", Count(1, MANY),
-        "append messages under way to one follower"),
-    key("raft.batch-bytes-max", r#""256KB""#, Size(1, GB),
-        "limit of one batched proposal, so that a large batch does not starve heartbeats; never over max-entry-bytes"),
-    key("raft.raft-log.compact-threshold", "256", Count(1, MANY),
-        "entries kept before the log is compacted; four times as many for a follower that lags"),
-    key("raft.raft-log.keep-replicated", "1", Count(1, MANY),
-        "applied entries kept of those that every replica has; entries that are removed this early never reach the data file"),
-    key("raft.raft-log.compact-bytes", r#""16MB""#, Size(1, TB),
-        "bytes of entries over which fewer are kept; four times as many for a follower that lags"),
+    /// `host:port` at which the client URL is served.
+    pub fn client_url_bind_address(&self) -> String {
+        bare_address(&self.prophet.embed_etcd.client_urls).to_owned()
+    }
 
-    key("snapshot.snap-chunk-size", r#""512KB""#, Size(64, GB),
-        "bytes of keys and values in one chunk of a snapshot, about: a row is never cut"),
-    key("snapshot.max-concurrency-snap-chunks", "8", Count(1, 1024),
-        "snapshot chunks that one store has under way at once"),
+    /// `host:port` of the members that this one joins; empty on the first.
+    pub fn join_addresses(&self) -> Vec<String> {
+        self.prophet.embed_etcd.join.iter().map(|url| bare_address(url).to_owned()).collect()
+    }
 
-    key("replication.max-peer-down-time", r#""30m""#, Duration(SECOND, 365 * DAY),
-        "a replica unreachable longer is held permanently failed and is replaced"),
-    key("replication.shard-heartbeat-duration", r#""2s""#, Duration(10, HOUR),
-        "how often a leader reports its shard; lowered to a fifth of the shorter down-time"),
-    key("replication.store-heartbeat-duration", r#""10s""#, Duration(10, HOUR),
-        "how often a store reports itself; lowered to a fifth of the shorter down-time"),
-    key("replication.shard-state-check-duration", r#""60s""#, Duration(10, DAY),
-        "how often a replica asks whether it is still a member"),
-
-    found("prophet.name", "prophet-<hostname>", Name,
-        "this node's name, unique in the cluster"),
-    key("prophet.rpc-addr", r#""127.0.0.1:10001""#, Address,
-        "bound on a Prophet node for heartbeats and look-ups"),
-    same("prophet.rpc-advertise-addr", "prophet.rpc-addr", Address,
-        "what stores dial for heartbeats and look-ups"),
-    key("prophet.prophet-node", "false", Flag,
-        "whether this node is a Prophet member"),
-    key("prophet.external-etcd", "[]", Urls,
-        "on a node that is no Prophet member: the members' client URLs"),
-    key("prophet.founding-wait", r#""3s""#, Duration(0, HOUR),
-        "how long an empty first Prophet node listens for a running cluster before it founds one"),
-
-    key("prophet.schedule.max-container-down-time", r#""30m""#, Duration(SECOND, 365 * DAY),
-        "a store without heartbeat this long is Down and what it had is rebuilt elsewhere"),
-    key("prophet.schedule.leader-schedule-limit", "4", Count(0, MANY),
-        "leader moves under way at once; 0 is none"),
-    key("prophet.schedule.resource-schedule-limit", "2048", Count(0, MANY),
-        "shard moves under way at once; 0 is none"),
-    key("prophet.schedule.replica-schedule-limit", "64", Count(0, MANY),
-        "repairs under way at once; 0 is none"),
-    key("prophet.schedule.max-snapshot-count", "3", Count(1, MANY),
-        "a store with more snapshots under way gets no more replicas; those under 1MB do not count"),
-    key("prophet.schedule.max-pending-peer-count", "16", Count(1, MANY),
-        "a store with more replicas that lag gets no more"),
-    key("prophet.schedule.merge-after", r#""1h""#, Duration(0, 365 * DAY),
-        "a shard of at most 256KB that has not changed for so long is merged into the one before it; \"0s\" turns this off"),
-    key("prophet.schedule.split-load", "3000", Count(0, 1_000_000_000),
-        "requests a second over which a shard that takes most of the traffic is split, however small it is; 0 turns this off"),
-    key("prophet.schedule.avoid-leaders", "[]", Names,
-        "names of nodes that lead a shard only if no other replica can"),
-    key("prophet.schedule.prefer-leaders", "[]", Labels,
-        "leaders go to the stores with all these labels, such as a zone, while those are sound"),
-    key("prophet.schedule.low-space-ratio", "0.8", Ratio,
-        "a store fuller than this gets no more replicas; over high-space-ratio"),
-    key("prophet.schedule.high-space-ratio", "0.7", Ratio,
-        "up to here a store counts as having space enough"),
-
-    key("prophet.embed-etcd.join", r#""""#, UrlsWithCommas,
-        "empty on the first Prophet node; on a later one, peer URLs of existing members"),
-    key("prophet.embed-etcd.initial-cluster-state", r#""new""#, OneOf(&["new", "existing"]),
-        "\"existing\" forbids to found a cluster: with an empty join and an empty folder the node waits for its old one"),
-    key("prophet.embed-etcd.client-urls", r#""http://127.0.0.1:2379""#, Url,
-        "bound on a Prophet node: where stores find Prophet, by HTTP with JSON, over TLS if the node has certificates"),
-    same("prophet.embed-etcd.advertise-client-urls", "prophet.embed-etcd.client-urls", Url,
-        "what others dial to find Prophet"),
-    key("prophet.embed-etcd.peer-urls", r#""http://127.0.0.1:2380""#, Url,
-        "bound on a Prophet node for Prophet's own raft traffic"),
-    same("prophet.embed-etcd.advertise-peer-urls", "prophet.embed-etcd.peer-urls", Url,
-        "what other Prophet members dial"),
-
-    key("prophet.replication.max-replicas", "3", Count(1, 9),
-        "replicas that each shard is given"),
-    key("prophet.replication.location-labels", "[]", Names,
-        "labels by which replicas are kept apart"),
-    key("prophet.replication.initial-split-keys", "[]", AscendingKeys,
-        "the first shard is created cut at these keys; none longer than limits.key-bytes-max"),
-
-    key("limits.request-deadline", r#""5s""#, Duration(10, HOUR),
-        "how long a request may take until it is answered 503 or 504"),
-    key("limits.slow-request", r#""1s""#, Duration(1, HOUR),
-        "a request that takes longer is logged, with where its time went"),
-    found("limits.cut-pause-max", "50ms, and up to 1s where distant nodes or slow disks need it", Duration(1, 1000),
-        "how long writes pause at most for a backup or a consistent scan"),
-    key("limits.key-bytes-max", r#""4KB""#, Size(1, MB),
-        "longest key"),
-    key("limits.value-bytes-max", r#""8MB""#, Size(1, GB),
-        "longest value"),
-    found("limits.body-bytes-max", "value-bytes-max + key-bytes-max + 64KB", Size(1, 2 * GB),
-        "longest HTTP body, as sent: what JSON escapes add counts"),
-    key("limits.headers-max", "64", Count(1, 1024),
-        "headers of one request"),
-    key("limits.header-bytes-max", r#""64KB""#, Size(8 * KB, MB),
-        "bytes of all headers of one request together"),
-    key("limits.header-timeout", r#""10s""#, Duration(10, HOUR),
-        "how long a connection may take to send its headers"),
-    key("limits.connections-max", "4096", Count(1, MANY),
-        "connections of HTTP clients at once, and as many of clients of Redis"),
-    same("limits.connections-per-client-max", "limits.connections-max", Count(1, MANY),
-        "the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a proxy"),
-    key("limits.requests-in-flight-max", "4096", Count(1, MANY),
-        "requests of clients at once; one more is answered 503, or waits if it came by the Redis protocol. A store has eight times as many under way, from all nodes together"),
-    same("limits.requests-per-client-max", "limits.requests-in-flight-max", Count(1, MANY),
-        "the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a proxy"),
-    key("limits.failed-logins-per-client-max", "10", Count(1, MANY),
-        "wrong tokens a second from one address; the answer to each further one waits a second. Valid tokens never wait"),
-    key("limits.watchers-max", "10000", Count(0, MANY),
-        "watches that a node serves at once; one more is refused"),
-    key("limits.watch-history-bytes", r#""16MB""#, Size(0, 16 * GB),
-        "memory for a store's last changes, from which watches resume, limited to 1/16 of memory-max; a watcher that is further behind has to read again"),
-    key("limits.inbox-messages-max", "65536", Count(16, MANY),
-        "messages waiting for the store's loop, and for Prophet's"),
-    key("limits.peer-queue-bytes-max", r#""64MB""#, Size(KB, 16 * GB),
-        "bytes waiting to be sent to one peer on one channel"),
-    key("limits.peer-queue-messages-max", "8192", Count(1, MANY),
-        "messages waiting to be sent to one peer on one channel"),
-    key("limits.frame-bytes-max", r#""256MB""#, Size(2 * MB, 2 * GB),
-        "longest message between nodes; 1MB over max-entry-bytes and max-size-per-msg at least, and over a chunk with a value"),
-    key("limits.proposals-pending-max", "16384", Count(1, MANY),
-        "writes of one shard that wait for their decision"),
-    key("limits.reads-pending-max", "16384", Count(1, MANY),
-        "reads of one shard that wait for their read index"),
-    key("limits.journal-bytes-max", r#""16MB""#, Size(1, 64 * MB),
-        "size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max and of disk-reserve. The rows of a full segment are flushed to the data file in the background, and stay in memory until then. A higher value applies to new data folders only"),
-    key("limits.file-slack-max", r#""64MB""#, Size(1, TB),
-        "unused bytes in the data files over which a node gives their space back to the disk"),
-    key("limits.scrub-interval", r#""7d""#, Duration(0, 366 * DAY),
-        "time in which a node reads all its data once, to find and repair damage; 0 turns this off"),
-    found("limits.memory-max", "half of the memory of the machine or container, 4GB at most", Size(64 * MB, 1024 * TB),
-        "memory for request bodies, logs, caches and queues; what the process uses beside them is not counted"),
-    key("limits.disk-stall-max", r#""60s""#, Duration(SECOND, DAY),
-        "a read or a commit that takes longer ends the node, so that others lead what it led"),
-    key("limits.disk-reserve", r#""512MB""#, Size(0, 1024 * TB),
-        "free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it the node also refuses deletions, and entries from leaders. The file `ballast` takes up to a quarter of this size, 128MB at most, so that the node can start on a full disk. Keep it at 32MB or more, since rows take their space only when they are flushed"),
-];
+    /// `host:port` of the members' client URLs, for a node that is no member.
+    pub fn external_addresses(&self) -> Vec<String> {
+        self.prophet.external_etcd.iter().map(|url| bare_address(url).to_owned()).collect()
+    }
+}

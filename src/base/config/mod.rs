@@ -14,6 +14,7 @@
 mod build;
 mod check;
 mod cluster;
+mod declare;
 mod default_toml;
 mod doubts;
 mod encoding;
@@ -22,7 +23,6 @@ mod host;
 mod keys;
 mod kind;
 mod memory;
-mod model;
 mod overrides;
 mod overruled;
 mod settings;
@@ -32,12 +32,11 @@ mod variables;
 
 use std::path::Path;
 
-pub use cluster::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo};
+pub use cluster::{HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo};
 pub use default_toml::default_toml;
 pub use error::{ConfigError, Overruled, Warning, toml_error};
-pub use keys::{Fallback, KEYS, KeyInfo};
+pub use keys::*;
 pub use kind::Kind;
-pub use model::*;
 pub use sources::{Loaded, SourcedValue, Sources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, read_duration};
 pub use variables::{IN_IMAGE, variables};

@@ -1,9 +1,9 @@
 //! The settings of the cluster in a node's own configuration.
 
 use super::{
-    cluster::{ClusterSettings, SHARD_CAPACITY_KEY},
+    cluster::SHARD_CAPACITY_KEY,
     error::Overruled,
-    model::Config,
+    keys::{ClusterSettings, Config},
 };
 
 impl Config {

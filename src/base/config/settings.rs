@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use toml::{Table, Value};
 
+use super::declare::FromSetting;
 use super::error::{ConfigError, Warning, toml_error};
 use super::keys::{Fallback, KEYS, KeyInfo};
 use super::kind::{Kind, Setting};
@@ -34,8 +34,7 @@ impl fmt::Display for Origin {
 
 /// The values of a file, and those that override or complete it. A key that is not there has its default.
 ///
-/// A getter panics if the list of keys disagrees with the caller on a key's name or kind. No file can cause that, and
-/// `Config::default()` calls every getter.
+/// A getter panics if the list of keys disagrees with the caller on a key's name or kind. No file can cause that.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     given: BTreeMap<&'static str, (Setting, Origin)>,
@@ -69,70 +68,30 @@ impl Settings {
         self.given.get(path).map(|(_, origin)| origin)
     }
 
-    /// The value of a key that has a default in the list.
-    pub(super) fn get(&self, path: &str) -> Setting {
+    /// The value of a key; `None` if it is not given and its default is found at the start.
+    pub(super) fn value(&self, path: &str) -> Option<Setting> {
         if let Some((setting, _)) = self.given.get(path) {
-            return setting.clone();
+            return Some(setting.clone());
         }
         let key = KeyInfo::find(path).unwrap_or_else(|| panic!("no such key: {path}"));
         match key.default {
-            Fallback::Value(toml) => read_default(key, toml),
-            Fallback::SameAs(other) => self.get(other),
-            Fallback::Found(_) => panic!("{path} has no default in the list"),
+            Fallback::Value(toml) => Some(read_default(key, toml)),
+            Fallback::SameAs(other) => self.value(other),
+            Fallback::Found(_) => None,
         }
+    }
+
+    /// The value of a key that has a default in the list.
+    pub(super) fn get(&self, path: &str) -> Setting {
+        self.value(path).unwrap_or_else(|| panic!("{path} has no default in the list"))
     }
 
     pub(super) fn text(&self, path: &str) -> String {
-        match self.get(path) {
-            Setting::Text(text) => text,
-            other => panic!("{path} is {other:?}"),
-        }
+        FromSetting::from_setting(self.get(path))
     }
 
     pub(super) fn list(&self, path: &str) -> Vec<String> {
-        match self.get(path) {
-            Setting::List(list) => list,
-            other => panic!("{path} is {other:?}"),
-        }
-    }
-
-    pub(super) fn pairs(&self, path: &str) -> Vec<(String, String)> {
-        match self.get(path) {
-            Setting::Pairs(pairs) => pairs,
-            other => panic!("{path} is {other:?}"),
-        }
-    }
-
-    pub(super) fn flag(&self, path: &str) -> bool {
-        match self.get(path) {
-            Setting::Flag(flag) => flag,
-            other => panic!("{path} is {other:?}"),
-        }
-    }
-
-    pub(super) fn duration(&self, path: &str) -> Duration {
-        match self.get(path) {
-            Setting::Duration(duration) => duration,
-            other => panic!("{path} is {other:?}"),
-        }
-    }
-
-    pub(super) fn number(&self, path: &str) -> u64 {
-        match self.get(path) {
-            Setting::Number(number) => number,
-            other => panic!("{path} is {other:?}"),
-        }
-    }
-
-    pub(super) fn count(&self, path: &str) -> usize {
-        usize::try_from(self.number(path)).expect("every range ends below 2^32")
-    }
-
-    pub(super) fn ratio(&self, path: &str) -> f64 {
-        match self.get(path) {
-            Setting::Ratio(ratio) => ratio,
-            other => panic!("{path} is {other:?}"),
-        }
+        FromSetting::from_setting(self.get(path))
     }
 
     /// Whether the key has another source than its default.

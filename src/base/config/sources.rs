@@ -6,9 +6,8 @@ use std::{collections::BTreeMap, path::PathBuf};
 use super::{
     error::{ConfigError, Warning},
     host::{self, Start},
-    keys::{Fallback, KEYS, KeyInfo},
+    keys::{Config, Fallback, KEYS, KeyInfo},
     kind::{Kind, Setting},
-    model::Config,
     overrides,
     settings::{Origin, Settings},
     variables::{self, DATA, IN_IMAGE},

@@ -1,0 +1,102 @@
+//! The macro that makes the structs of the configuration, their reading and `KEYS` from one declaration for each key.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::kind::Setting;
+
+/// Declares structs whose fields are keys, as `field: Type = "path", Fallback, Kind;`. The doc text of a key is its
+/// meaning, which users read, and `KEYS` has the order of the declarations. These blocks may follow a struct:
+///
+/// - `sections`: its fields that are such structs themselves;
+/// - `derived`: its other fields, which are empty until `build.rs` sets them;
+/// - `cluster`: the next keys of the list, each with its field of `ClusterSettings`.
+macro_rules! configuration {
+    ($(
+        $(#[$about:meta])*
+        struct $name:ident {
+            $($(#[doc = $meaning:literal])+ $field:ident: $type:ty = $path:literal, $default:expr, $kind:expr;)*
+        }
+        $(sections { $($(#[$section_doc:meta])* $section:ident: $section_type:ty;)* })?
+        $(derived { $($(#[$derived_doc:meta])* $derived:ident: $derived_type:ty;)* })?
+        $(cluster {
+            $($(#[doc = $c_meaning:literal])+ $($c_field:ident =)? $c_path:literal, $c_default:expr, $c_kind:expr;)*
+        })?
+    )*) => {
+        /// Every key, in the order of the reference; keys of one section stand together.
+        pub const KEYS: &[KeyInfo] = {
+            use {Fallback::*, Kind::*};
+            const fn key(path: &'static str, default: Fallback, kind: Kind, doc: &'static str) -> KeyInfo {
+                // Each line of a doc text begins with a space.
+                KeyInfo { path, default, kind, meaning: doc.trim_ascii_start() }
+            }
+            &[$(
+                $(key($path, $default, $kind, concat!($($meaning),+)),)*
+                $($(key($c_path, $c_default, $c_kind, concat!($($c_meaning),+)),)*)?
+            )*]
+        };
+
+        $(
+            $(#[$about])*
+            #[derive(Clone, Debug, PartialEq)]
+            pub struct $name {
+                $($(#[doc = $meaning])+ pub $field: $type,)*
+                $($($(#[$section_doc])* pub $section: $section_type,)*)?
+                $($($(#[$derived_doc])* pub $derived: $derived_type,)*)?
+            }
+
+            impl $name {
+                pub(super) fn read(values: Values) -> Self {
+                    Self {
+                        $($field: field(values, $path),)*
+                        $($($section: <$section_type>::read(values),)*)?
+                        $($($derived: Default::default(),)*)?
+                    }
+                }
+            }
+        )*
+
+        impl ClusterSettings {
+            fn read(values: Values) -> Self {
+                Self { shard_capacity: SHARD_CAPACITY, $($($($($c_field: field(values, $c_path),)?)*)?)* }
+            }
+        }
+    };
+}
+pub(super) use configuration;
+
+/// Gives the value of the key with a path, if it has one.
+pub(super) type Values<'a> = &'a dyn Fn(&str) -> Option<Setting>;
+
+/// The field of a key. It is empty if the key has no value.
+pub(super) fn field<T: FromSetting + Default>(values: Values, path: &str) -> T {
+    values(path).map(T::from_setting).unwrap_or_default()
+}
+
+/// The type of a key's field.
+pub(super) trait FromSetting {
+    /// Panics if the key's kind does not fit the type. No file can cause that.
+    fn from_setting(setting: Setting) -> Self;
+}
+
+impl<T: FromSetting> FromSetting for Option<T> {
+    fn from_setting(setting: Setting) -> Self {
+        Some(T::from_setting(setting))
+    }
+}
+
+macro_rules! from_setting {
+    ($($variant:ident => $type:ty),*) => {$(
+        impl FromSetting for $type {
+            fn from_setting(setting: Setting) -> Self {
+                let Setting::$variant(value) = setting else { panic!("{setting:?} is no {}", stringify!($type)) };
+                value.try_into().expect("the range of a count ends below 2^32")
+            }
+        }
+    )*};
+}
+
+from_setting! {
+    Text => String, Text => PathBuf, List => Vec<String>, Pairs => Vec<(String, String)>,
+    Flag => bool, Duration => Duration, Number => u64, Number => usize, Ratio => f64
+}
