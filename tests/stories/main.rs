@@ -1,6 +1,6 @@
-//! Stories on a cluster that is turned by hand. Each text file of this folder has commands, and below `---` the output
-//! of the stores. `STORY=split cargo test --test stories` runs those with that word in their name. `BLESS=1` records
-//! the output; read the difference before you accept it. `docs/testing/stories.md` lists the commands.
+//! Stories on a cluster that is turned by hand. Each text file of this folder has commands, and below each one the
+//! output of the stores. `STORY=split cargo test --test stories` runs those with that word in their name. `BLESS=1`
+//! records the output; read the difference before you accept it. `docs/testing/stories.md` lists the commands.
 
 #![allow(clippy::disallowed_methods, reason = "a test reads its stories")]
 
@@ -52,7 +52,8 @@ fn compare(name: &str) {
     if std::env::var_os("BLESS").is_some() {
         fs::write(file(name), actual).unwrap();
     } else {
-        assert!(actual == expected, "{name} has another output; BLESS=1 records it\n{actual}");
+        let difference = story::difference(&expected, &actual);
+        assert!(difference.is_empty(), "{name} has another output; BLESS=1 records it\n{difference}");
     }
 }
 
@@ -70,7 +71,7 @@ fn planted_bugs_change_their_stories() {
             run(name)
         });
         plant(None);
-        with_bug.is_ok_and(|(expected, actual)| expected == actual)
+        with_bug.is_ok_and(|(expected, actual)| story::difference(&expected, &actual).is_empty())
     };
     let missed: Vec<_> = finders().filter(is_missed).collect();
     assert!(missed.is_empty(), "these stories are the same with their bugs: {missed:?}");

@@ -86,7 +86,7 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
     let file = shrink(&failure, bug);
     let path = arguments.keep.clone().unwrap_or_else(|| format!("failed-schedule-{seed}.txt").into());
     plans::write(&path, &file)?;
-    println!("\n{}", file.split_once("\n---\n").map_or(&*file, |(_, output)| output));
+    println!("\n{file}");
     let planted = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
     println!(
         "kept as a story: matrixkv-sim story {}{planted}",

@@ -39,7 +39,7 @@ fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
         let failure = search(Some(bug), 2, 5000).1.unwrap_or_else(|| panic!("{} is not found", bug.name()));
         assert!(may_break(bug, failure.violation.invariant), "{}: {}", bug.name(), failure.violation);
         let file = shrink(&failure, Some(bug));
-        assert!(file.lines().take_while(|line| *line != "---").count() < failure.lines.len(), "{file}");
+        assert!(file.lines().filter(|line| !story::is_output(line)).count() < failure.lines.len(), "{file}");
         let (sound, verdict) = story::run(&file);
         assert!(verdict.violations.is_empty(), "{sound}");
         plant(Some(bug));

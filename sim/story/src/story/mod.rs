@@ -14,6 +14,7 @@ mod coordinators;
 mod cuts;
 mod damage;
 mod disk;
+mod file;
 mod garbled;
 mod heal;
 mod network;
@@ -32,6 +33,7 @@ use matrixkv::{store::Store, types::ShardId};
 
 use self::{checks::Checks, network::Network, prophet::Prophet, requests::Requests, settings::Settings, turns::Node};
 pub use self::{
+    file::{difference, is_output, run},
     network::{Filter, Kind},
     turns::Pace,
 };
@@ -44,9 +46,6 @@ use crate::{
 const SHARD: ShardId = ShardId(7);
 /// The right half, where there are two.
 const RIGHT: ShardId = ShardId(8);
-
-/// The line between the commands of a story's file and their output.
-const DIVIDER: &str = "\n---\n";
 
 /// Stores, and the messages between them.
 #[derive(Default)]
@@ -79,24 +78,6 @@ pub struct Verdict {
     pub reached: Reached,
     /// The line of the story that is no command, and why. Then nothing was judged.
     pub mistake: Option<String>,
-}
-
-/// Runs the commands of a story's file. Gives the file with the output of this build, and the verdict.
-pub fn run(file: &str) -> (String, Verdict) {
-    let file = file.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-    let script = file.split(DIVIDER).next().unwrap_or_default().trim_end();
-    let mut cluster = Cluster::with_output();
-    let mut mistake = None;
-    for (number, line) in (1..).zip(script.lines()) {
-        cluster.write_line(|| format!("> {line}"));
-        cluster.try_command(line);
-        mistake = mistake.or_else(|| Some(format!("line {number}: {}", commands::mistake(cluster.panic.as_ref()?)?)));
-    }
-    let mistake = mistake.or_else(|| cluster.nodes.is_empty().then(|| "it has no command `stores N`".into()));
-    let mut output = cluster.take_output();
-    let verdict = Verdict { mistake, ..cluster.verdict() };
-    output.extend(verdict.violations.iter().map(|violation| format!("{violation}\n")));
-    (format!("{script}{DIVIDER}{output}"), verdict)
 }
 
 impl Cluster {
@@ -142,30 +123,6 @@ impl Cluster {
         if let Some(output) = &mut self.output {
             output.push_str(&line());
             output.push('\n');
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::run;
-
-    #[test]
-    fn a_story_may_be_saved_on_windows_and_a_wrong_line_is_named() {
-        let story = "stores 1\nshard 1\ntick 20 1\n---\nold output\n";
-        let (output, verdict) = run(story);
-        assert!(output.contains("leads term") && verdict.mistake.is_none(), "{output}");
-        assert_eq!(run(&format!("\u{feff}{}", story.replace('\n', "\r\n"))).0, output);
-        for (wrong, why) in [
-            ("stores 1\nfrob", "line 2: no such command"),
-            ("stores x", "line 1: "),
-            ("", "stores N"),
-            ("transact f1 a=1 b c=3", "no such word here: b"),
-            ("transact f1 wait a=1", "is missing"),
-            ("step f1 two", "is no number"),
-            ("stores 1\nfollow 1 a anny", "no such word here: anny"),
-        ] {
-            assert!(run(wrong).1.mistake.is_some_and(|mistake| mistake.contains(why)), "{wrong}");
         }
     }
 }

@@ -1,0 +1,127 @@
+//! The file of a story: a command on each line, and below it the lines of its output, which begin with `|`.
+//!
+//! The old form is read too: all commands, a line `---`, and then each command again behind `> ` with its output.
+
+use super::{Cluster, Verdict, commands};
+
+/// The line between the two parts of the old form.
+const DIVIDER: &str = "\n---\n";
+
+/// Runs the commands of a story's file. Gives the file with the output of this build, and the verdict.
+pub fn run(file: &str) -> (String, Verdict) {
+    let file = normalize(file);
+    let script = file.split(DIVIDER).next().unwrap_or_default().trim_end();
+    let mut cluster = Cluster::with_output();
+    let mut story = String::new();
+    let mut mistake = None;
+    for (number, line) in (1..).zip(script.lines()).filter(|(_, line)| !is_output(line)) {
+        cluster.try_command(line);
+        story += &format!("{line}\n{}", as_output(&cluster.take_output()));
+        mistake = mistake.or_else(|| Some(format!("line {number}: {}", commands::mistake(cluster.panic.as_ref()?)?)));
+    }
+    let mistake = mistake.or_else(|| cluster.nodes.is_empty().then(|| "it has no command `stores N`".into()));
+    let verdict = Verdict { mistake, ..cluster.verdict() };
+    story.extend(verdict.violations.iter().map(|violation| as_output(&violation.to_string())));
+    (story, verdict)
+}
+
+/// The commands whose output in `file` is not that in `actual`, which [`run`] gave for it. Empty if there are none.
+pub fn difference(file: &str, actual: &str) -> String {
+    let recorded = recorded(&normalize(file));
+    let [recorded, actual] = [&*recorded, actual].map(|story| Vec::from_iter(story.trim_end().lines()));
+    let [recorded, actual] = [&recorded, &actual].map(|lines| Vec::from_iter(lines.chunk_by(|_, it| is_output(it))));
+    let mut difference = String::new();
+    let mut number = 1;
+    for place in 0..recorded.len().max(actual.len()) {
+        let [old, new] = [&recorded, &actual].map(|commands| commands.get(place).copied().unwrap_or_default());
+        if old != new {
+            let same = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+            difference += &format!("line {number}:\n");
+            for (sign, lines) in [(' ', &old[..same]), ('-', &old[same..]), ('+', &new[same..])] {
+                difference.extend(lines.iter().map(|line| format!("{sign} {line}\n")));
+            }
+        }
+        number += old.len();
+    }
+    difference
+}
+
+/// Whether a line of a story is output. Indentation alone does not tell, since a command may be indented too.
+pub fn is_output(line: &str) -> bool {
+    line.trim_start().starts_with('|')
+}
+
+fn as_output(text: &str) -> String {
+    text.lines().map(|line| format!("  | {}\n", line.strip_prefix("  ").unwrap_or(line))).collect()
+}
+
+fn normalize(file: &str) -> String {
+    file.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// The story that a file has recorded, in the form that [`run`] gives.
+fn recorded(file: &str) -> String {
+    let Some((_, transcript)) = file.split_once(DIVIDER) else { return file.to_owned() };
+    let convert =
+        |line: &str| line.strip_prefix("> ").map_or_else(|| as_output(line), |command| format!("{command}\n"));
+    transcript.lines().map(convert).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{difference, run};
+
+    const NEW: &str = "# Two stores.\nstores 2\n\nshard 1 2\n  | 1 opened at 5\n  | 2 opened at 5\n";
+    const OLD: &str = "# Two stores.\nstores 2\n\nshard 1 2\n---\n\
+        > # Two stores.\n> stores 2\n> \n> shard 1 2\n  1 opened at 5\n  2 opened at 5\n";
+
+    fn judge(file: &str) -> String {
+        difference(file, &run(file).0)
+    }
+
+    #[test]
+    fn both_forms_run_alike_and_fail_with_another_output() {
+        for file in [NEW, OLD] {
+            assert_eq!(run(file).0, NEW);
+            assert_eq!(judge(file), "");
+            let wrong = judge(&file.replace("2 opened at 5", "2 opened at 4"));
+            assert_eq!(wrong, "line 4:\n  shard 1 2\n    | 1 opened at 5\n-   | 2 opened at 4\n+   | 2 opened at 5\n");
+        }
+        // A command without a record, and a record without its command.
+        assert_ne!(judge(&OLD.replace("---", "hush\n---")), "");
+        assert_ne!(judge(&format!("{OLD}> hush\n")), "");
+    }
+
+    #[test]
+    fn an_indented_command_is_no_output() {
+        let indented = NEW.replace("shard", "  shard");
+        assert_eq!(run(&indented).0, indented);
+    }
+
+    #[test]
+    fn a_violation_is_written_as_output() {
+        let (story, verdict) = run("stores 1\nfrob");
+        assert!(!verdict.violations.is_empty());
+        assert_eq!(run(&story).0, story);
+    }
+
+    #[test]
+    fn a_story_may_be_saved_on_windows_and_a_wrong_line_is_named() {
+        let story = "stores 1\nshard 1\ntick 20 1\n---\nold output\n";
+        let (output, verdict) = run(story);
+        assert!(output.contains("leads term") && verdict.mistake.is_none(), "{output}");
+        assert_eq!(run(&format!("\u{feff}{}", story.replace('\n', "\r\n"))).0, output);
+        for (wrong, why) in [
+            ("stores 1\nfrob", "line 2: no such command"),
+            ("stores 1\nshard 1\n  | 1 opened at 5\nfrob", "line 4: no such command"),
+            ("stores x", "line 1: "),
+            ("", "stores N"),
+            ("transact f1 a=1 b c=3", "no such word here: b"),
+            ("transact f1 wait a=1", "is missing"),
+            ("step f1 two", "is no number"),
+            ("stores 1\nfollow 1 a anny", "no such word here: anny"),
+        ] {
+            assert!(run(wrong).1.mistake.is_some_and(|mistake| mistake.contains(why)), "{wrong}");
+        }
+    }
+}
