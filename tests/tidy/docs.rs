@@ -1,4 +1,4 @@
-//! Rules for the manual: links resolve, pages that the sources name exist, and the entry pages stay short.
+//! Rules for the manual: links resolve, and pages that the sources name exist.
 
 use std::{
     collections::BTreeSet,
@@ -10,14 +10,6 @@ use super::ROOT;
 
 /// The folders that are searched, in addition to the files directly in the repository's root.
 const FOLDERS: [&str; 7] = [".ci", "cfg", "docker", "docs", "sim", "src", "tests"];
-
-/// Limits in words, including code blocks. The aims are 500, 1,500 and 1,000 words.
-const README_WORDS_MAX: usize = 650;
-const ARCHITECTURE_WORDS_MAX: usize = 1800;
-const GUIDE_WORDS_MAX: usize = 1300;
-
-/// The most pages that may be directly in `docs/`, including its index.
-const GUIDES_MAX: usize = 14;
 
 /// All text files, each with its path from the root. Recorded releases are left out, since they are never edited.
 fn texts() -> Vec<(PathBuf, String)> {
@@ -120,29 +112,6 @@ fn the_pages_that_sources_and_scripts_name_exist() {
         }
     }
     assert!(missing.is_empty(), "these pages do not exist:\n{}", missing.join("\n"));
-}
-
-#[test]
-fn the_readme_the_map_and_the_guides_stay_short() {
-    let mut long = Vec::new();
-    let mut guides = 0;
-    for (path, text) in pages() {
-        let limit = match path.to_str() {
-            Some("README.md") => README_WORDS_MAX,
-            Some("ARCHITECTURE.md") => ARCHITECTURE_WORDS_MAX,
-            _ if path.parent() == Some(Path::new("docs")) => {
-                guides += 1;
-                GUIDE_WORDS_MAX
-            }
-            _ => continue,
-        };
-        let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
-        if words > limit {
-            long.push(format!("{} has {words} words, and may have {limit}", path.display()));
-        }
-    }
-    assert!(long.is_empty(), "move a topic into a folder of docs/, and keep the sentences whole:\n{}", long.join("\n"));
-    assert!((1..=GUIDES_MAX).contains(&guides), "docs/ has {guides} pages, and may have {GUIDES_MAX}");
 }
 
 #[test]

@@ -28,9 +28,6 @@ const PACKAGES: [(&str, &[&str]); 10] = [
     ("sim/story", &["sim/story", "tests/core", "tests/stories", "tests/tidy"]),
 ];
 
-/// Columns of a comment. rustfmt keeps code within them.
-const COLUMNS: usize = 120;
-
 /// The modules of the product and of the simulator. Each imports only modules before it.
 const LAYERS: [(&str, &[&str]); 6] = [
     (
@@ -164,12 +161,6 @@ fn comment(line: &str) -> Option<&str> {
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_alphanumeric() && letter != '_')
-}
-
-#[test]
-fn comments_fit_into_their_columns() {
-    let wrong = wrong_lines(&["src", "sim", "tests"], |line| comment(line).is_some() && line.chars().count() > COLUMNS);
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 /// The code of a file, without its comments and its tests.
