@@ -3,7 +3,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "only the operating system knows")]
 
-use std::{fs::read_to_string, path::Path};
+use std::{fs::read_to_string, path::Path, thread, time::Duration};
+
+use crate::env::real::os::resident_bytes;
 
 /// `limits.memory-max` can allow more. Other processes need memory too.
 const MOST: u64 = 4 << 30;
@@ -17,12 +19,34 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// Milliseconds for which a larger node keeps free memory. Each flush frees what the next one needs again.
 const KEPT_MILLIS: std::ffi::c_long = 10_000;
 
-/// Has the allocator return free memory to the system: at once if the node is small, and otherwise after a while.
+/// The interval at which a larger node compares its RSS with its limit.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Has the allocator return free memory to the system: at once if the node is small or near its limit, and otherwise
+/// after a while.
 #[allow(unsafe_code, reason = "no library offers this as a safe call")]
 pub fn spare(memory_max: u64) {
     let delay = if memory_max < SMALL { 0 } else { KEPT_MILLIS };
     // SAFETY: it takes two numbers and no pointer. Another thread may use the old setting for a moment.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, delay) };
+    if delay > 0
+        && let Err(error) = thread::Builder::new().name("memory".into()).spawn(move || purge_near(memory_max))
+    {
+        tracing::warn!(%error, "no thread watches the RSS, so freed memory may exceed limits.memory-max");
+    }
+}
+
+/// Memory that is free but kept counts in the RSS, and under large writes it reaches a third of `memory_max`.
+#[allow(unsafe_code, reason = "no library offers this as a safe call")]
+fn purge_near(memory_max: u64) {
+    loop {
+        thread::sleep(CHECK_EVERY);
+        // The last quarter is for the growth until the next check.
+        if resident_bytes() > memory_max / 4 * 3 {
+            // SAFETY: it takes no pointer, and any thread may call it.
+            unsafe { libmimalloc_sys::mi_collect(true) };
+        }
+    }
 }
 
 /// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.

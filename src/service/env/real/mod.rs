@@ -199,10 +199,7 @@ impl Env for RealEnv {
     }
 
     fn memory(&self) -> u64 {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-        kilobytes.unwrap_or_default() << 10
+        os::resident_bytes()
     }
 
     fn workers(&self) -> usize {
