@@ -11,6 +11,7 @@ mod backlog;
 mod call;
 
 pub mod client;
+mod cork;
 mod counts;
 mod draft;
 mod grpc;

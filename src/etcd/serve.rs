@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use crate::{
     Code, Layer, Peer, Socket, Spawner, Status,
     backlog::Backlog,
+    cork::Corked,
     grpc::{self, Body, PREFIX_BYTES, frame},
     host::{Budget, Pool, holding},
     inbound::Inbound,
@@ -75,7 +76,7 @@ impl Outbound {
 impl Layer {
     /// Serves a connection until it ends. When the node stops, the calls under way are answered first.
     pub async fn serve(self: Arc<Layer>, socket: Box<dyn Socket>, is_http2: bool, peer: Arc<dyn Peer>) {
-        let (shared, socket) = (self.shared.clone(), TokioIo::new(socket));
+        let (shared, socket) = (self.shared.clone(), Corked::new(socket));
         let backlog = Arc::new(Backlog::default());
         let connection = Arc::new(Connection { layer: self, peer, backlog: backlog.clone() });
         let service = service_fn(move |request| {
@@ -88,14 +89,13 @@ impl Layer {
                 let mut connection = pin!($connection);
                 tokio::select! {
                     biased;
-                    _ = connection.as_mut() => {}
+                    () = socket.drive(connection.as_mut()) => {}
                     () = backlog.overdue(&shared) => {
                         log::warn!("a client of etcd does not read its responses, so its connection is closed");
                     }
                     () = shared.host.stopped() => {
                         connection.as_mut().graceful_shutdown();
-                        // A failure concerns the client alone.
-                        let _ = connection.await;
+                        socket.drive(connection).await;
                     }
                 }
             }};
@@ -112,13 +112,13 @@ impl Layer {
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .initial_stream_window_size(CALL_WINDOW_BYTES)
                 .max_send_buf_size(SEND_BUFFER_BYTES);
-            run!(builder.serve_connection(socket, service));
+            run!(builder.serve_connection(TokioIo::new(&socket), service));
         } else {
             let mut builder = http1::Builder::new();
             // hyper's timeout would also close the idle connections of a pool, under the next request.
             builder.auto_date_header(false).header_read_timeout(None);
             builder.max_buf_size(shared.limits.header_bytes.max(HEADER_BYTES_MIN));
-            run!(builder.serve_connection(socket, service));
+            run!(builder.serve_connection(TokioIo::new(&socket), service));
         }
     }
 }
