@@ -72,11 +72,6 @@ merges:
     cargo build --release
     bash tests/soak/merges.sh
 
-# What docs/reference/benchmarks.md says of many shards, measured here and written there
-figures:
-    cargo build --release
-    bash tests/bench/record.sh figures "just figures"
-
 # MatrixKV beside etcd: small, a thousand shards, a million keys, slow disks; tests/bench/bench.sh names its options and the packages it needs
 bench:
     cargo build --release
@@ -102,16 +97,6 @@ scale:
     cargo build --release
     bash tests/bench/record.sh scale "just scale"
 
-# The same by the simulator's costs, with up to 30 nodes
-scale-simulated:
-    cargo build -p matrixkv-sim --features planted
-    ROUNDS=1 bash tests/bench/record.sh scale-simulated "just scale-simulated"
-
-# p99.9 and the longest stall in an open loop at half the capacity, beside etcd: half an hour for each round
-open-loop:
-    cargo build --release
-    bash tests/bench/record.sh open-loop "just open-loop" etcd
-
 # The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/reference/benchmarks.md
 watches:
     cargo build --release
@@ -121,46 +106,16 @@ watches:
 tables:
     cargo build --release --workspace
     bash tests/bench/record.sh failover "just tables"
-    bash tests/bench/record.sh prophet "just tables"
-
-# What clients notice of a slow node, a frozen leader and greedy scans, beside etcd; needs strace
-slow-nodes:
-    cargo build --release
-    bash tests/bench/record.sh slow-nodes "just slow-nodes" etcd
-
-# What a scrub adds to the p99 of requests
-scrub:
-    cargo build --release
-    bash tests/bench/record.sh scrub "just scrub"
-
-# The first build of a user's crate, and the seeds of its test in a CPU minute
-own-program:
-    bash tests/bench/record.sh own-program "just own-program"
-
-# How soon a new node is filled and one that was away has caught up, and what clients notice
-fill:
-    cargo build --release
-    bash tests/bench/record.sh fill "just fill"
 
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release
     bash tests/bench/record.sh large "just large"
 
-# redis-benchmark on four nodes and on a Redis server
-redis-bench:
-    cargo build --release --bin matrixkv
-    bash tests/bench/record.sh redis-bench "just redis-bench" redis
-
 # A backup of 1 GB while clients write, and its restore
 backup:
     cargo build --release
     bash tests/bench/record.sh backup "just backup"
-
-# How long writes wait during cuts of a thousand shards; WRITE=1 puts it into docs/reference/benchmarks.md
-cuts:
-    cargo build --release
-    bash tests/bench/cuts.sh
 
 # Alerts and dashboard of docker/monitoring, in Prometheus beside a cluster
 monitoring:

@@ -7,8 +7,7 @@
  * Each caller has a connection of its own. With CONNECTIONS=N in the environment they share so many, which HTTP cannot.
  * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
  * SIGUSR1 ends the test before its SECONDS are over.
- * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. An open
- * loop adds p99.9, the maximum, and the longest time without an answer. */
+ * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. */
 #include "client.h"
 
 #include <arpa/inet.h>
@@ -26,7 +25,7 @@ enum { PATIENCE = 10 };
 char values[VALUES][VALUE_BYTES + 1];
 static const char *op;
 static long keys, sent, answered, wrong, right_in_time;
-static double began, end, open_rate, last_answer, longest_stall;
+static double began, end, open_rate;
 static long *floors, last_stamp;
 /* The sets of each key that are under way, and the stamp of the first one since there was none. Those may happen in any order. */
 static struct { long count, since; } *overlaps;
@@ -95,8 +94,6 @@ void take_answer(Caller *c, Answer answer) {
         if (c->floor > floors[c->key]) floors[c->key] = c->floor;
     }
     double time = now();
-    if (time - last_answer > longest_stall) longest_stall = time - last_answer;
-    last_answer = time;
     took[answered++ % ANSWERS_MAX] = (time - c->began) * 1000;
     right_in_time += answer == RIGHT && time < end;
     if (open_rate) idle[idle_count++] = c;
@@ -156,7 +153,7 @@ int main(int count, char **arguments) {
         idle[idle_count] = calloc(1, sizeof(Caller));
         idle[idle_count]->connection = connections + idle_count % connection_count;
     }
-    last_answer = began = now();
+    began = now();
     end = began + atof(arguments[5]);
     while (!open_rate && idle_count) wake(take_idle(), now());
     while ((answered < sent || sent < due_by(end)) && now() < end + PATIENCE) {
@@ -173,7 +170,5 @@ int main(int count, char **arguments) {
     double rate = right_in_time / ((now() < end ? now() : end) - began);
     long kept = answered < ANSWERS_MAX ? answered : ANSWERS_MAX, asked = open_rate ? due_by(end) : sent;
     qsort(took, kept, sizeof *took, ascending);
-    printf("%ld %.0f %.3f %.3f %ld", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + asked - answered);
-    if (open_rate) printf(" %.3f %.3f %.3f", took[kept * 999 / 1000], took[kept - 1], longest_stall * 1000);
-    printf("\n");
+    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + asked - answered);
 }
