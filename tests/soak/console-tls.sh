@@ -5,7 +5,11 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/webdriver.sh
-. tests/support/secure-node.sh
+. tests/support/nodes.sh
+nodes=(0)
+use_certificates alice
+start_all
+cd "$work"
 
 certificates=$work/.pki/nssdb
 mkdir -p "$certificates"
@@ -13,7 +17,7 @@ certutil -d "sql:$certificates" -N --empty-password
 certutil -d "sql:$certificates" -A -t C,, -n ca -i certs/ca.crt
 start_driver
 # The driver calls the refusal an error.
-open_browser "https://$host:8080/ui/" || true
+open_browser "https://$(http 0)/ui/" || true
 within 10 "without a certificate the browser says so" shows ".error-code" "ERR_BAD_SSL_CLIENT_AUTH_CERT"
 close_browser
 
@@ -21,8 +25,8 @@ openssl pkcs12 -export -in certs/alice.crt -inkey certs/alice.key -out alice.p12
 pk12util -d "sql:$certificates" -i alice.p12 -W ""
 # The browser takes the certificate without a question.
 take_any='{"profile.content_settings.exceptions.auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}}}'
-open_browser "https://$host:8080/ui/" "$take_any"
-within 20 "with a certificate the console opens" shows "#link" "live from $host"
+open_browser "https://$(http 0)/ui/" "$take_any"
+within 20 "with a certificate the console opens" shows "#link" "live from $(http 0)"
 type "#key" k1
 type "#value" "a written value"
 click "button[name=set]"
@@ -30,18 +34,17 @@ within 10 "a key is written" shows "#answer" "k1 is written"
 within 10 "the charts have the node's requests" shows "#legend" "/s"
 within 10 "the shard has a size" shows "#shards" " 17 B"
 
-ctl() { "$binary" ctl --node "$host:8080" --ca certs/ca.crt --cert certs/alice.crt --key certs/alice.key "$@"; }
-MATRIXKV_TOKEN=$(ctl -o json user add root --role admin | jq -r .token)
+MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add root --role admin | jq -r .token)
 export MATRIXKV_TOKEN
-token=$(ctl -o json user add alice --role viewer --read alice/ | jq -r '.token | @uri')
+token=$(ctl "$(http 0)" -o json user add alice --role viewer --read alice/ | jq -r '.token | @uri')
 # The browser keeps the login of the first address, as it keeps one that was typed.
-for login in "alice:$token@" ""; do driver POST "$session/url" "{\"url\": \"https://$login$host:8080/ui/\"}" >/dev/null; done
+for login in "alice:$token@" ""; do driver POST "$session/url" "{\"url\": \"https://$login$(http 0)/ui/\"}" >/dev/null; done
 type "#prefix" alice/
 click "button[name=watch]"
 within 10 "a user watches its prefix" shows "#watch-state" "live"
-ctl set alice/k seen
+ctl "$(http 0)" set alice/k seen
 within 10 "the user sees a change" shows "#changes" "alice/k is set to seen"
 within 10 "the user sees the key" shows "#watched" "alice/k seen"
-ctl user add alice --role viewer --read bob/ >/dev/null
+ctl "$(http 0)" user add alice --role viewer --read bob/ >/dev/null
 is_refused() { [ -n "$(text "#watch-state.bad")" ] && ! shows "#watch-state" "trying again"; }
 within 20 "the view ends with the user's rights" is_refused

@@ -8,6 +8,7 @@ release=c0d92ee7
 git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the release $release"; exit 77; }
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
+write_unicode_pairs
 # shellcheck source=tests/support/writer.sh
 . tests/support/writer.sh
 trap 'kill_writer; cleanup' EXIT
@@ -18,6 +19,27 @@ if [ -z "$old" ]; then
     (cd "$work/release" && cargo build --quiet --bin matrixkv --target-dir target)
     old=$work/release/target/debug/matrixkv
 fi
+# The release lacks `--host` and `--peers`, so the file has each address and the node's role.
+start() {
+    local at=$((base + 10 * $1))
+    {
+        echo "addr-raft = \"127.0.0.1:$((at + 1))\""
+        echo "addr-client = \"127.0.0.1:$((at + 2))\""
+        echo "dir-data = \"$work/node$1\""
+        config "$1"
+        if [ "$1" -eq 3 ]; then
+            echo "external-etcd = [\"http://127.0.0.1:$((base + 4))\", \"http://127.0.0.1:$((base + 14))\"]"
+        else
+            echo "prophet-node = true"
+            echo "rpc-addr = \"127.0.0.1:$((at + 3))\""
+            echo "[prophet.embed-etcd]"
+            [ "$1" -eq 0 ] || echo "join = \"http://127.0.0.1:$((base + 5))\""
+            echo "client-urls = \"http://127.0.0.1:$((at + 4))\""
+            echo "peer-urls = \"http://127.0.0.1:$((at + 5))\""
+        fi
+    } >"$work/node$1.toml"
+    launch "$1" "$binary" --addr="$(http "$1")" --cfg="$work/node$1.toml"
+}
 all_ctl() { "$new" ctl --node "$all" "$@"; }
 # roll BINARY: restarts the nodes with it, as the upgrade guide says.
 roll() {

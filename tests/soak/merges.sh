@@ -1,14 +1,11 @@
 #!/usr/bin/env bash
 # Thousands of shards become few again, on four real nodes. Each key of a prefix gets a shard of its own, by splits by size, and one
 # request deletes them all. Within five minutes of `merge-after` fewer than 10 shards must be left, while clients write before and
-# behind the prefix without an error. Then no node may have a row of the prefix. Needs the release binary, curl, jq and the package
-# `unicode-data`.
+# behind the prefix without an error. Then no node may have a row of the prefix. Needs the release binary, curl and jq.
 #   SHARDS=N        the shards of the prefix (default 3000)
 #   MERGE_AFTER=N   `merge-after`, in seconds (default 20)
-#   WRITE=1         runs it ROUNDS times (default 3), and puts the medians into docs/reference/benchmarks.md
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-if [ -n "${WRITE:-}" ]; then WRITE='' exec bash tests/bench/record.sh merges "WRITE=1 just merges"; fi
 . tests/support/nodes.sh
 wanted=${SHARDS:-3000} merge_after=${MERGE_AFTER:-20}
 node_arguments=(--shard-capacity=1024)
@@ -40,7 +37,7 @@ load=${writers[*]}
 before=$(shards) began=$(millis)
 curl -sS --fail-with-body "http://$(http 2)/delete-range" -d '{"prefix":"bulk/"}' >"$work/delete.out" || fail "the deletion"
 deleted=$(millis)
-echo "deleting the keys of $before shards takes $((deleted - began)) ms" | figures
+echo "deleting the keys of $before shards takes $((deleted - began)) ms"
 [ -z "$(ctl "$all" scan --prefix bulk/)" ] || fail "keys are left"
 
 deadline=$((deleted + (merge_after + 300) * 1000)) reported=$SECONDS
@@ -55,7 +52,7 @@ touch "$work/stop"
 for writer in "${writers[@]}"; do wait "$writer" || fail "a write has failed"; done
 load=
 echo "$left shards are left $took s later, with a merge-after of $merge_after s;" \
-    "$(cat "$work"/writer?.out | grep -c '"error":""') writes beside them had no error" | figures
+    "$(cat "$work"/writer?.out | grep -c '"error":""') writes beside them had no error"
 
 ctl "$all" settled --even 1000 --calm 5 --wait 120 || fail "not settled after the merges"
 stop_all

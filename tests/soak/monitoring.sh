@@ -4,6 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
+write_unicode_pairs
 folder=docker/monitoring
 promtool check config $folder/prometheus.yml
 (cd $folder && promtool test rules alerts_test.yml)

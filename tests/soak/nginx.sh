@@ -9,7 +9,7 @@ PATH=$PATH:/usr/sbin
 command -v nginx >/dev/null || { echo "there is no nginx here"; exit 77; }
 . tests/support/webdriver.sh
 . tests/support/nodes.sh
-checks=/dev/null
+nodes=(0) checks=/dev/null
 plain=$((base + 7)) advised=$((base + 8)) other_site=$((base + 9))
 
 restart() {

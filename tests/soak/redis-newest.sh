@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The newest redis-py of PyPI and the newest phpredis of Debian unstable use three nodes. Their versions are not fixed, since a new default
-# may change how a client reacts to a refusal. Needs the release binary, and the packages php-cli, php-dev, make, python3-venv and unicode-data.
+# may change how a client reacts to a refusal. Needs the release binary, and the packages php-cli, php-dev, make and python3-venv.
 #   PHPREDIS=FILE   a redis.so that is built already
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -24,18 +24,17 @@ python=$work/venv/bin/python
 
 nodes=(0 1 2)
 start_all
-redis() { echo $((base + 10 * $1 + 6)); }
 
-"${php[@]}" tests/soak/clients/smoke.php "$(redis 1)" default unused || fail "the program with phpredis"
-"${php[@]}" tests/soak/clients/refusals.php "$(redis 0)" "$(redis 1)" || fail "phpredis after refusals"
+"${php[@]}" tests/soak/clients/smoke.php "$(redis_port 1)" default unused || fail "the program with phpredis"
+"${php[@]}" tests/soak/clients/refusals.php "$(redis_port 0)" "$(redis_port 1)" || fail "phpredis after refusals"
 say "phpredis $("${php[@]}" -r 'echo phpversion("redis");') works"
 
 # shellcheck disable=SC2016 # The backticks are those of Markdown.
-sed -n '/^```python$/,/^```$/p' docs/redis.md | sed -e '/^```/d' -e "s/6379/$(redis 0)/" >"$work/example.py"
+sed -n '/^```python$/,/^```$/p' docs/redis.md | sed -e '/^```/d' -e "s/6379/$(redis_port 0)/" >"$work/example.py"
 "$python" "$work/example.py" || fail "the example of docs/redis.md"
-"$python" tests/soak/clients/refusals.py "$(redis 0)" "$(redis 1)" "${pids[1]}" "${pids[2]}" || fail "redis-py after refusals"
+"$python" tests/soak/clients/refusals.py "$(redis_port 0)" "$(redis_port 1)" "${pids[1]}" "${pids[2]}" || fail "redis-py after refusals"
 for i in "${nodes[@]}"; do within 60 "node$i is ready" is_ready "$i"; done
-"$python" tests/soak/clients/sentinel.py "$(redis 0)" "${pids[0]}" "$(redis 1)" "${pids[1]}" "$(redis 2)" || fail "the client of Sentinel"
+"$python" tests/soak/clients/sentinel.py "$(redis_port 0)" "${pids[0]}" "$(redis_port 1)" "${pids[1]}" "$(redis_port 2)" || fail "the client of Sentinel"
 wait "${pids[1]}" 2>/dev/null || true
 unset "pids[1]"
 say "redis-py $("$python" -c 'import redis; print(redis.__version__)') works"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Redis's own tests of strings, numbers, lifetimes, keys, SCAN and MULTI run against three nodes with several shards. A test may fail only
-# at a command that docs/reference/redis-commands.md does not claim. Needs the release binary, and the packages tcl and unicode-data.
+# at a command that docs/reference/redis-commands.md does not claim. Needs the release binary, and the package tcl.
 #   REDIS_SOURCE=FILE   the archive of Redis 7.0's source; otherwise apt fetches Debian's
 set -euo pipefail
 cd "$(dirname "$0")/../.."

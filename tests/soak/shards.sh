@@ -8,6 +8,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
+write_unicode_pairs
 calm=${CALM:-300}
 node_arguments=(--shard-capacity=1024)
 start_all

@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
+write_unicode_pairs
 start_all
 
 say "loading $records records through $all"

@@ -1,20 +1,20 @@
-# Sourced by the scripts of tests/bench and tests/soak: four nodes of one's own, as processes on free ports, with the demo's down-times. They
+# Sourced by the scripts of tests/bench and tests/soak, as their one way to start nodes. The nodes, the processes in `pids` and `$load`,
 # and the folder $work are gone when the script ends.
-binary=${MATRIXKV:-target/release/matrixkv}
-source=${UNICODE_DATA:-/usr/share/unicode/UnicodeData.txt}
-[ -x "$binary" ] || { echo "$binary is missing: cargo build --release"; exit 1; }
-[ -r "$source" ] || { echo "$source is missing: apt-get install unicode-data"; exit 1; }
+#   MATRIXKV=FILE   another binary than the release build
+binary=$(realpath -m "${MATRIXKV:-target/release/matrixkv}")
+[ -x "$binary" ] || { echo "$binary is missing: cargo build --release" >&2; exit 1; }
 
 work=$(mktemp -d)
 pids=()
-# The nodes that `start_all` starts, arguments of every node, and what every node's configuration has besides: at its top, and in
-# `[prophet.schedule]`.
-nodes=(0 1 2 3) node_arguments=() node_limits="" node_schedule=""
-# Whether the nodes serve etcd's API, which earlier releases lack, and the scheme of their URLs.
-serves_etcd=false scheme=http
+# The nodes of the cluster, of which the first three are its peers. Other numbers, below 100, make another cluster.
+nodes=(0 1 2 3)
+# What stands before and after the command of every node, and what its configuration has besides: at its top, and in `[prophet.schedule]`.
+node_prefix=() node_arguments=() node_limits="" node_schedule=""
+# Whether the nodes serve etcd's API, which earlier releases lack, and whether they have the demo's down-times.
+serves_etcd=false has_short_down_times=true
+ctl_options=()
 cleanup() {
-    for pid in ${pids[@]+"${pids[@]}"} ${load:-}; do kill -9 "$pid" 2>/dev/null || true; done
-    wait 2>/dev/null || true
+    for pid in "${pids[@]}" ${load:-}; do kill -9 "$pid" && wait "$pid" || true; done 2>/dev/null
     rm -rf "$work"
 }
 trap cleanup EXIT
@@ -22,61 +22,59 @@ trap 'exit 1' INT TERM
 
 script_began=$SECONDS
 say() { printf '%4d s  %s\n' $((SECONDS - script_began)) "$*"; }
-# Prints its input, and keeps it for tests/bench/record.sh.
-figures() { tee -a "${FIGURES:-/dev/null}"; }
 fail() {
-    echo "FAILED: $*"
-    tail -n 8 "$work"/*.log "$work"/*.out 2>/dev/null || true
+    echo "FAILED: $*" >&2
+    tail -n 8 "$work"/*.log "$work"/*.out >&2 2>/dev/null || true
     exit 1
 }
 . tests/support/within.sh
 
-# Ten ports a node, from a base below the ports that the system hands out by itself.
-is_taken() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
-is_free_block() { for port in $(seq "$1" $(($1 + 39))); do ! is_taken "$port" || return 1; done; }
+# Nodes reach each other at loopback addresses of their own. The last number has three digits, so that the first peer sorts first and
+# founds the cluster.
+network=127.$((RANDOM % 100 + 100)).$((RANDOM % 250 + 1))
+host() { echo "$network.$((100 + $1))"; }
+# Clients reach them at 127.0.0.1, since most client programs here take only a port. A node has ten ports, in a block without a listener
+# below those that the system hands out by itself.
+is_free_block() {
+    local port
+    for port in $(cat /proc/net/tcp* | awk '$4 == "0A" { sub(/.*:/, "0x", $2); print $2 }'); do
+        ((port < $1 || port >= $1 + 1000)) || return 1
+    done
+}
 base=
 for _ in $(seq 50); do
     candidate=$((20000 + RANDOM % 200 * 50))
     if is_free_block $candidate; then base=$candidate && break; fi
 done
 [ -n "$base" ] || fail "no block of free ports was found"
-
-http() { echo "127.0.0.1:$((base + 10 * $1))"; }
-etcd_addr() { echo "127.0.0.1:$((base + 10 * $1 + 7))"; }
+http_port() { echo $((base + 10 * $1)); }
+redis_port() { echo $((base + 10 * $1 + 6)); }
+etcd_port() { echo $((base + 10 * $1 + 7)); }
+http() { echo "127.0.0.1:$(http_port "$1")"; }
+etcd_addr() { echo "127.0.0.1:$(etcd_port "$1")"; }
 all=$(http 0),$(http 1),$(http 2),$(http 3)
 without3=$(http 0),$(http 1),$(http 2)
+
 config() {
-    local at=$((base + 10 * $1))
-    echo "addr-raft = \"127.0.0.1:$((at + 1))\""
-    echo "addr-client = \"127.0.0.1:$((at + 2))\""
-    echo "dir-data = \"$work/node$1\""
     echo "$node_limits"
-    echo "[redis]"
-    echo "addr = \"127.0.0.1:$((at + 6))\""
+    printf '[redis]\naddr = "127.0.0.1:%s"\n' "$(redis_port "$1")"
     if $serves_etcd; then printf '[etcd]\naddr = "%s"\n' "$(etcd_addr "$1")"; fi
-    echo "[replication]"
-    echo "max-peer-down-time = \"15s\""
-    echo "[prophet.schedule]"
-    echo "max-container-down-time = \"10s\""
-    echo "$node_schedule"
-    echo "[prophet]"
-    echo "name = \"node$1\""
-    if [ "$1" -eq 3 ]; then
-        echo "external-etcd = [\"$scheme://127.0.0.1:$((base + 4))\", \"$scheme://127.0.0.1:$((base + 14))\"]"
-        return
-    fi
-    echo "prophet-node = true"
-    echo "rpc-addr = \"127.0.0.1:$((at + 3))\""
-    echo "[prophet.embed-etcd]"
-    [ "$1" -eq 0 ] || echo "join = \"$scheme://127.0.0.1:$((base + 5))\""
-    echo "client-urls = \"$scheme://127.0.0.1:$((at + 4))\""
-    echo "peer-urls = \"$scheme://127.0.0.1:$((at + 5))\""
+    if $has_short_down_times; then printf '[replication]\nmax-peer-down-time = "15s"\n'; fi
+    printf '[prophet.schedule]\n%s\n' "$node_schedule"
+    if $has_short_down_times; then echo 'max-container-down-time = "10s"'; fi
+    printf '[prophet]\nname = "node%s"\n' "$1"
+}
+# launch NODE COMMAND...
+launch() {
+    "${node_prefix[@]}" "${@:2}" >>"$work/node$1.log" 2>&1 </dev/null &
+    pids[$1]=$!
 }
 start() {
+    local peer peers=
+    for peer in "${nodes[@]:0:3}"; do peers+=${peers:+,}$(host "$peer"); done
     config "$1" >"$work/node$1.toml"
-    "$binary" --addr="$(http "$1")" --cfg="$work/node$1.toml" ${node_arguments[@]+"${node_arguments[@]}"} \
-        >>"$work/node$1.log" 2>&1 </dev/null &
-    pids[$1]=$!
+    launch "$1" "$binary" --host "$(host "$1")" --peers "$peers" --data "$work/node$1" --addr "$(http "$1")" --cfg "$work/node$1.toml" \
+        "${node_arguments[@]}"
 }
 # stop NODE: in order.
 stop() {
@@ -91,21 +89,34 @@ kill_hard() {
     wait "${pids[$1]}" 2>/dev/null || true
     unset "pids[$1]"
 }
-# MB of a node, and of the largest one.
-rss() { awk '/^VmRSS:/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
-memory() { for n in 0 1 2 3; do rss $n; done | sort -n | tail -n 1; }
-ctl() { "$binary" ctl --node "$@"; }
+# megabytes NODE FIELD: VmRSS is its memory now, and VmHWM its peak.
+megabytes() { awk -v field="$2:" '$1 == field { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
+ctl() { "$binary" ctl "${ctl_options[@]}" --node "$@"; }
 is_ready() { ctl "$(http "$1")" health --ready; }
 # Every shard has three voters, as a node that leads Prophet knows it.
-has_three_voters() { ctl "$(http 0)" settled --even 1000 --calm 0 --wait 0; }
+has_three_voters() { ctl "$(http "${nodes[0]}")" settled --even 1000 --calm 0 --wait 0; }
 start_all() {
     for i in "${nodes[@]}"; do start "$i"; done
     for i in "${nodes[@]}"; do within 60 "node$i is ready" is_ready "$i"; done
-    within 60 "every shard has three voters" has_three_voters
+    [ ${#nodes[@]} -lt 3 ] || within 60 "every shard has three voters" has_three_voters
 }
 stop_all() { for i in "${nodes[@]}"; do stop "$i"; done; }
 
-# The records of Debian's UnicodeData.txt as lines of key and value.
-awk -F';' '{ key = $1; sub(/^[^;]*;/, ""); print key "\t" $0 }' "$source" >"$work/pairs"
-records=$(wc -l <"$work/pairs")
-[ "$records" -gt 30000 ] || fail "$source has only $records records"
+# use_certificates CLIENT: the nodes that start later have TLS. `ctl` has the certificate of this client, which is in the folder $certs.
+use_certificates() {
+    local node hosts=(127.0.0.1)
+    for node in "${nodes[@]}"; do hosts+=("$(host "$node")"); done
+    (cd "$work" && "$binary" cert ca && "$binary" cert node node "${hosts[@]}" && "$binary" cert client "$1") >/dev/null
+    certs=$work/certs
+    node_limits=$(printf '[security]\nca-path = "%s"\ncert-path = "%s"\nkey-path = "%s"' "$certs/ca.crt" "$certs/node.crt" "$certs/node.key")
+    ctl_options=(--ca "$certs/ca.crt" --cert "$certs/$1.crt" --key "$certs/$1.key")
+}
+
+# Writes the `records` of Debian's UnicodeData.txt to $work/pairs, as lines of key and value.
+write_unicode_pairs() {
+    local source=${UNICODE_DATA:-/usr/share/unicode/UnicodeData.txt}
+    [ -r "$source" ] || fail "$source is missing: apt-get install unicode-data"
+    awk -F';' '{ key = $1; sub(/^[^;]*;/, ""); print key "\t" $0 }' "$source" >"$work/pairs"
+    records=$(wc -l <"$work/pairs")
+    [ "$records" -gt 30000 ] || fail "$source has only $records records"
+}

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2034
 # Sourced by the scripts beside it: three nodes of nodes.sh that serve etcd's API, and etcd's own programs in PATH. All of them need the
-# release binary, and the packages python3-venv and unicode-data.
+# release binary, and the package python3-venv.
 #   MATRIXKV=FILE   another binary
 #   ETCD=FOLDER     has etcd and etcdctl 3.5; else they come from Debian unstable
 . tests/support/nodes.sh

@@ -26,19 +26,10 @@ kubectl -n shop create deployment web --image=web --replicas=3
 versions >"$work/versions"
 kill_hard 10
 
-binary=$(realpath "$binary") certs=$work/certs scheme=https
-(cd "$work" && "$binary" cert ca && "$binary" cert node node 127.0.0.1 && "$binary" cert client kubernetes) >/dev/null
-node_limits="[security]
-ca-path = \"$certs/ca.crt\"
-cert-path = \"$certs/node.crt\"
-key-path = \"$certs/node.key\""
-token=""
-ctl() {
-    MATRIXKV_CA=$certs/ca.crt MATRIXKV_CERT=$certs/kubernetes.crt MATRIXKV_KEY=$certs/kubernetes.key MATRIXKV_TOKEN=$token \
-        "$binary" ctl --node "$@"
-}
+use_certificates kubernetes
 start_all
-token=$(ctl "$(http 0)" -o json user add root --role admin | jq -r .token)
+MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add root --role admin | jq -r .token)
+export MATRIXKV_TOKEN
 within 30 "the user of the certificate is added" ctl "$(http 0)" user add kubernetes --write kubernetes/
 ctl "$(http 0)" etcd import --from "http://$real" --user kubernetes || fail "the import"
 kill_hard 8
