@@ -7,6 +7,15 @@ set -euo pipefail
 cd "$(dirname "$0")/../../.."
 . tests/soak/etcd/common.sh
 . tests/support/kubernetes.sh
+# A signal runs the trap with the redirections of the command that it interrupts, and `within` discards all output.
+exec {terminal}>&2
+finish() {
+    if [[ $? -ne 0 && -e $work/api.log ]]; then
+        { echo "the end of the API server's log:" && tail -n 40 "$work/api.log"; } >&"$terminal" || true
+    fi
+    cleanup
+}
+trap finish EXIT
 # shellcheck disable=SC2119 # No further packages are needed.
 get_kubernetes
 make_kubeconfig $((base + 30))
