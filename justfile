@@ -77,45 +77,19 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# etcd's API on MatrixKV and on etcd, with the same gRPC client
-etcd-api:
-    cargo build --release
-    bash tests/bench/record.sh etcd-api "just etcd-api" etcd
-
-# 9 GB in one keyspace of etcd's API on one node, listed in pages; needs 30 GB of disk
-etcd-list:
-    cargo build --release
-    ROUNDS=1 bash tests/bench/record.sh etcd-list "just etcd-list"
-
-# The time of a restore, and of the refill of a wiped node, beside etcd
-bulk:
-    cargo build --release
-    bash tests/bench/record.sh bulk "just bulk" etcd
-
-# Requests for a CPU second of the busiest node, with three, six and nine nodes
-scale:
-    cargo build --release
-    bash tests/bench/record.sh scale "just scale"
-
-# The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/reference/benchmarks.md
-watches:
-    cargo build --release
-    bash tests/bench/watches.sh
-
-# What docs/reference/benchmarks.md says of failover and of Prophet alone, measured here and written there
-tables:
-    cargo build --release --workspace
-    bash tests/bench/record.sh failover "just tables"
+# Every table of docs/reference/benchmarks.md and the figures of README.md, measured here and written there: 35 minutes
+benchmarks *parts:
+    bash tests/bench/benchmarks.sh {{parts}}
 
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release
-    bash tests/bench/record.sh large "just large"
+    bash tests/bench/large.sh
 
 # A backup of 1 GB while clients write, and its restore
 backup:
     cargo build --release
-    bash tests/bench/record.sh backup "just backup"
+    bash tests/bench/backup.sh
 
 # Alerts and dashboard of docker/monitoring, in Prometheus beside a cluster
 monitoring:

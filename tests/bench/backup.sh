@@ -8,7 +8,6 @@ cd "$(dirname "$0")/../.."
 keys=${KEYS:-1000000} rate=${RATE:-1000}
 
 write_for() { ctl "$all" bench --clients 64 --keys 10000 --rate "$rate" --seconds "$1"; }
-note() { say "$*" && echo "$*" >>"$work/notes"; }
 told() { sed -n 's/^all writes *//p' "$1"; }
 
 awk -v keys="$keys" 'BEGIN {
@@ -19,19 +18,19 @@ start_all
 ctl "$all" load --in-flight 64 "$work/pairs" || fail "the load"
 say "all keys are in"
 write_for 20 >"$work/calm"
-note "without a backup   $(told "$work/calm")"
+say "without a backup   $(told "$work/calm")"
 
 began=$SECONDS
 ctl "$(http 3)" backup "$work/backup" >"$work/backup.out" 2>&1 &
 load=$!
 while kill -0 "$load" 2>/dev/null; do
     write_for 10 >"$work/busy"
-    note "during the backup  $(told "$work/busy")"
+    say "during the backup  $(told "$work/busy")"
 done
 wait "$load" || fail "the backup"
 load=
 copied=$(tail -n 1 "$work/backup.out")
-note "the backup         ${copied%% are in *}, $(du -sm "$work/backup" | cut -f 1) MB in $((SECONDS - began)) s"
+say "the backup         ${copied%% are in *}, $(du -sm "$work/backup" | cut -f 1) MB in $((SECONDS - began)) s"
 
 for n in 0 1 2 3; do kill_hard $n; done
 rm -rf "$work"/node?
@@ -39,4 +38,3 @@ start_all
 ctl "$all" restore "$work/backup" || fail "the restore"
 ctl "$(http 0)" verify "$work/pairs" || fail "keys differ"
 say "a new cluster has all of it"
-figures <"$work/notes" >/dev/null

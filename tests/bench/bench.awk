@@ -1,6 +1,6 @@
 # Reads the rows of bench.sh. Prints ratios (the median of the rounds' ratios), then the median of each figure and the sum of
-# wrong answers, then memory and disk. With `-v plot=1` it prints an SVG plot of the requests a second.
-BEGIN { FS = " *[|] *"; RATE = 5; P50 = 6; CPU = 9; WRONG = 8 }
+# wrong answers, then memory and disk. With `-v mark=NAME` it leaves the printing to tables.awk.
+BEGIN { FS = " *[|] *"; RATE = 5; P50 = 6; P99 = 7; WRONG = 8; CPU = 9; WRITTEN = 10 }
 NF == 11 && $2 != "case" {
     cluster = $2 " " $3
     if (!(cluster in rounds)) {
@@ -12,10 +12,10 @@ NF == 11 && $2 != "case" {
     round = ++rounds[cluster, $4]
     for (column = RATE; column <= 10; column++) figures[cluster, $4, round, column] = $column
 }
+NF == 7 { memory[$2 " " $3] = $4; disk[$2 " " $3] = $5 }
 NF == 7 { sizes = sizes sprintf("| %-11s | %-9s | %14s | %7s | %14s |\n", $2, $3, $4, $5, $6) }
 END {
-    if (plot) draw()
-    else {
+    if (!mark) {
         if ("txn matrixkv" in rounds) compare_transactions()
         if (!("txn matrixkv" in rounds) || cluster_count > txn_count) compare()
         summarize()
@@ -83,6 +83,7 @@ function compare(    at, parts) {
     compare_one("shards matrixkv", "small etcd-shared")
     compare_one("shards matrixkv-rust", "small etcd-shared")
     compare_one("shards matrixkv-shared", "small etcd-shared")
+    compare_one("etcd-api matrixkv-grpc-shared", "small etcd-shared")
     for (at = 1; at <= cluster_count; at++) {
         split(clusters[at], parts, " ")
         if (parts[1] != "slow") compare_one(clusters[at], (parts[1] == "ten-million" ? "million " : "small ") parts[2])
@@ -102,36 +103,4 @@ function compare_transactions(    row, ours, at, test, plain) {
             ratio(ours, "txn etcd-grpc", test), ratio(ours, "txn etcd-shared", test)
     }
     if (cluster_count > txn_count) print ""
-}
-
-# A group of bars for sets, gets and both mixed, a bar for each cluster: the median of the rounds.
-function draw(    shown, test, at, rates, bars, most, y, width, bar) {
-    split("set get mixed", shown, " ")
-    for (test = 1; test <= 3; test++) for (at = 1; at <= cluster_count; at++) {
-        if (!rounds[clusters[at], shown[test]]) continue
-        bars++
-        rates[at, test] = typical(clusters[at], shown[test], RATE, "%.0f") + 0
-        if (rates[at, test] > most) most = rates[at, test]
-    }
-    y = 34 + bars * 18 + 3 * 14
-    printf "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 %d\" role=\"img\">", y
-    print "<title>Requests a second</title><style>"
-    print "text{font:12px system-ui,sans-serif;fill:#24292f}.paper{fill:#fff}.first{fill:#0969da}.other{fill:#8c959f}"
-    print "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.paper{fill:#0d1117}.first{fill:#4493f8}.other{fill:#6e7681}}"
-    print "</style><rect class=\"paper\" width=\"760\" height=\"100%\" rx=\"6\"/>"
-    print "<text x=\"260\" y=\"22\">requests a second</text>"
-    y = 34
-    bar = "<text x=\"250\" y=\"%d\" text-anchor=\"end\">%s</text>" \
-        "<rect class=\"%s\" x=\"260\" y=\"%d\" width=\"%.1f\" height=\"14\"/><text x=\"%.1f\" y=\"%d\">%d</text>\n"
-    for (test = 1; test <= 3; test++) {
-        printf "<text x=\"12\" y=\"%d\">%s</text>\n", y + 11, shown[test]
-        for (at = 1; at <= cluster_count; at++) {
-            if (!((at, test) in rates)) continue
-            width = 430 * rates[at, test] / most
-            printf bar, y + 11, clusters[at], clusters[at] ~ /matrixkv/ ? "first" : "other", y, width, 266 + width, y + 11, rates[at, test]
-            y += 18
-        }
-        y += 14
-    }
-    print "</svg>"
 }

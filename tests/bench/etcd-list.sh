@@ -9,14 +9,17 @@ memory_max=${MEMORY_MB:-512}
 nodes=(0) node_limits=$'[limits]\n'"memory-max = \"${memory_max}MB\""
 
 install_python "${AETCD[@]}"
-start 0
-within 60 "the node is ready" is_ready 0
-python -B -u tests/bench/etcd_list.py "$(etcd_addr 0)" "${MEGABYTES:-9000}" "${VALUE_BYTES:-10000}" | figures || fail "the list"
-peak=$(awk '/^VmHWM:/ { print int($2 / 1024) }' "/proc/${pids[0]}/status")
-figures <<END
+start_all >&2
+table=$(python -B tests/bench/etcd_list.py "$(etcd_addr 0)" "${MEGABYTES:-9000}" "${VALUE_BYTES:-10000}") || fail "the list"
+peak=$(megabytes 0 VmHWM)
+cat <<END
+$table
 | the node's folder, MB | $(du -sm "$work/node0" | cut -f 1) |
 | \`memory-max\`, MB | $memory_max |
 | peak RSS, MB | $peak |
 END
-[ "$peak" -le "$memory_max" ] || fail "the node has used more than memory-max"
+if [ "$peak" -gt "$memory_max" ]; then
+    printf '\n%s\n' "**The peak RSS is above \`memory-max\`**, so leave room beside that limit."
+    fail "the node has used more than memory-max"
+fi
 stop_all

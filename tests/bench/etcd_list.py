@@ -40,7 +40,8 @@ def write(first: int) -> None:
 began = time.monotonic()
 with ThreadPoolExecutor(WRITERS) as writers:
     list(writers.map(write, range(0, keys, txn_keys)))
-print(f"| | figure |\n|---|---:|\n| keys | {keys} |\n| values, MB | {megabytes} |\n| load, s | {time.monotonic() - began:.0f} |")
+print(f"| measurement | figure |\n|---|---:|\n| keys | {keys} |\n| values, MB | {megabytes} |")
+print(f"| time to write them, s | {time.monotonic() - began:.0f} |")
 
 pages: list[float] = []
 start, revision, listed = PREFIX, 0, 0
@@ -56,5 +57,5 @@ while listed < keys:
     start, revision = page.kvs[-1].key + b"\x00", revision or page.header.revision
     # The list must not show this write.
     store.Put(rpc_pb2.PutRequest(key=key(random.randint(listed, keys)), value=b"newer"), timeout=TIMEOUT)
-print(f"| all {len(pages)} pages, s | {sum(pages):.0f} |")
+print(f"| time to list all {len(pages)} pages, s | {sum(pages):.0f} |")
 print(f"| a page, median ms | {statistics.median(pages) * 1000:.0f} |\n| a page, maximum ms | {max(pages) * 1000:.0f} |")

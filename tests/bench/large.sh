@@ -10,6 +10,7 @@ cd "$(dirname "$0")/../.."
 keys=${KEYS:-2000000} lasts=${LASTS:-180}
 node_limits=$'[limits]\nmemory-max = "512MB"'
 
+memory() { for n in "${nodes[@]}"; do megabytes "$n" VmRSS; done | sort -n | tail -n 1; }
 disk() { du -sm "$work"/node? | awk '{ sum += $1 } END { print sum }'; }
 without_splits() { grep -v '^around\|^otherwise'; }
 # The longest sync of 4 KB in ms, until it is stopped.
@@ -30,20 +31,20 @@ awk -v keys="$keys" 'BEGIN {
 }' >"$work/pairs"
 start_all
 ctl "$all" load --in-flight 64 "$work/pairs" || fail "the load"
-echo "all keys are in; memory of the largest node $(memory) MB, all folders $(disk) MB" | figures
-ctl "$all" bench --clients 64 --keys "$keys" --reads 50 --seconds 60 | without_splits | figures | tee "$work/bench" || fail "the bench"
+echo "all keys are in; memory of the largest node $(memory) MB, all folders $(disk) MB"
+ctl "$all" bench --clients 64 --keys "$keys" --reads 50 --seconds 60 | without_splits | tee "$work/bench" || fail "the bench"
 rate=$(sed -n 's/.*: \([0-9]*\) requests a second.*/\1/p' "$work/bench")
 
 sync_alone &
 load=$!
 before=$(memory)
-ctl "$all" bench --clients 64 --keys "$keys" --rate $((rate / 2)) --reads 50 --seconds "$lasts" | without_splits | figures |
+ctl "$all" bench --clients 64 --keys "$keys" --rate $((rate / 2)) --reads 50 --seconds "$lasts" | without_splits |
     tee "$work/bench" || fail "the bench"
 touch "$work/enough"
 wait "$load"
 load=
 after=$(memory) longest_sync=$(cat "$work/longest-sync")
-echo "memory of the largest node $after MB, all folders $(disk) MB; the longest sync of the process beside them took $longest_sync ms" | figures
+echo "memory of the largest node $after MB, all folders $(disk) MB; the longest sync of the process beside them took $longest_sync ms"
 longest=$(sed -n 's/^all .*the longest \([0-9]*\).*/\1/p' "$work/bench" | sort -n | tail -n 1)
 
 kill_hard 2
@@ -51,7 +52,7 @@ killed=$(date +%s%N)
 start 2
 within 30 "node2 is ready after kill -9" is_ready 2
 restart=$((($(date +%s%N) - killed) / 1000000))
-echo "node2 is ready $restart ms after kill -9" | figures
+echo "node2 is ready $restart ms after kill -9"
 [ "$longest" -le $((longest_sync + 250)) ] || fail "a request took $longest ms"
 [ "$after" -le $((before + 64)) ] || fail "memory grew from $before MB to $after MB"
 [ $restart -le 2000 ] || fail "a start took $restart ms"

@@ -1,159 +1,83 @@
-# Turns the lines that the measuring scripts print into Markdown tables: one of latencies, and one of all other figures.
-# The lines of `matrixkv-sim prophet` are released output, so they are translated here instead of changed.
-# A line that no rule knows is kept below the tables, with a warning, so that a long measurement is never lost.
-BEGIN { columns = 1; heading[1] = "value" }
-!NF { next }
-{ gsub(/  +/, " "); read_numbers($0) }
-
-/: p50 .* p99\.9 / { sub(/: p50/, ": half within"); sub(/p99\.9/, "99.9 % within"); sub(/p99/, "99 % within") }
-/: half within .* 99\.9 % within / { latency(); next }
-/^(around [0-9]+ splits|otherwise) none$/ { next }
-/^[0-9]+ clients, .* requests a second for / {
-    load = ", at " n[4] " requests/s"
-    figure("clients / keys / bytes per value" load, n[1] " / " n[2] " / " n[3])
-    figure("duration" load, n[5] " s")
-    figure("retries" load, n[6])
-    figure("shards before / after" load, n[7] " / " n[8])
-    next
-}
-
-# merges.sh
-/^deleting the keys of / { figure("time to delete the keys of " n[1] " shards", n[2] " ms"); next }
-/^[0-9]+ shards are left / {
-    figure("shards left " n[2] " s later, with a `merge-after` of " n[3] " s", n[1])
-    figure("concurrent writes, all successful", n[4])
-    next
-}
-
-# cuts.sh
-/^cuts of / {
-    figure("cuts of " n[1] " shards, begun / refused", n[2] " / " n[3])
-    figure("time to begin a cut, p50", n[4] " ms")
-    figure("time to begin a cut, maximum", n[5] " ms")
-    next
-}
-
-# failover.sh; readme.sh reads the two rows that begin with "failover".
-/^memory of the largest node after / { figure(substr($0, 1, index($0, ":") - 1), $(NF - 1) " MB"); next }
-/^kill -9 of the leader / {
-    figure("failover, median of " n[2] " kills", n[3] " ms")
-    figure("failover, maximum of " n[2] " kills", n[4] " ms")
-    next
-}
-
-# large.sh
-/memory of the largest node .* all folders / {
-    when = /^all keys are in/ ? "after loading" : "at the end"
-    figure("memory of the largest node " when, n[1] " MB")
-    figure("size of all data folders " when, n[2] " MB")
-    if (3 in n) figure("longest sync of another process on the same disk", n[3] " ms")
-    next
-}
-/^node[0-9] is ready / { figure("time from `kill -9` until the restarted node is ready", n[2] " ms"); next }
-
-# fill.sh
-/: done after / {
-    event = substr($0, 1, index($0, ":"))
-    figure(event " time until done", $(NF - 4) " ms")
-    figure(event " size of its data folder", $(NF - 1) " MB")
-    next
-}
-
-# figures.sh
-/^idle: / { figure("CPU of four idle nodes together, with " n[2] " shards", n[1] " % of one core"); next }
-/^memory of all four: / {
-    figure("memory of four nodes after a restart, with " n[2] " / " n[4] " shards", n[1] " / " n[3] " KiB")
-    figure("memory of four nodes before that restart, with " n[4] " shards", n[5] " KiB")
-    figure("memory per replica", n[6] " KiB")
-    next
-}
-/^every shard answers / { figure("time from `kill -9` until a key of every shard has been read", n[1] " ms"); next }
-/^every shard has three voters / {
-    figure("time from `kill -9` until every shard has three voters, including a down-time of " n[2] " s", n[1] " ms")
-    next
-}
-
-# prophet.sh: a column for each size of the cluster.
-/^[0-9]+ stores, / {
-    columns = ++clusters
-    heading[columns] = n[2] " shards"
-    figure("stores", n[1])
-    figure("heartbeat interval of a shard", n[3] " s")
-    next
-}
-/^heartbeats a second and core / { figure("heartbeats per second of one core", n[1]); next }
-/^load of these heartbeats / { figure("CPU for heartbeats, of one core", sprintf("%.1f %%", 100 * n[1])); next }
-/^longest turn / { figure("longest turn", n[1] " ms"); next }
-/^a store is lost: / { phase("from the loss of a store to the first repair"); next }
-/^all its shards repaired / { phase("repair of all its shards"); next }
-/^a store is added: / { phase("rebalancing onto a new store"); next }
-/^answer with all routes / { figure("time to list all routes", n[1] " ms"); next }
-/^memory, with simulated stores / {
-    figure("memory, including the simulated stores", n[1] " MiB")
-    figure("memory added by the first heartbeats", n[2] " MiB")
-    next
-}
-
-# backup.sh
-/^the backup [0-9]+ keys / {
-    figure("keys / shards in the backup", n[1] " / " n[2])
-    figure("size of the backup", n[3] " MB")
-    figure("duration of the backup", n[4] " s")
-    next
-}
-
-{
-    print "tables.awk has no rule for: " $0 >"/dev/stderr"
-    unknown = unknown "\n" $0 "\n"
-}
-
+# After bench.awk: prints the rows of bench.sh as the tables of docs/reference/benchmarks.md at the mark `-v mark=NAME`.
 END {
-    if (latencies) {
-        print "| requests |" (has_counts ? " count |" : "") " p50 ms | p99 ms | p99.9 ms | maximum ms |"
-        print "|---|" (has_counts ? "---:|" : "") "---:|---:|---:|---:|" latencies
-        if (rows) print ""
-    }
-    if (rows) {
-        printf "| measurement |"
-        for (column = 1; column <= columns; column++) printf " %s |", heading[column]
-        printf "\n|---|"
-        for (column = 1; column <= columns; column++) printf "---:|"
-        for (row = 1; row <= rows; row++) {
-            printf "\n| %s |", names[row]
-            for (column = 1; column <= columns; column++) printf " %s |", values[names[row], column]
-        }
-        print ""
-    }
-    printf "%s", unknown
+    if (mark == "bench") print_throughput()
+    if (mark == "etcd-api") print_etcd_api()
+    if (mark == "txn") print_transactions()
+    printf "Errors and wrong answers in all rounds: %d.\n", errors
 }
 
-# Puts the numbers of the text into n[1], n[2] and so on, as they are written.
-function read_numbers(text,    count) {
-    split("", n)
-    while (match(text, /[0-9]+([.][0-9]+)?/)) {
-        n[++count] = substr(text, RSTART, RLENGTH)
-        text = substr(text, RSTART + RLENGTH)
+function count_errors(cluster, test,    round) {
+    if (!rounds[cluster, test]) {
+        print "bench.sh has no figures for " cluster " " test >"/dev/stderr"
+        exit 1
     }
+    for (round = 1; round <= rounds[cluster, test]; round++) errors += figures[cluster, test, round, WRONG]
+}
+function millis(cluster, test, column) {
+    return typical(cluster, test, column, typical(cluster, test, column, "%f") + 0 < 10 ? "%.2f" : "%.1f")
+}
+function latencies(cluster, test) {
+    count_errors(cluster, test)
+    return millis(cluster, test, P50) " | " millis(cluster, test, P99)
+}
+function print_rates(title, test,    at, cluster) {
+    print "| " title " | per second | times etcd | p50 ms | p99 ms | CPU µs per request |\n|---|---:|---:|---:|---:|---:|"
+    for (at = 1; at in shown; at += 2) {
+        cluster = shown[at]
+        if (!rounds[cluster, test]) continue
+        printf "| %s | %s | %s | %s | %s |\n", shown[at + 1], typical(cluster, test, RATE, "%.0f"),
+            ratio(cluster, "small etcd-shared", test), latencies(cluster, test), typical(cluster, test, CPU, "%.0f")
+    }
+    print ""
+}
+function print_footprint(title, cluster, asked) {
+    printf "| %s | %s | %s | %s |\n", title, memory[cluster], disk[cluster], typical(asked, "set", WRITTEN, "%.1f")
+}
+function print_throughput(    at) {
+    split("small matrixkv-rust;Rust client;small matrixkv-shared;Redis protocol;small matrixkv;HTTP;" \
+        "shards matrixkv-rust;Rust client, 1,000 shards;shards matrixkv-shared;Redis protocol, 1,000 shards;" \
+        "shards matrixkv;HTTP, 1,000 shards;small etcd-shared;etcd", shown, ";")
+    print_rates("writes", "set")
+    print_rates("reads", "get")
+    print_rates("scans of 100 keys", "scan")
+    print "| one caller | write, p50 ms | write, p99 ms | read, p50 ms | read, p99 ms |\n|---|---:|---:|---:|---:|"
+    for (at = 1; at in shown; at += 2) {
+        if (rounds[shown[at], "set-1"]) printf "| %s | %s | %s |\n", shown[at + 1], latencies(shown[at], "set-1"), latencies(shown[at], "get-1")
+    }
+    print "\n| one node | peak RSS, MB | data folder at the end, MB | bytes written to disk per byte of a value |\n|---|---:|---:|---:|"
+    print_footprint("MatrixKV", "small matrixkv", "small matrixkv")
+    print_footprint("MatrixKV, 1,000 shards", "shards matrixkv", "shards matrixkv")
+    print_footprint("etcd", "small etcd", "small etcd-shared")
+    print ""
 }
 
-function figure(name, value) {
-    if (!((name, 1) in values)) names[++rows] = name
-    values[name, columns] = value
+function print_comparison_head(title) {
+    print "| " title " | MatrixKV, per second | etcd, per second | times etcd | MatrixKV, p50 ms | etcd, p50 ms |\n|---|---:|---:|---:|---:|---:|"
 }
-
-function phase(name) { figure(name ", simulated time / Prophet's working time", n[1] " / " n[2] " s") }
-
-# The line is "LABEL [COUNT[, N failed]]: half within P50 ms, 99 % within P99 ms, 99.9 % within P999 ms, the longest MAX ms".
-function latency(    colon, label, count) {
-    colon = index($0, ": half within")
-    label = substr($0, 1, colon - 1)
-    if (match(label, / [0-9]+(, [0-9]+ failed)?$/)) {
-        has_counts = 1
-        count = substr(label, RSTART) " |"
-        label = substr(label, 1, RSTART - 1)
-    }
-    sub(/^around/, "writes around", label)
-    sub(/^otherwise/, "writes between splits", label)
-    read_numbers(substr($0, colon))
-    latencies = latencies sprintf("\n| %s%s |%s %s | %s | %s | %s |", label, load, count, n[1], n[3], n[5], n[6])
+function print_comparison(title, ours, etcd, test) {
+    count_errors(ours, test)
+    count_errors(etcd, test)
+    printf "| %s | %s | %s | %s | %s | %s |\n", title, typical(ours, test, RATE, "%.0f"), typical(etcd, test, RATE, "%.0f"),
+        ratio(ours, etcd, test), millis(ours, test, P50), millis(etcd, test, P50)
+}
+function print_etcd_api(    ours, etcd) {
+    ours = "etcd-api matrixkv-grpc-shared"
+    etcd = "small etcd-shared"
+    print_comparison_head("request")
+    print_comparison("put, 256 callers", ours, etcd, "set")
+    print_comparison("get, 256 callers", ours, etcd, "get")
+    print_comparison("put, one caller", ours, etcd, "set-1")
+    print ""
+}
+function print_transactions(    ours, etcd) {
+    ours = "txn matrixkv"
+    etcd = "txn etcd-shared"
+    print_comparison_head("transaction")
+    print_comparison("a plain write instead, 256 callers", ours, etcd, "set")
+    print_comparison("in one shard, 256 callers", ours, etcd, "txn-one")
+    print_comparison("across two shards, 256 callers", ours, etcd, "txn-two")
+    print_comparison("across two shards, 64 callers on one hot key", ours, etcd, "txn-hot")
+    print_comparison("in one shard, one caller", ours, etcd, "txn-one-1")
+    print_comparison("across two shards, one caller", ours, etcd, "txn-two-1")
+    print ""
 }

@@ -1,4 +1,4 @@
-/* The client of bench.sh. It shares the cores with the stores, so it must take little of them.
+/* The load program of the benchmarks. It shares the cores with the stores, so it must take little of them.
  *   client FLOORS OP KEYS CALLERS SECONDS PORT...
  * OP is set, get, mixed (half and half) or scan. With `skewed-` before it, half of the requests go to a thousandth of the keys.
  * `load` writes each key once, and `age` writes as many random keys. The second key of txn-one is in the same half of the keys
