@@ -11,9 +11,9 @@ command -v openssl >/dev/null || missing+=(openssl)
 command -v valgrind >/dev/null || missing+=(valgrind)
 # Holds the linters of scripts.
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-# The scripts that start nodes read it.
-[ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
 if [ "${1:-}" = soak ]; then
+    # Real input for loads.
+    [ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
     command -v curl >/dev/null || missing+=(curl)
     # Watches a cluster.
     command -v prometheus >/dev/null || missing+=(prometheus)
