@@ -93,7 +93,7 @@ pub struct Cut {
 
 /// A row of a scan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["key"])))]
 #[serde(rename_all = "kebab-case")]
 pub struct Row {
     /// The key. Bytes that are not UTF-8 are shown as replacement characters.
