@@ -41,8 +41,9 @@ use crate::{
 const COMMANDS_MAX: usize = 500;
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
-/// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed.
-const OUTAGE: Duration = Duration::from_millis(1500);
+/// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed. It
+/// is above [`TICK`], and below the two thirds of the shortest TTL that clients leave between keep-alives.
+const OUTAGE: Duration = Duration::from_millis(1200);
 /// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
 const COMMIT_TRIES: usize = 3;
 
