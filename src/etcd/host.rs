@@ -70,7 +70,8 @@ pub trait Host: Send + Sync + 'static {
     /// The id of the node that leads the shard of `key`, as far as this node knows. After `failures` wrong guesses it
     /// may name another replica.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
-    /// Passes `message` to [`crate::Layer::answer`] on another node, at most once.
+    /// Passes `message` to [`crate::Layer::answer`] on another node, at most once. Only a node whose
+    /// [`Self::reserve`] has succeeded, or that was called itself, knows that all others understand it.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
 }
 

@@ -31,6 +31,8 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
     let header = layer.shared.header(0);
     if method == Method::Members {
         decode::<MemberListRequest>(request)?;
+        // That demands the cluster version. A node of an older build drops the connection on which it is asked.
+        layer.shared.host.reserve().await?;
         return Ok(frame(&MemberListResponse { header, members: layer.members().await }));
     }
     // No quota and no hash can raise an alarm.

@@ -31,7 +31,7 @@ pub fn with_etcd(folder: &Folder, before: &str) -> Node {
 }
 
 /// A call of the JSON gateway.
-fn call(address: &str, path: &str, body: Value) -> Result<Value, String> {
+pub fn call(address: &str, path: &str, body: Value) -> Result<Value, String> {
     let (mut line, body) = (Line::open(address), body.to_string());
     line.send(
         format!("POST /v3/{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),

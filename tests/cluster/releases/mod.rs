@@ -22,8 +22,13 @@ use std::{
     process::Command,
 };
 
+use serde_json::json;
+
 use self::session::{replay, runtime};
-use crate::support::{Folder, Node, PATIENCE, Plan, next_host};
+use crate::{
+    keyspaces::{call, etcd_address},
+    support::{Folder, Node, PATIENCE, Plan, next_host},
+};
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
@@ -115,17 +120,23 @@ fn take_turn(cluster: &str) -> fs::File {
     lock
 }
 
-/// Starts the three nodes in the format's `killed.tar.gz`, and replays its `killed.txt`.
-fn open_killed_cluster(format: u8) {
-    let _turn = take_turn(&format!("format{format}"));
-    let folder = Folder::new();
-    unpack(&format!("format{format}/killed.tar.gz"), &folder);
+/// Starts the three nodes in the format's `killed.tar.gz`. `more` gives further top-level keys for a host.
+fn start_killed_cluster(format: u8, folder: &Folder, more: impl Fn(&str) -> String) -> [Node; 3] {
+    unpack(&format!("format{format}/killed.tar.gz"), folder);
     let mut nodes = [1, 2, 3].map(|number| {
         let plan = Plan::new(&folder.0, &format!("127.{format}.9.{number}"), "", "");
-        let config = fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
+        let config = more(&plan.host) + &fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
         start(Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan })
     });
     nodes.iter_mut().for_each(Node::wait_until_ready);
+    nodes
+}
+
+/// Replays the format's `killed.txt` on those nodes.
+fn open_killed_cluster(format: u8) {
+    let _turn = take_turn(&format!("format{format}"));
+    let folder = Folder::new();
+    let nodes = start_killed_cluster(format, &folder, |_| String::new());
     replay(&file(&format!("format{format}/killed.txt")), &nodes, &folder.0);
 }
 
@@ -161,6 +172,16 @@ fn a_backup_of_format_12_is_restored_whole() {
 #[test]
 fn a_killed_cluster_of_format_13_opens_whole() {
     open_killed_cluster(13);
+}
+
+/// The list asks every node. One of an older build would drop that connection, with the writes on it.
+#[test]
+fn a_cluster_of_version_13_refuses_the_list_of_etcds_members() {
+    let _turn = take_turn("format13");
+    let folder = Folder::new();
+    let nodes = start_killed_cluster(13, &folder, |host| format!("hold-upgrade = true\netcd.addr = \"{host}:2479\"\n"));
+    let refusal = call(&etcd_address(&nodes[0]), "cluster/member/list", json!({})).unwrap_err();
+    assert!(refusal.contains("the cluster has 13"), "{refusal}");
 }
 
 #[test]
