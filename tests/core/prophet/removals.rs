@@ -186,6 +186,31 @@ fn the_only_free_store_replaces_the_dead_voter_and_not_the_drained_one() {
     assert_eq!(cluster.voters(), [0, 1, 3]);
 }
 
+/// The node that is only down may return with its replica. If that one went first, the shard would be left with four.
+#[test]
+fn the_voter_of_a_lost_folder_goes_before_that_of_a_node_that_is_down() {
+    for has_surplus in [false, true] {
+        let mut cluster = Cluster::new(5);
+        cluster.set("max-replicas", "5");
+        cluster.obey_until(|cluster| cluster.voters().len() == 5);
+        cluster.report();
+        cluster.set("replica-schedule-limit", "0");
+        cluster.dead.insert(1);
+        cluster.pass(70);
+        let store = cluster.refill(4, 51);
+        cluster.pass(2);
+        cluster.hear_successor(4, 51, store);
+        assert_eq!([cluster.state(1), cluster.state(4)], [StoreState::Down; 2]);
+        cluster.stores.push(store);
+        if has_surplus {
+            cluster.obey(ShardStep::Put(Peer { replica: ReplicaId(1), store, role: PeerRole::Voter }));
+        }
+        cluster.set("replica-schedule-limit", "64");
+        cluster.obey_all();
+        assert_eq!(cluster.voters(), [0, 1, 2, 3, 5], "with a surplus: {has_surplus}");
+    }
+}
+
 #[test]
 fn the_last_step_of_a_drain_waits_for_a_live_majority() {
     let mut cluster = Cluster::new(4);

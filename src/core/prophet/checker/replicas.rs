@@ -14,7 +14,7 @@
 //! 6. So is the voter of a lost data folder, once its node votes with a new one. That leaves no surplus in a cluster
 //!    with fewer nodes than `max-replicas`, and the dead voter would count towards each majority for ever.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Ordering;
 
 use super::{OperatorDraft, Verdict};
 use crate::{
@@ -42,7 +42,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
         return add(cluster, heartbeat, OperatorDraft::new(Kind::Repair, why));
     }
     let lost = shard.voters().filter(|peer| cluster.trouble(heartbeat, peer).is_some());
-    let first = lost.min_by_key(|peer| Reverse(urgency(cluster, heartbeat, peer)));
+    let first = lost.min_by(|a, b| by_urgency(cluster, heartbeat, a, b));
     first.map_or(Verdict::Fine, |peer| replace(cluster, heartbeat, peer))
 }
 
@@ -69,10 +69,23 @@ fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgenc
     }
 }
 
+/// Orders voters by the reason to remove them, the strongest first. Among lost voters, one whose node has a new data
+/// folder never returns. If another went first, rule 6 would then leave the shard a voter short.
+fn by_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
+    let has_new_folder = |peer: &Peer| {
+        let seat = cluster.stores.get(&peer.store).map(StoreInfo::seat);
+        cluster.stores.values().any(|new| new.id > peer.store && Some(new.seat()) == seat)
+    };
+    match (urgency(cluster, heartbeat, a), urgency(cluster, heartbeat, b)) {
+        // That looks at all stores, so it only breaks this tie.
+        (Urgency::Lost, Urgency::Lost) => has_new_folder(b).cmp(&has_new_folder(a)),
+        (a, b) => b.cmp(&a),
+    }
+}
+
 fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> Verdict {
     let spare = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
-    let by_urgency = |a: &Peer, b: &Peer| urgency(cluster, heartbeat, b).cmp(&urgency(cluster, heartbeat, a));
-    match spare.min_by(|a, b| by_urgency(a, b).then_with(|| by_use(cluster, heartbeat, a, b))) {
+    match spare.min_by(|a, b| by_urgency(cluster, heartbeat, a, b).then_with(|| by_use(cluster, heartbeat, a, b))) {
         Some(peer) => {
             Verdict::Do(OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Repair, reason) })
         }
