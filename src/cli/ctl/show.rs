@@ -201,7 +201,8 @@ pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
             printable(&store.client_address),
             store.shard_count.to_string(),
             store.leader_count.to_string(),
-            indicatif::HumanBytes(store.available).to_string(),
+            // A store reports its disk with its first heartbeat.
+            if store.capacity == 0 { "-".into() } else { indicatif::HumanBytes(store.available).to_string() },
             store.last_heartbeat_ms_ago.map_or_else(|| "no heartbeat".into(), |ms| format!("{} ago", seconds(ms))),
         ]);
     }

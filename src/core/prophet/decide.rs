@@ -304,7 +304,12 @@ impl Prophet {
                     let led_for = self.now.since(self.view.since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });
                 }
-                self.decide(format!("{} is {}: silent for {silence:.1?}", self.name_of(store), state.name()));
+                let why = if state == StoreState::Up {
+                    "it answers again".into()
+                } else {
+                    format!("silent for {silence:.1?}")
+                };
+                self.decide(format!("{} is {}: {why}", self.name_of(store), state.name()));
             }
         }
     }

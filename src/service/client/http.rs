@@ -156,7 +156,8 @@ impl Connection {
         body: Bytes,
     ) -> Result<Response<Incoming>, RequestError> {
         // Only a connection that was closed before this proves that nothing has left.
-        self.sender.ready().await.map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let closed = |_| RequestError::NotSent(format!("{}: the connection was closed", self.host));
+        self.sender.ready().await.map_err(closed)?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
         let authorization = self.authorization.as_deref().map(|token| ("authorization", token));
         let headers = headers.iter().copied().chain(authorization);
