@@ -51,6 +51,31 @@ fn the_image_serves_on_all_interfaces_and_uses_its_volume() {
 }
 
 #[test]
+fn only_a_single_node_without_a_file_founds_at_once() {
+    let wait = |given: &[&str]| loaded(&[&["DATA=/d"], given].concat()).config.prophet.founding_wait.as_secs();
+    for alone in [&[][..], &["IN_IMAGE=true"], &["ETCD_ADDR=127.0.0.1:2379"], &["HOST=127.0.0.1"]] {
+        assert_eq!(wait(alone), 0, "{alone:?}");
+    }
+    for other in [
+        &["HOST=a"][..],
+        &["HOST=127.0.0.2"],
+        &["HOST=127.0.0.1", "PEERS=127.0.0.1"],
+        &["BIND=0.0.0.0"],
+        &["ADDR_RAFT=127.0.0.1:9"],
+        &["PROPHET_PROPHET_NODE=true"],
+        &["PROPHET_EMBED_ETCD_INITIAL_CLUSTER_STATE=existing"],
+        &["PROPHET_FOUNDING_WAIT=3s"],
+    ] {
+        assert_eq!(wait(other), 3, "{other:?}");
+    }
+    let file = std::env::temp_dir().join(format!("matrixkv-single-{}.toml", std::process::id()));
+    std::fs::write(&file, "capacity = '1GB'").unwrap();
+    let with_file = Sources { file: Some(file.clone()), ..sources(&["DATA=/d"]) }.load().unwrap();
+    std::fs::remove_file(file).unwrap();
+    assert_eq!(with_file.config.prophet.founding_wait.as_secs(), 3);
+}
+
+#[test]
 fn a_flag_overrides_a_variable_and_that_the_file() {
     let file = std::env::temp_dir().join(format!("matrixkv-sources-{}.toml", std::process::id()));
     std::fs::write(&file, "host = 'file'\ncapacity = '1GB'\nraft.heartbeat-ticks = 3\n").unwrap();

@@ -1,11 +1,16 @@
 //! The keys that follow from `host` and `peers`: addresses on the tutorial's ports, and the node's role. A key that is
 //! given stays as it is.
 
+use std::time::Duration;
+
 use super::{
     kind::Setting,
     settings::{Origin, Settings},
     units::{bare_address, is_loopback, split_address},
 };
+
+/// The host of a single node.
+const LOOPBACK: &str = "127.0.0.1";
 
 const HTTP_PORT: u16 = 8080;
 const CLIENT_URL_PORT: u16 = 8084;
@@ -54,6 +59,7 @@ fn expects_others(settings: &Settings) -> bool {
 /// Completes `settings`. A file that has addresses or a role, and neither `host` nor `peers`, stays as it is.
 pub(super) fn imply(settings: &mut Settings, mut start: Start) {
     let has_hosts = settings.is_given("host") || settings.is_given("peers");
+    let has_only_defaults = start.lacks_file && !expects_others(settings);
     start.lacks_file |= start.has_sound_file && !has_hosts && !expects_others(settings);
     if start.is_in_image && start.lacks_file {
         settings.imply("dir-data", Setting::Text(IMAGE_DATA.into()), Origin::Implied("the image"));
@@ -82,6 +88,12 @@ pub(super) fn imply(settings: &mut Settings, mut start: Start) {
     settings.imply("redis.addr", Setting::Text(format!("{for_clients}:{REDIS_PORT}")), by_host());
     settings.http_address = Some(format!("{for_clients}:{HTTP_PORT}"));
     imply_role(settings, &host, &peers);
+
+    // No other machine can have been in a cluster with such a node, so it would listen for a call in vain.
+    let is_alone = has_only_defaults && peers.is_empty() && host == LOOPBACK && for_nodes == LOOPBACK;
+    if is_alone && settings.text("prophet.embed-etcd.initial-cluster-state") != "existing" {
+        settings.imply("prophet.founding-wait", Setting::Duration(Duration::ZERO), Origin::Implied("a single node"));
+    }
 }
 
 /// Writes equal hosts alike, so that every node sorts the list of peers into one order.
@@ -107,7 +119,7 @@ pub(super) fn normalize(settings: &mut Settings) {
 /// Gives `host` and `prophet.name` their values, and returns the host.
 fn find_host(settings: &mut Settings, peers: &[String]) -> String {
     if !settings.is_given("host") && peers.is_empty() {
-        settings.set("host", Setting::Text("127.0.0.1".into()), Origin::Implied("a start without peers"));
+        settings.set("host", Setting::Text(LOOPBACK.into()), Origin::Implied("a start without peers"));
         return settings.text("host");
     }
     let machine = of_machine().to_ascii_lowercase();
