@@ -57,6 +57,24 @@ fn a_refused_key_costs_no_other_key_of_its_group() {
 }
 
 #[test]
+fn a_scan_of_a_prefix_goes_on_at_its_next_key() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    assert!(["job", "jobs/1", "jobs/2", "jobs0"].iter().all(|key| node.writes(key, "value")));
+    let page = |query: &str| asked(&node, &format!("/scan?keys-only=true&{query}"));
+    for query in ["prefix=jobs/", "prefix-base64=am9icy8%3D", "prefix=jobs/&consistent=true", "prefix=jobs/&start=a"] {
+        assert_eq!(page(query)["rows"], json!([{"key": "jobs/1"}, {"key": "jobs/2"}]), "{query}");
+    }
+    assert_eq!(page("prefix=jobs/&limit=1")["next"], "jobs/2");
+    assert_eq!(page("prefix=jobs/&start=jobs/2"), json!({"rows": [{"key": "jobs/2"}], "next": null, "error": ""}));
+    assert_eq!(page("prefix="), page("start="));
+    let long = format!("prefix={}", "k".repeat(4097));
+    for wrong in ["prefix=a&end=b", "prefix=a&start=b", "prefix=a&prefix-base64=Yg%3D%3D", "prefix-base64=!", &long] {
+        assert_eq!(node.request("GET", &format!("/scan?{wrong}"), b"").status, 400, "{wrong}");
+    }
+}
+
+#[test]
 fn a_scan_gives_keys_alone_or_their_count() {
     let folder = Folder::new();
     let node = single(&folder, "");

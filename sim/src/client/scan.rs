@@ -73,7 +73,7 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
     let asked_at = client.cluster.now();
     write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-    let found = page(client, node, &start, &end).await;
+    let found = page(client, node, &start, &end, None).await;
     match &found {
         Ok((rows, next)) => {
             rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
@@ -137,8 +137,10 @@ pub fn wrong(client: &Client<impl Cluster>, node: usize, what: &str, why: String
 async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<Rows, String> {
     let (mut rows, mut start) = (Rows::new(), prefix.to_owned());
     let end = end_of(prefix);
+    // Earlier releases take no prefix.
+    let prefix = Some(prefix).filter(|_| !client.cluster.knobs().old_builds);
     loop {
-        let (more, next) = page(client, node, &start, &end).await?;
+        let (more, next) = page(client, node, &start, &end, prefix).await?;
         rows.extend(more);
         match next {
             Some(next) => start = next,
@@ -147,12 +149,14 @@ async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> R
     }
 }
 
-/// The first rows from `start` to `end` (none if it is empty), and where to go on.
+/// The first rows from `start` to `end` (none if it is empty), and where to go on. With a `prefix`, the node has to find
+/// that end by itself.
 async fn page(
     client: &mut Client<impl Cluster>,
     node: usize,
     start: &str,
     end: &str,
+    prefix: Option<&str>,
 ) -> Result<(Rows, Option<String>), String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "kebab-case")]
@@ -167,7 +171,8 @@ async fn page(
         value: String,
     }
     let encoded = |key| utf8_percent_encode(key, NON_ALPHANUMERIC);
-    let path = format!("/scan?start={}&end={}&limit={ROWS_MAX}", encoded(start), encoded(end));
+    let (name, bound) = prefix.map_or(("end", end), |prefix| ("prefix", prefix));
+    let path = format!("/scan?start={}&{name}={}&limit={ROWS_MAX}", encoded(start), encoded(bound));
     let answer = match client.send(node, "GET", &path, None, &[]).await {
         Some(Ok(answer)) if answer.status == 200 => answer,
         Some(Ok(answer)) => return Err(format!("is answered with {}", answer.status)),

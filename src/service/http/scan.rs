@@ -12,9 +12,11 @@ use super::{
     authorized::Authorized,
     escaped::{Escaped, Form},
     parse::{self, ApiError},
+    request::keys::field_bytes,
 };
 use crate::{
     api::keys::Scanned,
+    config::Limits,
     env::Env,
     front::{Front, Full},
     router::{Answer, no_page},
@@ -88,9 +90,9 @@ enum Moment {
     Of(CutId),
 }
 
-/// `GET /scan?start=&end=&limit=&consistent=&cut=&keys-only=&count-only=`, or `start-base64=`.
+/// `GET /scan?prefix=&start=&end=&limit=&consistent=&cut=&keys-only=&count-only=`; `prefix` and `start` also in base64.
 pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
-    let Scan { range, rows_max, moment, detail } = match parameters(&uri, front.limits.key_bytes_max) {
+    let Scan { range, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
@@ -118,8 +120,10 @@ fn flag(name: &str, value: &str) -> Result<bool, ApiError> {
     value.parse().map_err(|_| ApiError::bad("", format!("{name}={value}: true or false are valid")))
 }
 
-fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
+fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
+    let key_bytes_max = limits.key_bytes_max;
     let mut range = KeyRange::all();
+    let (mut prefix, mut prefix_base64) = (None, None);
     let mut limit = None;
     let (mut is_keys_only, mut is_count_only) = (false, false);
     let mut is_consistent = None;
@@ -137,6 +141,8 @@ fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
                 }
                 range.start = range.start.max(start);
             }
+            "prefix" => prefix = Some(value),
+            "prefix-base64" => prefix_base64 = Some(value),
             "end" => range.end = value.into_bytes(),
             "consistent" => is_consistent = Some(flag(&name, &value)?),
             "cut" => cut = Some(parse::cut(&value)?),
@@ -144,7 +150,7 @@ fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
             "keys-only" => is_keys_only = flag(&name, &value)?,
             "count-only" => is_count_only = flag(&name, &value)?,
             other => {
-                let known = "start or start-base64, end, limit, consistent, cut, keys-only and count-only";
+                let known = "prefix or prefix-base64, start or start-base64, end, limit, consistent, cut, keys-only and count-only";
                 return Err(ApiError::bad("", format!("unknown parameter {other:?}; /scan takes {known}")));
             }
         }
@@ -166,6 +172,14 @@ fn parameters(uri: &Uri, key_bytes_max: usize) -> Result<Scan, ApiError> {
     }
     if !range.end.is_empty() && range.end <= range.start {
         return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));
+    }
+    if let Some(prefix) = field_bytes("prefix", prefix, prefix_base64, limits)? {
+        if !range.end.is_empty() {
+            return Err(ApiError::bad("", "prefix and end exclude each other"));
+        }
+        // A `start` beside the prefix is the `next` of the page before.
+        let rest = range.shared_with(&KeyRange::of_prefix(&prefix));
+        range = rest.ok_or_else(|| ApiError::bad("", "start: comes after all keys with the prefix"))?;
     }
     let moment = match (is_consistent, cut) {
         (Some(false), Some(_)) => return Err(ApiError::bad("", "consistent=false and cut exclude each other")),

@@ -47,10 +47,10 @@ pub fn watch_of(uri: &Uri) -> Result<Watch, ApiError> {
 
 /// The beginning of a watch. A browser repeats its first URL, so the token in its header wins.
 pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start, ApiError> {
-    let key = bytes("key", watch.key, watch.key_base64, limits)?;
-    let prefix = bytes("prefix", watch.prefix, watch.prefix_base64, limits)?;
-    let start = bytes("start", watch.start, watch.start_base64, limits)?;
-    let end = bytes("end", watch.end, watch.end_base64, limits)?;
+    let key = field_bytes("key", watch.key, watch.key_base64, limits)?;
+    let prefix = field_bytes("prefix", watch.prefix, watch.prefix_base64, limits)?;
+    let start = field_bytes("start", watch.start, watch.start_base64, limits)?;
+    let end = field_bytes("end", watch.end, watch.end_base64, limits)?;
     let range = match (key, prefix, start, end) {
         (None, None, None, None) => None,
         (Some(key), None, None, None) => {
@@ -90,9 +90,9 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 
 /// The range of `POST /delete-range`. A field that a script has left empty must not mean all keys.
 pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
-    let prefix = bytes("prefix", asked.prefix, asked.prefix_base64, limits)?;
-    let start = bytes("start", asked.start, asked.start_base64, limits)?;
-    let end = bytes("end", asked.end, asked.end_base64, limits)?;
+    let prefix = field_bytes("prefix", asked.prefix, asked.prefix_base64, limits)?;
+    let start = field_bytes("start", asked.start, asked.start_base64, limits)?;
+    let end = field_bytes("end", asked.end, asked.end_base64, limits)?;
     let range = match (prefix, start, end, asked.all.unwrap_or(false)) {
         (None, None, None, true) => return Ok(KeyRange::all()),
         (Some(prefix), None, None, false) => KeyRange::of_prefix(&prefix),
@@ -107,7 +107,7 @@ pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiErr
 
 /// The key of `POST /merge`.
 pub fn border(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
-    let key = bytes("key", key, key_base64, limits)?.ok_or_else(|| bad("the field key is missing"))?;
+    let key = field_bytes("key", key, key_base64, limits)?.ok_or_else(|| bad("the field key is missing"))?;
     check_key_bytes("", key.len(), limits)?;
     Ok(key)
 }
@@ -120,7 +120,7 @@ fn between(start: Vec<u8>, end: Vec<u8>) -> Result<KeyRange, ApiError> {
 }
 
 /// The bytes of a field in either form. A client may send both, as it has got them in an event.
-fn bytes(
+pub fn field_bytes(
     name: &str,
     text: Option<String>,
     base64: Option<String>,
