@@ -26,6 +26,7 @@ mod multi;
 mod name;
 mod observe;
 mod on_key;
+mod other_types;
 mod outage;
 mod output;
 mod parse;

@@ -78,7 +78,9 @@ pub(super) fn unknown(request: &[Bytes]) -> String {
             args += &format!("'{}' ", shown(arg, SHOWN_BYTES_MAX - args.len()));
         }
     }
-    format!("ERR unknown command '{}', with args beginning with: {args}", shown(&request[0], SHOWN_BYTES_MAX))
+    // Clients recognise the words of Redis, so the reason comes after them.
+    let why = super::other_types::why_missing(&request[0]).unwrap_or_default();
+    format!("ERR unknown command '{}', with args beginning with: {args}{why}", shown(&request[0], SHOWN_BYTES_MAX))
 }
 
 /// The start of an argument, for an error. No letter of it controls a terminal.

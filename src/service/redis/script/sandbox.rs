@@ -20,6 +20,7 @@ use crate::{
         draft::{Draft, KeyCommand},
         empty_key,
         name::Name,
+        other_types::why_missing,
         parse::{Command, NO_DATABASE, parse, shown},
         resp::Reply,
         server,
@@ -238,9 +239,11 @@ impl Commands<'_> {
             Ok(Command::Other(name, args)) => {
                 match server::plain(name, &args, Duration::from_millis(self.draft.clock.unix)) {
                     Some(reply) => Ok(reply),
-                    None if must_be_known => Err(self
-                        .budget
-                        .give_up(format!("scripts have no command '{}'", shown(&request[0], SHOWN_BYTES_MAX)))),
+                    None if must_be_known => {
+                        let command = shown(&request[0], SHOWN_BYTES_MAX);
+                        let why = why_missing(&request[0]).map(|why| format!(" {why}")).unwrap_or_default();
+                        Err(self.budget.give_up(format!("scripts have no command '{command}'{why}")))
+                    }
                     None if name == Name::Unknown => error("ERR Unknown Redis command called from script"),
                     None => error("ERR This Redis command is not allowed from script"),
                 }

@@ -1,0 +1,45 @@
+//! The commands of Redis's other types. MatrixKV does not have them, and their error says why.
+
+use bytes::Bytes;
+
+use super::parse::word_of;
+
+/// Each type with its commands.
+const TYPES: [(&str, &str); 8] = [
+    (
+        "hashes",
+        "HDEL HEXISTS HEXPIRE HEXPIREAT HEXPIRETIME HGET HGETALL HGETDEL HGETEX HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET \
+         HMSET HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HRANDFIELD HSCAN HSET HSETEX HSETNX HSTRLEN HTTL HVALS",
+    ),
+    (
+        "lists",
+        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH LPUSHX LRANGE LREM LSET \
+         LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
+    ),
+    (
+        "sets",
+        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER SMOVE SPOP \
+         SRANDMEMBER SREM SSCAN SUNION SUNIONSTORE",
+    ),
+    (
+        "sorted sets",
+        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD ZINTERSTORE ZLEXCOUNT \
+         ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM \
+         ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN \
+         ZSCORE ZUNION ZUNIONSTORE",
+    ),
+    (
+        "streams",
+        "XACK XADD XAUTOCLAIM XCLAIM XDEL XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP XREVRANGE XSETID XTRIM",
+    ),
+    ("geospatial indexes", "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEOSEARCH GEOSEARCHSTORE"),
+    ("HyperLogLogs", "PFADD PFCOUNT PFMERGE"),
+    ("pub/sub", "PSUBSCRIBE PUBLISH PUBSUB PUNSUBSCRIBE SPUBLISH SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE"),
+];
+
+/// The reason why there is no `command`, if it belongs to another type.
+pub(super) fn why_missing(command: &Bytes) -> Option<String> {
+    let word = word_of(command);
+    let (name, _) = TYPES.iter().find(|(_, commands)| commands.split(' ').any(|known| known == word))?;
+    Some(format!("(MatrixKV has strings only, and no {name})"))
+}
