@@ -14,10 +14,10 @@ use super::{
 use crate::{
     check::Invariant,
     cluster::Cluster,
-    fault::{CutAll, LostAnswers},
+    fault::{CutAll, Fault, LostAnswers},
     knobs::{Knobs, etcd_address},
     orders::{Orders, wait_until_whole},
-    plan::{Plan, Profile},
+    plan::{Plan, Profile, Timed},
     run::Report,
     world::ClientLinks,
 };
@@ -32,7 +32,7 @@ const OPENING: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The faults for a command, during `lasts`. Without a `profile` they open with lost answers and an outage, one after
-/// the other, so that even a short run meets each outcome of a write.
+/// the other, so that even a short run meets each outcome of a write. The command begins under the first.
 pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile>) -> Plan {
     if let Some(profile) = profile {
         return Plan::draw_for_program(knobs, lasts, profile);
@@ -41,7 +41,7 @@ pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile
     let faults = drawn.faults.iter().map(|timed| timed.later(OPENING)).collect();
     let secs = Duration::from_secs;
     let mut plan = Plan { faults, heal_at: lasts, end_at: lasts, ..drawn }
-        .with(secs(1), LostAnswers { share: 0.5, lasts: secs(2) })
+        .with(secs(0), LostAnswers { share: 0.5, lasts: secs(3) })
         .with(secs(4), CutAll { lasts: secs(5) });
     plan.faults.retain(|timed| timed.at < lasts);
     plan
@@ -85,6 +85,7 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     }
     *cluster.client_links() = Some(ClientLinks::default());
     let (orders, obey) = Orders::start::<Tasks>(cluster, plan);
+    wait_for_opening(cluster, plan).await;
     let mut process = Command::new(&command[0]);
     process.args(&command[1..]).kill_on_drop(true).env(MARK, run);
     process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
@@ -104,4 +105,13 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     }
     let _ = tokio::time::timeout(GRACE, child.wait()).await;
     Err(INTERRUPTED.into())
+}
+
+/// Waits until answers are lost, if the plan opens with that. A quick command would end before the fault's task runs.
+async fn wait_for_opening(cluster: &ProcessCluster, plan: &Plan) {
+    let is_opening = |timed: &&Timed| timed.at.is_zero() && matches!(timed.fault, Fault::LostAnswers(_));
+    let Some(name) = plan.faults.iter().find(is_opening).map(|timed| timed.fault.name()) else { return };
+    while cluster.record().faults(name) + cluster.record().skips(name) == 0 {
+        cluster.sleep(Duration::from_millis(1)).await;
+    }
 }

@@ -29,6 +29,9 @@ const SECONDS_MIN: u64 = 10;
 /// The longest one.
 const SECONDS_MAX: u64 = 24 * 60 * 60;
 
+/// A command that has met fewer faults of the default plan has met only its opening, in which no node fails.
+const FAULTS_ENOUGH: usize = 3;
+
 #[derive(Args)]
 pub struct Chaos {
     /// The seed of knobs, faults and requests; a fresh one if not given. Runs of real processes are not reproducible.
@@ -163,6 +166,15 @@ impl Chaos {
             eprintln!("chaos: skipped {} {}", kind.name, report.counters.skips(kind.name));
         }
         let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
+        let is_default_plan = self.plan.is_none() && self.profile.is_none() && self.seconds() > 0;
+        if is_default_plan && !is_failed && faults < FAULTS_ENOUGH.min(options.plan.faults.len()) {
+            eprintln!(
+                "chaos: warning: the command has met only {faults} of {} faults, so this run shows little. Let it work \
+                 for {} seconds, or until GET /plan at MATRIXKV_CHAOS says that they are over",
+                options.plan.faults.len(),
+                self.seconds()
+            );
+        }
         eprintln!("chaos: {} after {faults} faults", if is_failed { "FAILED" } else { "ok" });
         if is_failed {
             eprintln!("chaos: logs and data are in {}\nchaos: again: {}", options.folder.display(), report.again());

@@ -59,6 +59,20 @@ fn a_loop_of_writes_meets_each_outcome() {
 }
 
 #[test]
+fn a_quick_command_begins_under_a_fault_and_gets_a_warning() {
+    let progress = |options: &[&str]| {
+        let output = chaos(&[&["--seed", "1"], options, &["--", "sh", "-c", "echo begun >&2"]].concat());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let usual = progress(&[]);
+    let (before, after) = usual.split_once("begun\n").expect(&usual);
+    assert!(before.contains("lost-answers: ") && after.contains("warning: the command has met only"), "{usual}");
+    let calm = progress(&["--seconds", "0"]);
+    assert!(calm.ends_with("begun\nchaos: ok after 0 faults\n"), "{calm}");
+}
+
+#[test]
 fn a_command_orders_faults_and_healing() {
     if !is_command("a_command_orders_faults_and_healing", "0") {
         return;
