@@ -87,6 +87,8 @@ kill -CONT "${pids[0]}"
 within 20 "the page goes on with its node" shows "#link" "live from"
 kill_hard 0
 within 10 "the page says that its own node is away" shows "#away" "is unknown"
+expect_none "the page links to the other nodes" \
+    "expect('links', [...document.querySelectorAll('#away a')].map(link => link.host), ['$(http 1)', '$(http 2)', '$(http 3)'])"
 within 10 "the view of a prefix says so too" shows "#watch-state" "trying again"
 start 0
 within 30 "the view goes on, and names its gap" shows "#changes" "changes may be missing"

@@ -123,6 +123,15 @@ impl Config {
         self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
     }
 
+    /// `host:port` at which a browser probably reaches this node. No key advertises the HTTP address, so one on all
+    /// interfaces gets the host that other nodes dial.
+    pub fn console_address(&self) -> Option<String> {
+        let bound = self.http_address.as_deref()?;
+        let (host, port) = split_address(bound)?;
+        let (advertised, _) = self.addr_advertise_client.rsplit_once(':')?;
+        Some(if is_wildcard(host) { format!("{advertised}:{port}") } else { bound.to_owned() })
+    }
+
     /// `host:port` of each port that the file has this node bind, with its key.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
         self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()

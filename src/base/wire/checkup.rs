@@ -56,6 +56,8 @@ pub enum Note {
     Doubt,
     /// It has neither a host nor peers, so no other machine can join it.
     Alone,
+    /// The `host:port` of its HTTP API, to which the consoles of other nodes link.
+    Console,
 }
 
 impl Note {
@@ -69,6 +71,7 @@ impl Note {
             Note::OtherClusters => "peers of its own cluster",
             Note::Doubt => "a sound configuration",
             Note::Alone => "other machines",
+            Note::Console => "its console",
         }
     }
 

@@ -130,6 +130,19 @@ impl Diagnosis {
         self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
     }
 
+    /// The shards that have no leader, or no majority.
+    pub fn unserved_shards(&self) -> BTreeSet<ShardId> {
+        let is_unserved = |seen: &&Seen| !seen.has_leader || 2 * seen.lost.len() >= seen.shard.voters().count();
+        self.shards.values().filter(is_unserved).map(|seen| seen.shard.id).collect()
+    }
+
+    /// The name and the HTTP address of each node that has answered, except the one with the store `own`.
+    pub fn other_consoles(&self, own: StoreId) -> Vec<(&str, &str)> {
+        let others =
+            self.call.nodes().into_iter().filter(|node| node.store.as_ref().is_none_or(|store| store.id != own));
+        others.filter_map(|node| Some((node.name.as_str(), node.note(Note::Console)?))).collect()
+    }
+
     /// The reports on the disks.
     pub fn disks(&self) -> impl Iterator<Item = &DiskReport> {
         self.call.disks.values()

@@ -173,7 +173,7 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
                 ),
                 Note::OtherClusters => problem(Severity::Risk, format!("on {names}: {text}"), JOIN_CLUSTERS),
                 Note::Doubt => problem(Severity::Notice, format!("on {names}: {text}"), ""),
-                Note::NotRejoined | Note::NotReady | Note::Alone => continue,
+                Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console => continue,
             });
         }
     }

@@ -150,6 +150,7 @@ async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     let (cluster, diagnosis, operators, top) =
         join4(front.router.status(), front.health.diagnose(), operate::known_operators(front), top).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
+    add(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
     add(&mut text, sent, "sizes", &sizes);

@@ -39,6 +39,7 @@ impl<E: Env> Parts<E> {
             self.router.gate().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
             self.access.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.config.is_alone().then(|| Note::Alone.entry("")),
+            self.config.console_address().map(|address| Note::Console.entry(&address)),
         ];
         let checkup = Checkup {
             name: self.config.prophet.name.clone(),

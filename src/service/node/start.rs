@@ -111,6 +111,7 @@ impl<E: Env> Node<E> {
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         let api_listener = listen(&env, &http_address).await?;
+        config.http_address = Some(http_address.clone());
         let redis_listener = match &config.redis_addr {
             Some(address) => Some(env.listen_to_redis(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
             None => None,

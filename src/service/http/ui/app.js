@@ -1,8 +1,10 @@
 // The console. `events` sends what has changed: `status`, `shards`, `stores`, `operators`, `timeline` and `top`, as in the
-// API, and the `sizes` of the shards. It sends the `traffic` of all nodes and their new `samples` every second or two.
+// API, the `sizes` of the shards, and the `consoles` of the other nodes. It sends the `traffic` of all nodes and their new
+// `samples` every second or two.
 const OPERATORS_SHOWN = 12;
 const ANSWER_WITHIN_MS = 4000;
 let silence;
+const consoles = new Map(); // the address of each other node that has ever answered, by its name
 
 function showTitle() {
   document.title = at("away").hidden && at("verdict").className === "good" ? "MatrixKV" : "⚠ MatrixKV";
@@ -12,8 +14,11 @@ function showTitle() {
 function showAway(isAway) {
   if (at("away").hidden !== isAway) return;
   at("away").hidden = !isAway;
-  at("away").textContent = `${location.host} has not answered since ${new Date().toLocaleTimeString()}. `
-    + "The state of the cluster is unknown, and all below is old. Open the console of another node.";
+  const others = [...consoles.keys()].filter(name => lastStores.some(store => store.name === name && store.state !== "removed"));
+  const links = others.sort(byName).flatMap((name, nth) =>
+    [nth ? ", " : ": ", Object.assign(make("a", "", printable(name)), { href: `//${consoles.get(name)}/ui/` })]);
+  at("away").replaceChildren(`${location.host} has not answered since ${new Date().toLocaleTimeString()}. `
+    + "The state of the cluster is unknown, and all below is old. Open the console of another node", ...links, ".");
   at("link").textContent = isAway ? "trying again …" : `live from ${location.host}`;
   document.body.classList.toggle("old", isAway);
   showTitle();
@@ -51,6 +56,7 @@ function listen() {
   const show = {
     status: showStatus,
     stores: takeStores,
+    consoles: answer => answer.forEach(([name, address]) => consoles.set(name, address)),
     shards: answer => { shards = sortShards(answer); showShards(); },
     sizes: answer => { sizes = answer; showList(); },
     operators: showOperators,
