@@ -444,6 +444,12 @@ impl Metrics {
         }
     }
 
+    /// Whether the last [`Self::cluster`] had shards without a leader or a majority.
+    pub fn shows_unserved_shards(&self) -> bool {
+        let has_some = |state| self.cluster_shards.get(&StateLabel { state }).is_some_and(|count| count.get() > 0);
+        has_some("unavailable") || has_some("leaderless")
+    }
+
     /// The metrics as text, with the values that are read when Prometheus asks.
     pub fn text(&self, now: &Scrape) -> String {
         self.in_flight.set(now.in_flight as i64);

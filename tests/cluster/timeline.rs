@@ -1,16 +1,17 @@
 //! The timeline and the samples of the console, on real processes and without a browser.
 
-use std::io::Read;
+use std::{io::Read, time::Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     members::three,
-    support::{Folder, Line, Node, asked, ctl, done, within},
+    support::{Folder, Line, Node, asked, ctl, done, single, within},
 };
 
-/// The first event `samples` of a console on this node.
-fn samples(node: &Node) -> Value {
+/// The first event with this name that a console on this node gets.
+fn console_event(node: &Node, name: &str) -> Value {
+    let head = format!("event: {name}\ndata: ");
     let mut line = Line::open(&node.plan.address());
     // HTTP/1.0 has no chunks, whose lengths would stand within an event.
     line.send(b"GET /ui/events HTTP/1.0\r\nhost: x\r\n\r\n");
@@ -21,7 +22,7 @@ fn samples(node: &Node) -> Value {
         assert!(read > 0, "the events end: {}", String::from_utf8_lossy(&stream));
         stream.extend(&bytes[..read]);
         let text = String::from_utf8_lossy(&stream);
-        if let Some((data, _)) = text.split_once("event: samples\ndata: ").and_then(|(_, rest)| rest.split_once('\n')) {
+        if let Some((data, _)) = text.split_once(&head).and_then(|(_, rest)| rest.split_once('\n')) {
             return serde_json::from_str(data).unwrap();
         }
     }
@@ -30,7 +31,7 @@ fn samples(node: &Node) -> Value {
 /// The requests that the samples on `node` have for `store`.
 fn sampled_requests(node: &Node, store: &Value) -> u64 {
     let list = |value: &Value| value.as_array().unwrap().clone();
-    let runs = list(&samples(node)["runs"]).into_iter().filter(|run| run["store-id"] == *store);
+    let runs = list(&console_event(node, "samples")["runs"]).into_iter().filter(|run| run["store-id"] == *store);
     let samples = runs.flat_map(|run| list(&run["samples"]));
     samples.flat_map(|sample| list(&sample["requests"])).map(|count| count.as_u64().unwrap()).sum()
 }
@@ -68,4 +69,65 @@ fn events_and_samples_outlast_the_leader_of_prophet() {
         assert!(text.contains(event), "{event} is not in:\n{text}");
     }
     assert!(sampled_requests(&nodes[0], &store["store-id"]) >= 50);
+}
+
+/// The events of one kind, in words.
+fn events(node: &Node, kind: &str) -> Vec<String> {
+    let all = asked(node, "/timeline");
+    let of_kind = all["events"].as_array().unwrap().iter().filter(|event| event["kind"] == kind);
+    of_kind.map(|event| event["what"].as_str().unwrap().to_owned()).collect()
+}
+
+fn shard_names(node: &Node) -> Vec<String> {
+    let shards = asked(node, "/shards");
+    shards["shards"].as_array().unwrap().iter().map(|shard| format!("shard-{}", shard["shard-id"])).collect()
+}
+
+#[test]
+fn an_outage_is_named_with_its_shards_and_its_length() {
+    let folder = Folder::new();
+    let mut nodes = three(&folder);
+    let (survivor, began) = (nodes.remove(0), Instant::now());
+    let others: Vec<_> = nodes.iter().map(|node| (node.plan.host.clone(), node.plan.address())).collect();
+    within("the console can link to the others", || {
+        let consoles = console_event(&survivor, "consoles");
+        let links = consoles.as_array().unwrap();
+        links.len() == 2 && others.iter().all(|other| links.contains(&json!(other)))
+    });
+    let (name, shard) = (&survivor.plan.host, shard_names(&survivor).concat());
+
+    let dead: Vec<_> = nodes.into_iter().map(Node::kill).collect();
+    let beginning = format!("{name} sees an outage: {shard} can be neither read nor written");
+    within("the outage is an event while it lasts", || events(&survivor, "outage").contains(&beginning));
+    let back = dead[0].start();
+    let length = |event: &String| -> Option<u64> {
+        let rest = event.strip_prefix(&format!("{name} sees the end of an outage of about "))?;
+        rest.strip_suffix(&format!(" s, of {shard}"))?.parse().ok()
+    };
+    within("its end is an event", || events(&survivor, "outage").iter().any(|event| length(event).is_some()));
+    let seconds = events(&survivor, "outage").iter().find_map(length).unwrap();
+    assert!((2..=began.elapsed().as_secs() + 1).contains(&seconds), "{seconds} s");
+    within("the other node has it too", || events(&back, "outage").contains(&beginning));
+}
+
+#[test]
+fn a_split_and_a_merge_are_no_elections() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let name = &node.plan.host;
+    assert!(node.writes("k", "v"));
+    done(&node, &["split", "m"]);
+    within("both shards are known", || shard_names(&node).len() == 2);
+    let [left, right] = &shard_names(&node)[..] else { panic!("a shard has gone") };
+    assert_eq!(events(&node, "split"), [format!("{name} has split {right} off {left}")]);
+    // Elections become an event with the next sample.
+    let samples = || console_event(&node, "samples")["runs"][0]["samples"].as_array().map_or(0, Vec::len);
+    let before = samples();
+    within("a sample is taken", || samples() > before);
+    let mut elections = events(&node, "election");
+    elections.retain(|event| event.contains("shard"));
+    assert_eq!(elections, [format!("{name} has become the leader of 1 shard")]);
+
+    done(&node, &["merge", "m"]);
+    within("the merge is an event", || events(&node, "merge") == [format!("{name} has merged {right} into {left}")]);
 }

@@ -145,6 +145,8 @@ pub enum Fact {
         left: Shard,
         /// The new shard, which has the keys to the right.
         right: Shard,
+        /// Whether the replica leads the old shard.
+        leads: bool,
     },
     /// A replica was destroyed. A tombstone is left of it.
     Destroyed {
@@ -324,6 +326,8 @@ pub enum Fact {
         left: Shard,
         /// The last descriptor of the shard that has ended.
         right: Shard,
+        /// Whether the replica leads the grown shard.
+        leads: bool,
     },
     /// A store takes writes again after its pause for a cut. The times are those of its own clock.
     Resumed {

@@ -65,8 +65,11 @@ impl ClusterVersion {
     /// Nodes copy each other's samples and events: `wire::Request::Telemetry`.
     pub const TELEMETRY: ClusterVersion = ClusterVersion(14);
 
+    /// The timeline's kinds of events for outages, splits and merges.
+    pub const OUTAGES: ClusterVersion = ClusterVersion(15);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::REPLAYS;
+    pub const BUILD: ClusterVersion = ClusterVersion::OUTAGES;
 }
 
 impl Default for ClusterVersion {

@@ -25,6 +25,19 @@ pub struct TelemetryPage {
     pub runs: Vec<(RunInfo, Vec<Record>)>,
 }
 
+impl TelemetryPage {
+    /// Gives each event a kind that builds before [`crate::types::ClusterVersion::OUTAGES`] can read.
+    pub fn use_old_kinds(&mut self) {
+        for record in self.runs.iter_mut().flat_map(|(_, records)| records) {
+            match &mut record.content {
+                Recorded::Event(kind @ EventKind::Outage, _) => *kind = EventKind::Node,
+                Recorded::Event(kind @ (EventKind::Split | EventKind::Merge), _) => *kind = EventKind::Move,
+                Recorded::Event(..) | Recorded::Sample(_) => {}
+            }
+        }
+    }
+}
+
 /// The description of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunInfo {
@@ -92,6 +105,12 @@ pub enum EventKind {
     Decision,
     /// A command of an administrator.
     Command,
+    /// An outage of shards has begun or ended. Since [`crate::types::ClusterVersion::OUTAGES`], as those below.
+    Outage,
+    /// A shard has split.
+    Split,
+    /// A shard has taken in its neighbour.
+    Merge,
 }
 
 impl EventKind {
@@ -104,6 +123,9 @@ impl EventKind {
             EventKind::Move => "move",
             EventKind::Decision => "decision",
             EventKind::Command => "command",
+            EventKind::Outage => "outage",
+            EventKind::Split => "split",
+            EventKind::Merge => "merge",
         }
     }
 }

@@ -7,6 +7,7 @@
 mod diagnosis;
 mod disks;
 mod nodes;
+mod outage_log;
 mod places;
 mod rejoin;
 mod roll_call;
@@ -20,6 +21,7 @@ use std::{
 
 pub use self::{
     diagnosis::Diagnosis,
+    outage_log::OutageLog,
     roll_call::{Answer, MemberAnswer, RollCall},
 };
 use crate::{

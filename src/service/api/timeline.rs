@@ -22,7 +22,8 @@ pub struct Timeline {
 pub struct TimelineEvent {
     /// Its time, in milliseconds since 1970 by the clock of the node that answers.
     pub at_ms: u64,
-    /// One of `node`, `election`, `repair`, `move`, `decision` and `command`. Later releases may add kinds.
+    /// One of `outage`, `node`, `election`, `split`, `merge`, `repair`, `move`, `decision` and `command`. Later releases
+    /// may add kinds.
     pub kind: String,
     /// The event in words, which may change with any release.
     pub what: String,

@@ -9,7 +9,7 @@
 //! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`].
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Mutex, MutexGuard},
     time::Duration,
 };
@@ -37,8 +37,8 @@ const CLOCK_STEP_MS: u64 = 1000;
 fn burst_max(kind: EventKind) -> u64 {
     match kind {
         // The operators of one moment mostly have the same reason.
-        EventKind::Repair | EventKind::Move => 3,
-        EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command => 20,
+        EventKind::Repair | EventKind::Move | EventKind::Split | EventKind::Merge => 3,
+        EventKind::Node | EventKind::Election | EventKind::Decision | EventKind::Command | EventKind::Outage => 20,
     }
 }
 
@@ -64,6 +64,8 @@ struct State {
     runs: BTreeMap<RunId, Run>,
     /// The time of the last event of each tally, and the number of its events.
     tallies: BTreeMap<Tally, (i64, u64)>,
+    /// The shards that have split off here since the last sample. Their first leader is part of the split.
+    split_off: BTreeSet<ShardId>,
     /// The time since 1970 at which the monotonic clock was zero.
     epoch_ms: i64,
 }
@@ -115,7 +117,12 @@ impl Telemetry {
     pub fn fact(&self, fact: &Fact, now: impl FnOnce() -> Instant) {
         if matches!(
             fact,
-            Fact::BecameLeader { .. } | Fact::Quarantined { .. } | Fact::OperatorEnded { .. } | Fact::Decision(_)
+            Fact::BecameLeader { .. }
+                | Fact::Quarantined { .. }
+                | Fact::OperatorEnded { .. }
+                | Fact::Decision(_)
+                | Fact::Split { leads: true, .. }
+                | Fact::Merged { leads: true, .. }
         ) {
             self.rare_fact(fact, now());
         }
@@ -127,8 +134,19 @@ impl Telemetry {
             Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => {
                 self.event(now, EventKind::Election, format!("{name} leads Prophet, in term {term}"));
             }
-            Fact::BecameLeader { .. } => {
-                self.lock().count(millis(now), Tally::Elections);
+            Fact::BecameLeader { shard, .. } => {
+                let mut state = self.lock();
+                if !state.split_off.remove(shard) {
+                    state.count(millis(now), Tally::Elections);
+                }
+            }
+            // These leave out the key at the shard boundary, which a viewer may not read.
+            Fact::Split { left, right, .. } => {
+                self.lock().split_off.insert(right.id);
+                self.event(now, EventKind::Split, format!("{name} has split {} off {}", right.id, left.id));
+            }
+            Fact::Merged { left, right, .. } => {
+                self.event(now, EventKind::Merge, format!("{name} has merged {} into {}", right.id, left.id));
             }
             &Fact::OperatorEnded { kind, is_done } => {
                 self.lock().count(millis(now), Tally::OperatorsEnded { kind, is_done });
@@ -158,6 +176,7 @@ impl Telemetry {
         if let Some(run) = state.own_run() {
             run.info.store = store;
         }
+        state.split_off.clear();
         let name = state.own_name();
         for (tally, (at, count)) in std::mem::take(&mut state.tallies) {
             if let Some((kind, text)) = describe(tally, count, &name) {
@@ -380,5 +399,18 @@ mod tests {
         let commands = third.events().into_iter().filter(|event| event.kind == EventKind::Command);
         assert_eq!(commands.map(|event| event.unix_ms).collect::<Vec<_>>(), [-13_000]);
         assert!(second.page(at(60), StoreId(2), &third.cursor()).runs.is_empty());
+    }
+
+    #[test]
+    fn an_older_build_gets_only_the_kinds_that_it_knows() {
+        let (new, old) = (node(1, at(0)), node(2, at(0)));
+        for kind in [EventKind::Outage, EventKind::Split, EventKind::Merge] {
+            new.event(at(1), kind, kind.name().into());
+        }
+        let mut page = new.page(at(1), StoreId(1), &TelemetryCursor::new());
+        page.use_old_kinds();
+        old.merge(at(1), page);
+        let events = old.events();
+        assert!(events.len() == 5 && events.iter().all(|event| event.kind <= EventKind::Command));
     }
 }

@@ -33,6 +33,7 @@ mod mark;
 mod mistakes;
 mod moves;
 mod opening;
+mod outages;
 mod outbox;
 mod outside;
 mod pace;

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::parts::Parts;
+use super::{outages, parts::Parts};
 use crate::{
     coordinator::health::HealthChecker,
     env::Env,
     metrics::{RequestTotals, telemetry},
-    types::{Instant, StoreId},
+    types::{ClusterVersion, Instant, StoreId},
     wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
 };
 
@@ -20,7 +20,11 @@ const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_mill
 impl<E: Env> Parts<E> {
     /// The samples and events that a peer lacks.
     pub fn telemetry(&self, cursor: &TelemetryCursor) -> Response {
-        Response::Telemetry(Box::new(self.metrics.telemetry.page(self.env.now(), self.identity.get().store, cursor)))
+        let mut page = self.metrics.telemetry.page(self.env.now(), self.identity.get().store, cursor);
+        if !self.router.knows(ClusterVersion::OUTAGES) {
+            page.use_old_kinds();
+        }
+        Response::Telemetry(Box::new(page))
     }
 }
 
@@ -36,6 +40,7 @@ pub(super) fn start<E: Env>(parts: &Arc<Parts<E>>) {
     };
     parts.metrics.telemetry.begin(info, parts.env.unix_time());
     parts.env.spawn("sample the load", run(parts.clone()));
+    parts.env.spawn("look for outages", outages::watch(parts.clone()));
 }
 
 async fn run<E: Env>(parts: Arc<Parts<E>>) {

@@ -129,6 +129,13 @@ impl<E: Env> Router<E> {
         state.hears_a_leader().map_or(is_prophet_silent || state.are_others_silent, |hears| !hears)
     }
 
+    /// Whether one of this node's voters knows no leader. Sends no message.
+    pub(crate) fn has_voter_without_leader(&self) -> bool {
+        let state = lock(&self.state);
+        let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.store);
+        state.local.values().any(|route| route.leader.is_none() && votes(route))
+    }
+
     /// Prophet has answered a heartbeat with these stores.
     pub(crate) fn hear_of_stores(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);

@@ -47,7 +47,7 @@ impl Events {
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         match fact {
             Fact::Described { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
-            Fact::Split { replica, left, right } => self.learn(node, at, *replica, [left, right]),
+            Fact::Split { replica, left, right, .. } => self.learn(node, at, *replica, [left, right]),
             Fact::Merged { replica, left, .. } => self.learn(node, at, *replica, [left]),
             _ => {}
         }

@@ -65,7 +65,7 @@ impl Ranges {
                 let found = self.described((node, shard.id, *replica), shard);
                 found.or_else(|| counts_others(*replica, shard, voters.as_deref()?))
             }
-            Fact::Split { replica, left, right } => {
+            Fact::Split { replica, left, right, .. } => {
                 let key = (node, left.id, *replica);
                 let found = self.grows(key, left.epoch).or_else(|| self.learn(left)).or_else(|| self.learn(right));
                 found.or_else(|| self.judge_ranges())
@@ -81,7 +81,7 @@ impl Ranges {
                 ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
             }
             Fact::Absorbing { shard, right } => self.absorb(*shard, right),
-            Fact::Merged { replica, left, right } => {
+            Fact::Merged { replica, left, right, .. } => {
                 self.absorb(left.id, right).or_else(|| self.described((node, left.id, *replica), left))
             }
             Fact::Recovers { range, epoch } => {
@@ -442,7 +442,7 @@ mod tests {
                 assert_eq!(ranges.fact(node, &Fact::Described { replica, shard: whole.clone(), voters: None }), None);
             }
             let (left, right) = (shard(1, "", "m", 1, 2, &[10, 11, 12, 13]), shard(2, "m", "", 1, 2, &[20, 21]));
-            assert_eq!(ranges.fact(0, &Fact::Split { replica: ReplicaId(10), left, right }), None);
+            assert_eq!(ranges.fact(0, &Fact::Split { replica: ReplicaId(10), left, right, leads: true }), None);
             (0..lost).for_each(|node| ranges.lost_folder(node));
             if recovers {
                 ranges.fact(3, &Fact::Recovers { range: whole.range.clone(), epoch: whole.epoch });
@@ -458,7 +458,7 @@ mod tests {
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21]));
         let replica = ReplicaId(11);
-        assert_eq!(ranges.fact(0, &Fact::Split { replica, left, right }), None);
+        assert_eq!(ranges.fact(0, &Fact::Split { replica, left, right, leads: true }), None);
         assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
         assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
         assert_eq!(ranges.fact(0, &Fact::Destroyed { shard: ShardId(1), replica }), None);
@@ -478,6 +478,7 @@ mod tests {
             ranges
         };
         let merged = |version| Fact::Merged {
+            leads: true,
             replica: ReplicaId(11),
             left: shard(1, "", "", 1, version, &[11]),
             right: right.clone(),

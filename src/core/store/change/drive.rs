@@ -73,7 +73,7 @@ impl Store {
         self.keys.hold(left.id, &left.range);
         self.features.activity.forget(left.id);
         let kept = left.range.clone();
-        self.out.facts.push(Fact::Split { replica, left, right: shard.clone() });
+        self.out.facts.push(Fact::Split { replica, left, right: shard.clone(), leads });
         let here = shard.peer_on(self.id).map(|peer| peer.replica);
         let was_proposed_here = self.features.splits.take_decided(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
@@ -174,12 +174,13 @@ impl Store {
 
     /// A replica has applied a merge. `revision` is the last one of `right`.
     pub(in crate::store) fn grow(&mut self, left: Shard, right: Shard, revision: u64) {
-        let replica = self.replicas.group(left.id).expect("it has just applied its merge").replica();
+        let group = self.replicas.group(left.id).expect("it has just applied its merge");
+        let (replica, leads) = (group.replica(), group.leads());
         self.keys.hold(left.id, &left.range);
         self.features.histories.merge(left.id, &right.range.start, revision);
         self.features.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
         self.features.activity.keep_idle(left.id);
-        self.out.facts.push(Fact::Merged { replica, left, right });
+        self.out.facts.push(Fact::Merged { replica, left, right, leads });
     }
 
     /// On the leader of a grown shard: confirms its merge, or keeps it awake until that is possible.

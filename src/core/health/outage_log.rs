@@ -1,0 +1,65 @@
+//! The beginning and the end of an outage, in words for the timeline.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::list;
+use crate::types::{Instant, ShardId};
+
+/// Follows a series of diagnoses. An outage lasts as long as each of them has some shard that is not served.
+#[derive(Default)]
+pub struct OutageLog {
+    open: Option<Outage>,
+}
+
+struct Outage {
+    began: Instant,
+    /// All shards that it has affected so far.
+    shards: BTreeSet<ShardId>,
+}
+
+impl OutageLog {
+    /// Whether an outage has begun and not ended.
+    pub fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Takes the shards that are `unserved` at `now`, after trouble `since` an earlier time. Gives the time and the words
+    /// of an event, which follow the name of a node.
+    pub fn judge(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
+        if unserved.is_empty() {
+            let Outage { began, shards } = self.open.take()?;
+            let seconds = (now.since(began) + Duration::from_millis(500)).as_secs();
+            return Some((now, format!("sees the end of an outage of about {seconds} s, of {}", names(&shards))));
+        }
+        if let Some(outage) = &mut self.open {
+            outage.shards.extend(unserved);
+            return None;
+        }
+        let what = format!("sees an outage: {} can be neither read nor written", names(&unserved));
+        self.open = Some(Outage { began: since, shards: unserved });
+        Some((since, what))
+    }
+}
+
+fn names(shards: &BTreeSet<ShardId>) -> String {
+    list(&shards.iter().map(ShardId::to_string).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_counts_from_its_first_sign_and_names_all_its_shards() {
+        let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+        let mut log = OutageLog::default();
+        let mut judge =
+            |now, shards: &[u64]| log.judge(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect());
+        assert_eq!(judge(5, &[]), None);
+        assert_eq!(judge(10, &[7]), Some((at(8), "sees an outage: shard-7 can be neither read nor written".into())));
+        assert_eq!(judge(15, &[4]), None);
+        let end = "sees the end of an outage of about 25 s, of shard-4 and shard-7";
+        assert_eq!(judge(33, &[]), Some((at(33), end.into())));
+        assert_eq!(judge(40, &[]), None);
+    }
+}
