@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the recipes of docs/reference/locks.md, and `ctl lock`, while real nodes are killed, paused and cut off.
+# Runs the locks of docs/reference/locks.md, and retries in a session, while real nodes are killed, paused and cut off. Needs
+# python3 with venv.
 #   tests/soak/recipes.sh [SIMULATOR SERVER]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -8,8 +9,9 @@ server=$(realpath "${2:-target/release/matrixkv}")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-awk '/^```/ { inside = $0 == "```python"; next } inside' docs/reference/locks.md >"$work/recipe.py"
+python3 -m venv "$work/venv"
+"$work/venv/bin/pip" -q install --no-compile --disable-pip-version-check aetcd==1.0.0 grpcio==1.86.1 protobuf==7.37.1 redis
+export no_proxy='*'
 for seed in ${SEEDS:-1 2 3}; do
-    PYTHONPATH=$work "$sim" chaos --seed "$seed" --seconds 45 --server "$server" -- \
-        python3 -B tests/soak/clients/test_recipes.py "$server" 45
+    "$sim" chaos --seed "$seed" --seconds 45 --server "$server" -- "$work/venv/bin/python" -B tests/soak/clients/test_recipes.py "$server" 45
 done

@@ -1,45 +1,84 @@
-"""The manual's lock, election and retries under `matrixkv-sim chaos`. Arguments: the program `matrixkv`, and seconds."""
+"""The manual's locks and retries under `matrixkv-sim chaos`. Arguments: the program `matrixkv`, and seconds."""
 
-import runpy
+import asyncio
+import json
+import os
+import random
+import re
 import subprocess
 import sys
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from http.client import HTTPException
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
-from recipe import Lock, Session
+import aetcd
+import redis
 
 MATRIXKV, END = sys.argv[1], time.monotonic() + int(sys.argv[2])
-KEY, TTL = "leader", 4
-terms, written, numbers = [], [], []
+NODES = os.environ["MATRIXKV_NODES"].split(",")
+ETCD, REDIS = ([int(node.split(":")[1]) for node in os.environ[name].split(",")] for name in ("MATRIXKV_ETCD", "MATRIXKV_REDIS"))
+KEY, TTL = "locks/report", 4
+tokens, revisions, numbers = [], [], []
 
 
-def lead(name):
-    while time.monotonic() < END:
-        lock = Lock(KEY, TTL, leader=name)
-        began = last = time.monotonic()
-        for _ in range(3):
-            if lock.write({"op": "append", "key": "log", "value": f"{lock.token} "}):
-                written.append(lock.token)
+class Session:
+    """Sends one transaction at a time, and repeats it until it is answered."""
+
+    def __init__(self):
+        self.name, self.number = uuid.uuid4().hex, 0
+
+    def txn(self, conditions, *steps):
+        body = json.dumps({"if": conditions, "then": steps}).encode()
+        self.number, may_be_done = max(self.number + 1, time.time_ns() // 1000), False
+        while True:
+            headers = {"Client-Session": f"{self.name} {self.number}"}
+            try:
+                with urlopen(Request(f"http://{random.choice(NODES)}/txn", body, headers), timeout=2) as answer:
+                    return json.load(answer)
+            except HTTPError as error:
+                if error.code == 409 and not may_be_done:
+                    self.number = json.load(error)["next-number"]
+                elif error.code not in (408, 503, 504):
+                    raise
+                may_be_done |= error.code == 504
+            except (OSError, HTTPException):
+                may_be_done = True
             time.sleep(0.1)
-            lock.renew()
-            now = time.monotonic()
-            last = now if lock.is_held() else last
-        terms.append((lock.token, began, last))
-        lock.release()
-        time.sleep(0.2)
 
 
 def run_scripts():
-    """`ctl lock` competes for the same key."""
+    """Each holder of `ctl lock` appends its token to a log, if it still has the lock."""
+    session = Session()
     while time.monotonic() < END:
-        command = [MATRIXKV, "ctl", "lock", KEY, "--ttl", str(TTL), "--", "sh", "-c", "echo $MATRIXKV_LOCK_TOKEN"]
-        ended = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert ended.returncode in (0, 1, 6, 7), ended
-        if ended.returncode == 0:
-            terms.append((int(ended.stdout), 0, 0))
+        script = 'echo "$MATRIXKV_LOCK_TOKEN $MATRIXKV_LOCK_HOLDER"; read -r _'
+        command = [MATRIXKV, "ctl", "lock", KEY, "--ttl", str(TTL), "--", "sh", "-c", script]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+            if grant := process.stdout.readline().strip():
+                token, holder = grant.split(" ", 1)
+                append = {"op": "append", "key": "log", "value": f"{token} "}
+                if session.txn([{"key": KEY, "value": holder}], append)["branch"] == "then":
+                    tokens.append(int(token))
+        assert process.returncode in (0, 1, 6, 7), process
         time.sleep(0.3)
+
+
+async def take_etcd_locks():
+    """Each holder of aetcd's lock writes, if it still has the lock."""
+    while time.monotonic() < END:
+        try:
+            client = aetcd.Client("127.0.0.1", random.choice(ETCD), timeout=3)
+            async with client, client.lock(KEY.encode(), ttl=TTL) as lock:
+                is_held = client.transactions.value(lock.key) == lock.uuid
+                is_written, results = await client.transaction([is_held], [client.transactions.put(b"log", b"")], [])
+                if is_written:
+                    revisions.append((results[0].response_put.header.revision, lock.revision))
+        except aetcd.ClientError:
+            pass
+        await asyncio.sleep(0.2)
 
 
 def sell():
@@ -54,17 +93,27 @@ def sell():
         time.sleep(0.02)
 
 
+def run_examples():
+    """The programs of the page, as they stand there but for their ports."""
+    page = Path("docs/reference/locks.md").read_text(encoding="utf-8")
+    printed = []
+    for program in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+        program = program.replace("2379", str(ETCD[0])).replace("6379", str(REDIS[0]))
+        printed.append(subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout)
+    assert printed == ["the report is written: True\n", ""], printed
+    assert redis.Redis(port=REDIS[0]).get("report") == b"done"
+
+
 with ThreadPoolExecutor(6) as pool:
-    tasks = [pool.submit(lead, name) for name in ("ann", "bob", "eve")]
-    for task in [*tasks, pool.submit(run_scripts), pool.submit(sell), pool.submit(sell)]:
+    for task in [pool.submit(work) for work in (run_scripts, sell, lambda: asyncio.run(take_etcd_locks())) * 2]:
         task.result()
-runpy.run_module("recipe", run_name="__main__")
+urlopen(f"http://{os.environ['MATRIXKV_CHAOS']}/heal", b"").close()
+run_examples()
 
 assert len(numbers) > 20 and sorted(numbers) == list(range(1, len(numbers) + 1)), numbers
 log = [int(token) for token in Session().txn([], {"op": "get", "key": "log"})["results"][0]["value"].split()]
-assert len(log) > 5 and log == sorted(written), "each write is done once, and none under an older token"
-assert len({token for token, _, _ in terms}) == len(terms), "a token is granted twice"
-held = sorted(term for term in terms if term[2] > term[1])
-assert all(last < began for (_, _, last), (_, began, _) in pairwise(held)), "two programs lead at once"
-assert any(began == 0 for _, began, _ in terms), "no script has got the lock"
-print(f"{len(terms)} grants, {len(log)} guarded writes, {len(numbers)} sales")
+assert len(log) > 5 and log == sorted(tokens), "each write is done once, and none under an older token"
+assert len(set(log)) == len(log), "a token is granted twice"
+granted = [token for _, token in sorted(revisions)]
+assert len(granted) > 5 and granted == sorted(set(granted)), "no write to etcd's keys is done under an older token"
+print(f"{len(log)} guarded writes under ctl lock, {len(granted)} under aetcd's lock, {len(numbers)} sales")
