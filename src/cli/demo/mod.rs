@@ -16,6 +16,7 @@ use crate::env::real::RealEnv;
 
 mod chaos;
 mod converged;
+mod redis_port;
 
 /// Nodes; the last one is a store only.
 const NODES: u16 = 4;
@@ -86,6 +87,11 @@ fn check_ports() -> Result<(), String> {
             .map_err(|error| format!("127.0.0.1:{port} cannot be bound: {error}"))?;
     }
     Ok(())
+}
+
+/// The port of a node for clients of Redis.
+fn redis_port_of(number: u16) -> u16 {
+    INNER_PORT + 10 * number + REDIS_PORT
 }
 
 /// A free port at which a node can serve etcd's API. The demo runs without one too.
@@ -163,7 +169,7 @@ async fn attend(nodes: &mut [Node], folder: &Path, is_chaos: bool) -> Result<(),
         () = next_signal() => return Ok(()),
         served = wait_until_served(nodes, folder) => served?,
     }
-    explain(nodes);
+    explain(nodes, redis_port::open().await);
     if is_chaos {
         return disturb(nodes, folder).await;
     }
@@ -217,7 +223,7 @@ async fn wait_until_served(nodes: &mut [Node], folder: &Path) -> Result<(), Stri
     }
 }
 
-fn explain(nodes: &[Node]) {
+fn explain(nodes: &[Node], has_usual_redis_port: bool) {
     println!("\nall nodes serve:\n");
     for node in nodes {
         println!("  node{}  http://{}  pid {}", node.number, node.address(), node.pid());
@@ -229,19 +235,26 @@ fn explain(nodes: &[Node]) {
         true => "etcd's API is off, since its ports are taken.".to_owned(),
         false => format!("clients of etcd have keys of their own:\n\n  etcdctl --endpoints {endpoints} put k1 v1"),
     };
+    let redis = match has_usual_redis_port {
+        true => "redis-cli get k1".to_owned(),
+        false => format!("redis-cli -p {} get k1", redis_port_of(second.number)),
+    };
+    let build = match cfg!(debug_assertions) {
+        true => "This is a development build, which is slower: measure only one made with --release.\n",
+        false => "",
+    };
     println!(
         "\nwatch it in a browser:\n\n  http://{first}/ui/\n\ntry:\n\n  curl -d '{{\"key\":\"k1\",\"value\":\"v1\"}}' http://{first}/set      # write on one node\n  \
          curl 'http://{second}/get?key=k1'                              # read on another\n  \
          {binary} ctl status --node {first}      # is the cluster healthy?\n  \
-         redis-cli -p {redis} get k1                                  # with a client of Redis\n  \
+         {redis:<59}# with a client of Redis\n  \
          kill -9 {pid}                                             # kill node0 ...\n  \
          curl 'http://{last}/get?key=k1'                              # ... and read on\n\nstart it again:\n\n  {again}\n\n{etcd}\n\n\
          The demo is insecure: it has no TLS and no users, and listens on loopback only.\n\
-         Ctrl-C stops the cluster.",
+         {build}Ctrl-C stops the cluster.",
         first = first.address(),
         second = second.address(),
         binary = first.program.display(),
-        redis = INNER_PORT + 10 * second.number + REDIS_PORT,
         last = last.address(),
         pid = first.pid(),
         again = first.command,
@@ -303,6 +316,6 @@ fn config_text(folder: &Path, number: u16, etcd_port: Option<u16>) -> String {
         port(1),
         port(2),
         data.display().to_string(),
-        port(REDIS_PORT),
+        redis_port_of(number),
     )
 }
