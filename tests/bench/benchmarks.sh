@@ -59,6 +59,8 @@ write_readme() {
         $4 == "times etcd" { test = $2 }
         NF == 0 { test = "" }
         { figures[test, $2] = sprintf("%s | %.1f", $3, $4) }
+        $2 == "put, 256 callers" { figures["writes", "etcd API"] = sprintf("%s | %.1f", $3, $5) }
+        $2 == "get, 256 callers" { figures["reads", "etcd API"] = sprintf("%s | %.1f", $3, $5) }
         $2 ~ /kills of the leader$/ { failover = "median " $3 " ms, maximum " $4 " ms" }
         function row(title, name) {
             if (!failover || !(("writes", name) in figures)) exit 1
@@ -68,6 +70,7 @@ write_readme() {
             print "| 20,000 keys | writes per second | times etcd | linearizable reads per second | times etcd |\n|---|---:|---:|---:|---:|"
             row("Rust client", "Rust client")
             row("plain HTTP", "HTTP")
+            row("etcd\047s API", "etcd API")
             row("Rust client, 1,000 shards", "Rust client, 1,000 shards")
             print "\nFailover, from `kill -9` of a leader to the next write: " failover "."
         }' $PAGE >"$work/readme" || return 0

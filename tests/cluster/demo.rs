@@ -1,7 +1,7 @@
 //! `matrixkv demo`, as the README has it. Its ports are fixed, so one test does all of it.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
     process::{Child, Command, Stdio},
 };
@@ -12,6 +12,9 @@ const PORTS: [u16; 4] = [8080, 8081, 8082, 8083];
 
 /// The port of node0 for clients of etcd, and the one that it takes if that one is in use.
 const ETCD_PORTS: [u16; 2] = [2379, 18087];
+
+/// The usual port of Redis, and that of node1.
+const REDIS_PORTS: [u16; 2] = [6379, 18096];
 
 struct Demo(Child);
 
@@ -52,13 +55,20 @@ fn put_as_etcd(printed: &[String]) -> u16 {
     port
 }
 
+/// Whether a client of Redis reads the README's key at this port.
+fn reads_as_redis(port: u16) -> bool {
+    let (mut line, mut replies) = (Line::open(&format!("127.0.0.1:{port}")), String::new());
+    line.send(b"GET k1\r\nQUIT\r\n");
+    line.0.read_to_string(&mut replies).is_ok() && replies == "$2\r\nv1\r\n+OK\r\n"
+}
+
 /// Runs the commands that the README has after the demo's start, and demands the output that it shows. `cargo test`
 /// must not need curl, so the test sends curl's requests itself.
 fn follow_the_readme(node0: &str) {
     let readme = include_str!("../../README.md");
     let mut commands = readme.split("\n$ ").skip(1).map(|rest| rest.split_once('\n').unwrap_or((rest, "")));
     let (start, nodes) = commands.next().unwrap();
-    assert_eq!(start, "cargo run --release -- demo");
+    assert_eq!(start, "cargo run -- demo");
     let send = |method: &str, url: &str, body: &str| {
         let (port, path) = url.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')).unwrap();
         let head = format!("{method} /{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}", body.len());
@@ -94,6 +104,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
 
     // If this fails, another program has the port.
     let etcd = TcpListener::bind(("127.0.0.1", ETCD_PORTS[0]));
+    let is_redis_free = TcpListener::bind(("127.0.0.1", REDIS_PORTS[0])).is_ok();
     let mut demo = start(&folder, &[]);
     let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let printed: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
@@ -108,6 +119,12 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     let report = lines.find(|line| line.contains("is gone")).unwrap();
     assert!(report.contains("node0"), "{report}");
     within("the others read on", || PORTS[1..].iter().copied().all(read));
+    within("node1 serves Redis", || reads_as_redis(REDIS_PORTS[1]));
+    assert_eq!(printed.iter().any(|line| line.starts_with("  redis-cli get k1 ")), is_redis_free, "{printed:?}");
+    if is_redis_free {
+        within("the usual port of Redis serves without node0", || reads_as_redis(REDIS_PORTS[0]));
+    }
+    assert_eq!(printed.iter().any(|line| line.contains("development build")), cfg!(debug_assertions));
 
     signal("-INT", demo.0.id());
     assert_eq!(wait(&mut demo.0).code(), Some(0));
@@ -119,10 +136,12 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     let etcd_port = ETCD_PORTS[usize::from(etcd.is_err())];
     drop(etcd);
     let _of_node1 = TcpListener::bind(("127.0.0.1", ETCD_PORTS[1] + 10)).unwrap();
+    let _redis = TcpListener::bind(("127.0.0.1", REDIS_PORTS[0]));
     let mut chaos = start(&folder, &["--chaos"]);
     let mut lines = BufReader::new(chaos.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let printed: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
     assert_eq!(put_as_etcd(&printed), etcd_port);
+    assert!(printed.iter().any(|line| line.starts_with("  redis-cli -p 18096 get k1 ")), "{printed:?}");
     let back = lines.find(|line| line.contains("all shards are fully replicated")).unwrap();
     assert!(back.ends_with(" 0 writes lost") && !back.contains(" 0 writes acknowledged"), "{back}");
     signal("-INT", chaos.0.id());
