@@ -9,12 +9,16 @@ command -v cc >/dev/null || missing+=(gcc libc6-dev)
 command -v openssl >/dev/null || missing+=(openssl)
 # Counts instructions.
 command -v valgrind >/dev/null || missing+=(valgrind)
+# Run the first snippets of the manual, in a network of their own.
+command -v curl >/dev/null || missing+=(curl)
+command -v etcdctl >/dev/null || missing+=(etcd-client)
+/usr/bin/python3 -c 'import redis' 2>/dev/null || missing+=(python3-redis)
+command -v ip >/dev/null || missing+=(iproute2)
 # Holds the linters of scripts.
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 if [ "${1:-}" = soak ]; then
     # Real input for loads.
     [ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
-    command -v curl >/dev/null || missing+=(curl)
     # Watches a cluster.
     command -v prometheus >/dev/null || missing+=(prometheus)
     command -v jq >/dev/null || missing+=(jq)
@@ -39,7 +43,6 @@ if [ "${1:-}" = soak ]; then
     # A file system that copies on write.
     PATH=$PATH:/usr/sbin command -v mkfs.btrfs >/dev/null || missing+=(btrfs-progs)
     # Make the machines of a deployment.
-    command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)
     # Looks at the pages that the simulator draws.
     command -v chromium >/dev/null || missing+=(chromium)

@@ -66,6 +66,7 @@ mod signals;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod slow;
+mod snippets;
 mod splits;
 mod starting;
 mod status;
