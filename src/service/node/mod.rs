@@ -22,6 +22,7 @@ mod disk_state;
 mod dispatch;
 mod drive;
 mod elections;
+mod first_clients;
 mod flusher;
 mod folder;
 mod forming;

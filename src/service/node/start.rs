@@ -210,7 +210,9 @@ impl<E: Env> Node<E> {
         parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
         let (done, served) = mpsc::channel(1);
         let config = parts.config.clone();
+        let started = super::first_clients::wait(parts.clone(), stop.clone());
         parts.env.spawn("clients", async move {
+            started.await;
             let redis = async {
                 if let Some((listener, bound)) = redis_listener.zip(config.redis_addr.as_deref()) {
                     redis::serve(front.clone(), listener, bound, &config).await;
