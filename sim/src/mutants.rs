@@ -1,7 +1,7 @@
 //! The mutation test: each bug of [`matrixkv::planted`] is planted alone, and seeds are run until an invariant fails. A
 //! bug that no seed finds shows a gap in the checks.
 
-use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex};
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use matrixkv::planted::Bug;
@@ -9,6 +9,7 @@ use matrixkv::planted::Bug;
 use crate::{
     check::{Invariant, Violation},
     run::{Options, Report, Until, run},
+    seed::Length,
     shrink::{self, Case, Progress, Shrunk, shrink},
     steer::Source,
     sweep::for_each,
@@ -46,7 +47,7 @@ pub struct Hunt {
     /// Which seeds, from the first on.
     pub seeds: Range<u64>,
     /// Simulated time of each.
-    pub length: Duration,
+    pub length: Length,
     /// Where the runs come from: what is not found in those of the first is hunted in those of the next.
     pub sources: Vec<Source>,
     /// How many seeds are run at a time. It does not change which one is found.

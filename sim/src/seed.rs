@@ -3,13 +3,15 @@
 //! A seed belongs to two [families](crate::workload::Family). Each shapes the cluster for a rare situation, and names
 //! the faults that lead there. Random faults in a cluster with all features would seldom do so.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use matrixkv::types::Rng;
 
 use crate::{
     knobs::{Knobs, pick, seeded_rng},
     plan::{Plan, Profile},
+    run::LENGTH,
+    show,
     workload::{self, Family},
 };
 
@@ -18,21 +20,65 @@ const FAMILIES: usize = 2;
 const MANY_FAMILIES: usize = 5;
 const MANY: f64 = 0.03;
 
-/// The length of a run is the longest one divided by one of these.
-pub(crate) const DIVISORS: [u32; 3] = [1, SHORT, BEFORE_LASTING_FAULT];
+/// A seed that may choose its length divides the longest one by one of these.
 const SHORT: u32 = 2;
 const BEFORE_LASTING_FAULT: u32 = 8;
 
 /// The kinds whose healing only a trial can judge.
 const OF_CONNECTIONS: [&str; 6] = ["cut-link", "names-lag", "names-swap", "names-fail", "names-slow", "wrong-address"];
 
-/// The run of `seed`, which takes `length` at most.
-pub fn draw(seed: u64, length: Duration, profile: &Profile) -> (Knobs, Plan) {
+/// The simulated time of a seed's plan.
+#[derive(Clone, Copy, Debug)]
+pub enum Length {
+    /// The seed takes this time or a part of it, since many short runs find more bugs than a few long ones.
+    AtMost(Duration),
+    /// Every seed takes this time, for example to reach a slow timer.
+    Exactly(Duration),
+}
+
+impl Length {
+    /// The meaning of `--seconds`, and of its absence.
+    pub fn of_flag(seconds: Option<u64>) -> Length {
+        seconds.map_or(Length::AtMost(LENGTH), |seconds| Length::Exactly(Duration::from_secs(seconds)))
+    }
+
+    /// The time of the longest seeds.
+    pub fn longest(self) -> Duration {
+        self.part(1)
+    }
+
+    /// The time of a seed that would divide the longest one by `divisor`.
+    fn part(self, divisor: u32) -> Duration {
+        match self {
+            Length::AtMost(longest) => longest / divisor,
+            Length::Exactly(length) => length,
+        }
+    }
+}
+
+impl From<Duration> for Length {
+    fn from(longest: Duration) -> Length {
+        Length::AtMost(longest)
+    }
+}
+
+impl fmt::Display for Length {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Length::AtMost(longest) => write!(f, "up to {}", show::time(longest)),
+            Length::Exactly(length) => write!(f, "{}", show::time(length)),
+        }
+    }
+}
+
+/// The run of `seed`. A plain duration is the longest time that it may take.
+pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, Plan) {
+    let length = length.into();
     if let Some(knobs) = profile.lasting_knobs(seed) {
         // The checks of a lasting fault need a cluster that other faults have left whole.
         let plan = match profile.has_lasting_fault() {
-            true => Plan::draw(&knobs, length, profile),
-            false => Plan::empty(length / BEFORE_LASTING_FAULT),
+            true => Plan::draw(&knobs, length.longest(), profile),
+            false => Plan::empty(length.part(BEFORE_LASTING_FAULT)),
         };
         return (knobs, plan);
     }
@@ -46,10 +92,10 @@ pub fn draw(seed: u64, length: Duration, profile: &Profile) -> (Knobs, Plan) {
     let sources = families.iter().flat_map(|family| family.sources).copied().collect();
     if rng.chance(profile.trial()) && !knobs.old_builds {
         let kinds = if rng.chance(0.3) { &OF_CONNECTIONS[..] } else { &kinds };
-        return draw_trial(knobs.for_trial(), length / SHORT, profile, pick(&mut rng, kinds));
+        return draw_trial(knobs.for_trial(), length.part(SHORT), profile, pick(&mut rng, kinds));
     }
     let divisor = if rng.chance(profile.short()) { SHORT } else { 1 };
-    let (length, density) = (length / divisor, 1.0 / f64::from(divisor));
+    let (length, density) = (length.part(divisor), 1.0 / f64::from(divisor));
     let plan = if rng.chance(profile.aimed()) {
         // Nothing is demanded of the requests after the healing, so little time is left for them.
         let plan = Plan { heal_at: length * 9 / 10, ..Plan::empty(length) };
@@ -108,5 +154,14 @@ mod tests {
         let trials = runs.iter().filter(|(knobs, plan)| plan.is_trial(knobs) && !knobs.last_faults.is_empty()).count();
         let long = runs.iter().filter(|(_, plan)| plan.end_at == length).count();
         assert!((40..100).contains(&trials) && (40..120).contains(&long), "{trials} trials, {long} long runs");
+    }
+
+    /// The command in a report relies on this.
+    #[test]
+    fn a_seed_that_is_given_its_own_length_draws_the_same_run() {
+        for seed in 0..100 {
+            let own = draw(seed, Length::of_flag(None), &Profile::all());
+            assert_eq!(draw(seed, Length::Exactly(own.1.end_at), &Profile::all()), own);
+        }
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     plan::Profile,
     record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
+    seed::Length,
 };
 
 /// From how many seeds on every kind of fault must have happened.
@@ -42,7 +43,7 @@ pub struct Sweep {
     /// How many at a time.
     pub jobs: usize,
     /// How long each.
-    pub length: Duration,
+    pub length: Length,
     /// With which faults.
     pub profile: Profile,
 }

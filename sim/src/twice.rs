@@ -8,20 +8,20 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     sync::Mutex,
-    time::Duration,
 };
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     run::{Options, run},
+    seed::Length,
     sweep,
 };
 
 /// How a seed is run.
 #[derive(Clone, Copy, Debug)]
 pub struct How {
-    /// Simulated seconds.
-    pub seconds: u64,
+    /// Simulated seconds, unless the seed chooses them.
+    pub seconds: Option<u64>,
     /// A leak on purpose.
     pub bug: Option<Bug>,
 }
@@ -50,7 +50,7 @@ pub struct Twice {
 pub fn together(seeds: &RangeInclusive<u64>, jobs: usize, how: How) -> BTreeMap<u64, String> {
     let hashes = Mutex::new(BTreeMap::new());
     sweep::for_each(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
-        let options = Options::of_seed(seed, Duration::from_secs(how.seconds));
+        let options = Options::of_seed(seed, Length::of_flag(how.seconds));
         let report = run(Options { bug: how.bug, ..options });
         let hash = format!("{:016x}", report.trace_hash.expect("a simulated run has a trace"));
         hashes.lock().expect("no worker panics").insert(seed, hash);
@@ -104,9 +104,11 @@ impl How {
 
     /// A failing seed has a trace as well, so the exit status does not matter; the output does.
     fn run(self, binary: &Path, seed: u64, more: &[&str]) -> Result<String, String> {
-        let (seed, seconds) = (seed.to_string(), self.seconds.to_string());
         let mut command = Command::new(binary);
-        command.args(["run", "--seed", &seed, "--seconds", &seconds]).args(more);
+        command.args(["run", "--seed", &seed.to_string()]).args(more);
+        if let Some(seconds) = self.seconds {
+            command.args(["--seconds", &seconds.to_string()]);
+        }
         if let Some(bug) = self.bug {
             command.args(["--bug", bug.name()]);
         }

@@ -21,7 +21,7 @@ fi
 dom "$page"
 demand 'data-counts="\{"messages":[0-9]{4,},"events":[0-9]{3,},"asks":[0-9]{3,},"violations":0\}"'
 demand '<span id="verdict" class="verdict passed">passed</span>'
-demand 'cargo run --release -p matrixkv-sim -- run --seed 7 --seconds 60'
+demand 'cargo run --release -p matrixkv-sim -- run --seed 7'
 demand '<option value="[0-9]+">'
 echo "drawn of it: $(attribute drawn)"
 

@@ -16,7 +16,6 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     process::ExitCode,
-    time::Duration,
 };
 
 use clap::{Args, Parser, Subcommand};
@@ -24,7 +23,7 @@ use matrixkv_sim::{
     plan::Profile,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
-    show,
+    seed::Length,
     steer::Source,
     sweep::Sweep,
 };
@@ -63,9 +62,9 @@ enum Command {
         /// How many at a time
         #[arg(long, default_value_t = cores())]
         jobs: usize,
-        /// Simulated seconds of the longest seeds
-        #[arg(long, default_value_t = 60)]
-        seconds: u64,
+        /// Simulated seconds of each seed. Without it a seed takes up to 60
+        #[arg(long)]
+        seconds: Option<u64>,
         /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
         #[arg(long, default_value = "all")]
         profile: Profile,
@@ -130,9 +129,9 @@ struct Compare {
     /// Several, as A..B
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Simulated seconds per seed
-    #[arg(long, default_value_t = 60)]
-    seconds: u64,
+    /// Simulated seconds of each seed. Without it a seed takes up to 60
+    #[arg(long)]
+    seconds: Option<u64>,
     /// Another build of this program for the second run, such as one without optimisation
     #[arg(long)]
     other_binary: Option<PathBuf>,
@@ -152,9 +151,9 @@ struct Mutants {
     /// Only this bug
     #[arg(long)]
     bug: Option<String>,
-    /// Simulated seconds of each seed
-    #[arg(long, default_value_t = 60)]
-    seconds: u64,
+    /// Simulated seconds of each seed. Without it a seed takes up to 60
+    #[arg(long)]
+    seconds: Option<u64>,
     /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
     #[arg(long, value_delimiter = ',', default_values = ["all", "steered"])]
     profile: Vec<Source>,
@@ -182,7 +181,7 @@ pub fn main() -> ExitCode {
         Command::Chaos(options) => chaos::chaos(&options),
         Command::Shrink(shrink) => plans::shrink_one(&shrink),
         Command::Sweep { seeds, jobs, seconds, profile, plan, output } => {
-            let options = Sweep { seeds, jobs, length: Duration::from_secs(seconds), profile };
+            let options = Sweep { seeds, jobs, length: Length::of_flag(seconds), profile };
             match plan {
                 Some(plan) => plans::sweep(&options, &plan, &output),
                 None => sweep(&options, &output),
@@ -238,17 +237,12 @@ fn run_one(arguments: Run) -> Result<bool, String> {
 
 fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
     let Sweep { seeds, jobs, length, profile } = sweep;
-    println!(
-        "seeds {}..{}, {jobs} at a time, up to {} of simulated time each",
-        seeds.start,
-        seeds.end,
-        show::time(*length)
-    );
+    println!("seeds {}..{}, {jobs} at a time, {length} of simulated time each", seeds.start, seeds.end);
     println!("profile {profile}");
     let sums = sweep.run();
     println!("{}", sums.describe_probes());
     println!("{}", sums.describe());
-    let complaints = sums.complaints(profile, *length);
+    let complaints = sums.complaints(profile, length.longest());
     complaints.iter().for_each(|complaint| println!("{complaint}"));
     output.write(&sums.results)?;
     Ok(complaints.is_empty())
@@ -307,7 +301,7 @@ fn mutants(options: Mutants) -> Result<bool, String> {
         None => Bug::ALL.to_vec(),
     };
     let Mutants { seeds, seconds, profile: sources, jobs, .. } = options;
-    let cluster = Hunt { seeds, length: Duration::from_secs(seconds), sources, jobs };
+    let cluster = Hunt { seeds, length: Length::of_flag(seconds), sources, jobs };
     let mut mutants = Vec::new();
     for bug in bugs {
         let mut mutant = hunt(bug, &cluster);

@@ -17,6 +17,7 @@ use matrixkv_sim::{
     replay,
     run::{Options, Verdict, run, simulator},
     script::Script,
+    seed::Length,
     show::{self, shell_word},
     shrink::{self, Case, Progress, Shrunk, shrink},
     sweep::Sweep,
@@ -48,9 +49,9 @@ struct Which {
 /// The options with which a seed is expanded to a plan.
 #[derive(Args)]
 struct Expand {
-    /// Simulated seconds of the seed
-    #[arg(long, default_value_t = 60)]
-    seconds: u64,
+    /// Simulated seconds of the seed. Without it a seed takes up to 60
+    #[arg(long)]
+    seconds: Option<u64>,
     /// The seed's faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
     profile: Profile,
@@ -118,7 +119,7 @@ pub struct Shrink {
 
 impl Expand {
     fn of_seed(&self, seed: u64) -> PlanFile {
-        let (knobs, plan) = matrixkv_sim::seed::draw(seed, Duration::from_secs(self.seconds), &self.profile);
+        let (knobs, plan) = matrixkv_sim::seed::draw(seed, Length::of_flag(self.seconds), &self.profile);
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 }
@@ -126,6 +127,10 @@ impl Expand {
 impl Chosen {
     /// The plan with its bug: that of the file, unless another one is named, or none is wanted.
     pub fn load(&self, without_bug: bool) -> Result<PlanFile, String> {
+        // Releases have accepted both flags together, so this is no error.
+        if self.which.plan.is_some() && self.expand.seconds.is_some() {
+            eprintln!("warning: --seconds has no effect on a plan, which ends at its own `end-at`");
+        }
         let mut file = match (&self.which.plan, self.which.seed) {
             (Some(path), _) => PlanFile::read(path)?,
             (None, Some(seed)) => self.expand.of_seed(seed),
@@ -153,11 +158,12 @@ impl Chosen {
     fn command(&self, bug: Option<Bug>) -> String {
         let features = if bug.is_some() { " --features planted" } else { "" };
         let Expand { seconds, profile } = &self.expand;
+        let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
         let faults =
             if profile.is_usual() { String::new() } else { format!(" --profile {}", shell_word(profile.name())) };
         let which = match (&self.which.plan, self.which.seed) {
             (Some(path), _) => format!("--plan {}", shell_word(&path.to_string_lossy())),
-            (None, seed) => format!("--seed {} --seconds {seconds}{faults}", seed.unwrap_or_default()),
+            (None, seed) => format!("--seed {}{seconds}{faults}", seed.unwrap_or_default()),
         };
         let bug = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
         format!("{} run {which}{bug}", simulator(features))

@@ -43,6 +43,7 @@ use crate::{
     linear::write_events,
     plan::{Plan, Profile},
     record::{Activity, Record},
+    seed::Length,
     world::World,
 };
 
@@ -52,7 +53,7 @@ pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict, simulator};
 pub use results::{RunResult, json_lines, junit};
 
-/// Simulated seconds of a run by default.
+/// The simulated time of the longest seeds by default.
 pub const LENGTH: Duration = Duration::from_secs(60);
 
 /// The options of a run.
@@ -99,12 +100,12 @@ pub struct Recorded {
 
 impl Options {
     /// All as `seed` decides, for `length`.
-    pub fn of_seed(seed: u64, length: Duration) -> Self {
+    pub fn of_seed(seed: u64, length: impl Into<Length>) -> Self {
         Self::of_profile(seed, length, &Profile::all())
     }
 
     /// The same, with the faults of `profile`.
-    pub fn of_profile(seed: u64, length: Duration, profile: &Profile) -> Self {
+    pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
         let (knobs, plan) = crate::seed::draw(seed, length, profile);
         Self::of_plan(knobs, plan)
     }

@@ -19,7 +19,7 @@ use crate::{
     plan_file::PlanFile,
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
-    seed,
+    seed::{self, Length},
     show::shell_word,
 };
 
@@ -134,21 +134,22 @@ impl Report {
     /// The arguments with which one of our profiles draws just this run from its seed.
     fn seed_arguments(&self) -> Option<String> {
         let (seed, is_real) = (self.knobs.seed, self.trace_hash.is_none());
-        let draws = |(name, length): &(&str, Duration)| {
+        let draws = |(name, seconds): &(&str, Option<u64>)| {
             let profile: Profile = name.parse().expect("the built-in profiles are valid");
+            let length = Length::of_flag(*seconds);
             let (knobs, plan) = match is_real {
-                true => (Knobs::draw_real(seed), Plan::draw(&self.knobs, *length, &profile)),
-                false => seed::draw(seed, *length, &profile),
+                true => (Knobs::draw_real(seed), Plan::draw(&self.knobs, length.longest(), &profile)),
+                false => seed::draw(seed, length, &profile),
             };
             knobs == self.knobs && plan == self.plan
         };
         let usual = if is_real { "chaos" } else { "all" };
-        // A seed may take a part of the length that it is given.
-        let lengths = seed::DIVISORS.map(|divisor| self.plan.end_at * divisor);
-        let runs = Profile::names().flat_map(|name| lengths.map(|length| (name, length)));
-        let (name, length) = runs.filter(|(_, length)| length.subsec_nanos() == 0).find(draws)?;
+        // The flag takes whole seconds, and without it a seed may choose a fraction.
+        let flags = [Some(self.plan.end_at.as_secs()), None];
+        let (name, seconds) = Profile::names().flat_map(|name| flags.map(|seconds| (name, seconds))).find(draws)?;
+        let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
         let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
-        Some(format!("--seed {seed} --seconds {}{profile}", length.as_secs()))
+        Some(format!("--seed {seed}{seconds}{profile}"))
     }
 
     /// The command that does this run again, where `plan` is its plan as a file.
@@ -287,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_seed_is_run_again_by_its_number() {
-        let report = failed(Options::of_seed(3, Duration::from_secs(5)));
+        let report = failed(Options::of_seed(3, Length::of_flag(Some(5))));
         let shown = report.to_string();
         assert!(shown.ends_with("again: cargo run --release -p matrixkv-sim -- run --seed 3 --seconds 5"), "{shown}");
     }

@@ -15,6 +15,7 @@ use crate::{
     knobs::{pick, seeded_rng},
     plan::{Plan, Profile},
     run::{Options, Report, Verdict},
+    seed::Length,
 };
 
 /// The chance that a run is drawn from one of [`PROFILES`], which have the faults and knobs that episodes lack.
@@ -41,13 +42,13 @@ pub struct Steering {
 
 impl Steering {
     /// The run of `seed`.
-    fn choose(&self, seed: u64, length: Duration) -> (Options, Episodes) {
+    fn choose(&self, seed: u64, length: Length) -> (Options, Episodes) {
         let rng = &mut seeded_rng(seed, "steering");
         if rng.chance(ORDINARY) {
             let profile = pick(rng, &PROFILES).parse().expect("the built-in profiles are valid");
             return (Options::of_profile(seed, length, &profile), Vec::new());
         }
-        let (knobs, mut plan) = (episode::knobs(seed), Plan::empty(length));
+        let (knobs, mut plan) = (episode::knobs(seed), Plan::empty(length.longest()));
         let episodes: Episodes = episode::starts(&plan).into_iter().map(|at| (at, self.next_episode(rng))).collect();
         for (at, episode) in &episodes {
             plan = episode.faults(&knobs, rng).into_iter().fold(plan, |plan, fault| plan.with(*at, fault));
@@ -67,8 +68,9 @@ impl Steering {
     fn learn(&mut self, reports: &[Report]) {
         let passed = reports.iter().filter(|report| report.verdict() == Verdict::Passed);
         // The parents have not changed since these runs were chosen, so each seed gives its episodes again.
-        let runs: Vec<_> =
-            passed.map(|report| (self.choose(report.knobs.seed, report.plan.end_at).1, &report.reached)).collect();
+        let runs: Vec<_> = passed
+            .map(|report| (self.choose(report.knobs.seed, report.plan.end_at.into()).1, &report.reached))
+            .collect();
         runs.into_iter().for_each(|(episodes, reached)| self.add_parents(episodes, reached));
     }
 
@@ -100,7 +102,8 @@ pub enum Source {
 
 impl Source {
     /// The run of `seed`.
-    pub fn options(&self, seed: u64, length: Duration) -> Options {
+    pub fn options(&self, seed: u64, length: impl Into<Length>) -> Options {
+        let length = length.into();
         match self {
             Source::Profile(profile) => Options::of_profile(seed, length, profile),
             Source::Episodes => Steering::default().choose(seed, length).0,

@@ -6,6 +6,7 @@ use std::{ops::Range, sync::Mutex, time::Duration};
 use matrixkv::probe;
 use matrixkv_sim::{
     plan::Profile,
+    plan_file::PlanFile,
     record::Counters,
     run::{LENGTH, Options, Verdict, run},
 };
@@ -57,4 +58,18 @@ fn the_same_seed_leaves_the_same_trace() {
     let first = hash(100);
     assert_eq!(first, hash(100));
     assert_ne!(first, hash(101));
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs the program")]
+fn every_seed_takes_the_seconds_that_are_given() {
+    let length = |seed: u64, flags: &[&str]| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+        let output = command.args(["plan", "--seed", &seed.to_string()]).args(flags).output().unwrap();
+        PlanFile::parse(str::from_utf8(&output.stdout).unwrap()).unwrap().plan.end_at
+    };
+    for seed in 0..30 {
+        assert_eq!(length(seed, &["--seconds", "600"]), Duration::from_secs(600), "seed {seed}");
+    }
+    assert!((0..30).any(|seed| length(seed, &[]) < LENGTH), "without the flag most seeds are short");
 }
