@@ -33,6 +33,9 @@ fn main() -> ExitCode {
         // `matrixkv inspect ... | head` ends quietly, as other tools do. Sockets report their errors as before.
         sigpipe::reset();
     }
+    if matches!(cli.command, Some(Command::Ctl(_) | Command::Demo(_))) {
+        matrixkv::env::real::keep_status_of_children();
+    }
     if let Err(error) = matrixkv::planted::plant_from_environment() {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);

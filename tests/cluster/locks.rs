@@ -20,7 +20,9 @@ use matrixkv::{
     planted::plant_from_environment,
 };
 
-use crate::support::{Folder, Node, PATIENCE, ctl, signal, single, wait, within};
+use crate::{
+    support::{Folder, Node, PATIENCE, ctl, signal, single, wait, within},
+};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -182,4 +184,16 @@ async fn a_release_leaves_a_silent_node_before_the_ttl_is_over() {
     let lock = Client::new(nodes).with_timeout(LONG).lock("lock", Duration::from_secs(10)).await.unwrap();
     is_cut.store(true, Relaxed);
     assert_eq!(tokio::time::timeout(PATIENCE, lock.unlock()).await, Ok(Ok(true)));
+}
+
+#[test]
+fn ctl_sees_the_end_of_its_command_if_its_parent_ignores_sigchld() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let script = format!("trap '' CHLD; exec \"$0\" ctl --node {} lock job -- sh -c 'exit 42'", node.plan.address());
+    // Unlike dash, bash passes an ignored SIGCHLD on.
+    let mut holder =
+        Holder(Command::new("bash").args(["-c", &script, env!("CARGO_BIN_EXE_matrixkv")]).spawn().unwrap());
+    assert_eq!(wait(&mut holder.0).code(), Some(42));
+    assert!(node.has_nothing_at("job"));
 }

@@ -73,3 +73,13 @@ fn every_seed_takes_the_seconds_that_are_given() {
     }
     assert!((0..30).any(|seed| length(seed, &[]) < LENGTH), "without the flag most seeds are short");
 }
+
+#[test]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs the program")]
+fn the_simulator_waits_for_its_children_if_its_parent_ignores_sigchld() {
+    let script = "trap '' CHLD; exec \"$0\" twice --seed 100 --seconds 2";
+    // Unlike dash, bash passes an ignored SIGCHLD on.
+    let mut bash = std::process::Command::new("bash");
+    let output = bash.args(["-c", script, env!("CARGO_BIN_EXE_matrixkv-sim")]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}

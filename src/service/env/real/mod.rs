@@ -41,7 +41,7 @@ use links::Links;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use signals::{exit_on_signal_as_init, stop_signal};
+pub use signals::{exit_on_signal_as_init, keep_status_of_children, stop_signal};
 pub use stream::RealStream;
 pub use tcp::RealListener;
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM.
+//! SIGINT, SIGTERM and SIGCHLD.
 
 use std::sync::{
     Arc, LazyLock,
@@ -20,6 +20,12 @@ pub fn exit_on_signal_as_init() {
                 .expect("both can be caught");
         }
     }
+}
+
+/// Lets this process wait for its children. A parent that ignores SIGCHLD passes that on, and the kernel would then reap
+/// them at once and discard their exit status. A handler ends that, and `exec` resets it to the default in each child.
+pub fn keep_status_of_children() {
+    signal_hook::flag::register(Signal::CHILD.as_raw(), Arc::default()).expect("it can be caught");
 }
 
 /// Resolves at the next SIGINT or SIGTERM. From this call on, neither of them ends the process.
