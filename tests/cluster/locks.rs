@@ -11,7 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
@@ -21,6 +21,7 @@ use matrixkv::{
 };
 
 use crate::{
+    stores::cluster,
     support::{Folder, Node, PATIENCE, ctl, signal, single, wait, within},
 };
 
@@ -196,4 +197,29 @@ fn ctl_sees_the_end_of_its_command_if_its_parent_ignores_sigchld() {
         Holder(Command::new("bash").args(["-c", &script, env!("CARGO_BIN_EXE_matrixkv")]).spawn().unwrap());
     assert_eq!(wait(&mut holder.0).code(), Some(42));
     assert!(node.has_nothing_at("job"));
+}
+
+#[test]
+fn an_outage_ends_ctl_only_when_its_wait_is_over() {
+    let folder = Folder::new();
+    let mut nodes = cluster(&folder, 2, 2);
+    let second = nodes.pop().unwrap().kill();
+    let node = &nodes[0];
+    let start = |name: &str, flags: &[&str]| {
+        let mut ctl = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+        ctl.args(["ctl", "--node", &node.plan.address(), "lock", name, "--ttl", "1h"]).args(flags);
+        ctl.args(["--", "sh", "-c", "exit 42"]).stderr(fs::File::create(folder.0.join(name)).unwrap());
+        Holder(ctl.spawn().unwrap())
+    };
+    let (mut patient, began) = (start("patient", &[]), Instant::now());
+    for mut hasty in [start("none", &["--wait", "0"]), start("hasty", &["--wait", "1s"])] {
+        assert_eq!(wait(&mut hasty.0).code(), Some(1));
+    }
+    // The retries of one request take 30 seconds.
+    assert!(began.elapsed() < Duration::from_secs(25), "{:?}", began.elapsed());
+    assert!(line_in(&folder, "hasty").contains("has not answered in time"));
+    assert!(line_in(&folder, "patient").ends_with("trying again"));
+    let _second = second.start();
+    assert_eq!(wait(&mut patient.0).code(), Some(42));
+    assert!(["patient", "none", "hasty"].iter().all(|name| node.has_nothing_at(name)));
 }

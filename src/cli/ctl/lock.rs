@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     cli::values,
-    client::{Client, Lock, http::RequestError},
+    client::{Client, Failure, Lock, http::RequestError},
     env::{Env, within},
     text::printable,
 };
@@ -25,6 +25,12 @@ use crate::{
 const GRACE_PART: u32 = 20;
 /// The time for a node to show that its address is right.
 const REACH_MAX: Duration = Duration::from_secs(2);
+/// The first attempt gets this time even under a shorter `--wait`, so that a failover does not fail it.
+const FIRST_ANSWER: Duration = Duration::from_secs(5);
+/// The longest timeout of the read before an attempt.
+const READ_TIMEOUT_MAX: Duration = Duration::from_secs(8);
+/// The pause between two attempts during an outage.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The options of `lock`.
 #[derive(Debug, Args)]
@@ -34,7 +40,8 @@ pub struct Locked {
     /// The lock is free this long after the death of its holder; a plain number is seconds
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
-    /// Exit with 1 if another program holds the lock for this long; 0 does not wait. Without it there is no limit
+    /// Exit with 1 if another program holds the lock, or the cluster is out of service, for this long; 0 does not wait.
+    /// The cluster has at least 5s for its first answer. Without it there is no limit
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     wait: Option<Duration>,
     /// The command and its arguments. It gets the fencing token in MATRIXKV_LOCK_TOKEN, and the value of the key in
@@ -49,11 +56,6 @@ fn ttl(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -> End {
-    // Retries would hide a wrong address for long.
-    let reached = client.clone().with_timeout(REACH_MAX).request("GET", "/health", None, &[]).await;
-    if let Err(RequestError::NotSent(_)) = reached {
-        return accepted(reached).err().unwrap_or(End::Unreachable);
-    }
     let mut signals = catch_signals();
     let taken = tokio::select! {
         biased;
@@ -85,19 +87,74 @@ pub(super) async fn lock<E: Env>(env: &E, client: &Client<E>, options: Locked) -
 }
 
 async fn take<E: Env>(env: &E, client: &Client<E>, Locked { name, ttl, wait, .. }: &Locked) -> Result<Lock, End> {
-    if let Some(lock) = client.try_lock(name, *ttl).await.map_err(|failure| failed(&failure))? {
-        return Ok(lock);
+    let began = env.now();
+    let left = |least: Duration| wait.map(|wait| wait.max(least).saturating_sub(env.now().since(began)));
+    // Retries would hide a wrong address for long.
+    let hasty = client.clone().with_timeout(REACH_MAX);
+    match within_limit(env, left(FIRST_ANSWER), hasty.request("GET", "/health", None, &[])).await {
+        Some(reached @ Err(RequestError::NotSent(_))) => {
+            return Err(accepted(reached).err().unwrap_or(End::Unreachable));
+        }
+        Some(_) => {}
+        None => {
+            report("no node has answered in time, so the command did not run".into());
+            return Err(End::Unreachable);
+        }
     }
-    let taken = match *wait {
-        None => Some(client.lock(name, *ttl).await),
-        Some(Duration::ZERO) => None,
-        Some(wait) => within(env, wait, client.lock(name, *ttl)).await,
-    };
-    let Some(taken) = taken else {
-        eprintln!("matrixkv: another program holds the lock {}, so the command did not run", printable(name));
+    let first = outlast_outages(env, client, name, || client.try_lock(name, *ttl));
+    let Some(first) = within_limit(env, left(FIRST_ANSWER), first).await else {
+        let why = "the cluster has not answered in time, so the command did not run";
+        report(format!("{why}; a late request may still take the lock {} for one TTL", printable(name)));
         return Err(End::NotDone);
     };
-    taken.map_err(|failure| failed(&failure))
+    if let Some(lock) = first? {
+        return Ok(lock);
+    }
+    let waiting = outlast_outages(env, client, name, || client.lock(name, *ttl));
+    within_limit(env, left(Duration::ZERO), waiting).await.unwrap_or_else(|| {
+        report(format!("another program holds the lock {}, so the command did not run", printable(name)));
+        Err(End::NotDone)
+    })
+}
+
+/// As [`within`], with a `limit` that may be absent. A task that has no time is not begun.
+async fn within_limit<E: Env, T>(env: &E, limit: Option<Duration>, task: impl Future<Output = T>) -> Option<T> {
+    match limit {
+        None => Some(task.await),
+        Some(Duration::ZERO) => None,
+        Some(limit) => within(env, limit, task).await,
+    }
+}
+
+/// Repeats an `attempt` at the lock `name` until it is answered, or refused for good. Each attempt has a holder of its
+/// own, so one whose outcome stays unknown can only delay the next by a TTL.
+async fn outlast_outages<E: Env, T, F: Future<Output = Result<T, Failure>>>(
+    env: &E,
+    client: &Client<E>,
+    name: &str,
+    attempt: impl Fn() -> F,
+) -> Result<T, End> {
+    let mut is_reported = false;
+    // A short timeout soon leaves a node that is cut off, and a long one reaches a distant cluster.
+    let mut timeout = REACH_MAX;
+    loop {
+        // A write that is sent into an outage may be committed afterwards, when nobody is left to release the lock. So
+        // a read first shows that the shard has a majority.
+        let result = match client.clone().with_timeout(timeout).get(name).await {
+            Err(failure @ (Failure::NotNow(_) | Failure::Unknown(_))) => Err(failure),
+            _ => attempt().await,
+        };
+        match result {
+            Err(Failure::NotNow(why) | Failure::Unknown(why)) => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    report(format!("{}; trying again", printable(&why)));
+                }
+                timeout = READ_TIMEOUT_MAX.min(2 * timeout);
+                env.sleep(OUTAGE_PAUSE).await;
+            }
+            result => return result.map_err(|failure| failed(&failure)),
+        }
+    }
 }
 
 /// Returns when the command and all its descendants have ended.
