@@ -255,3 +255,23 @@ fn the_rust_client_gathers_concurrent_calls_and_falls_back_on_an_older_node() {
         .unwrap();
     assert!(output.status.success() && proxy.counts()[0] > 0, "{output:?}");
 }
+
+#[test]
+fn the_json_of_a_bench_has_numbers_and_the_words_of_each_release() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let arguments = ["-o", "json", "bench", "--clients", "2", "--keys", "10", "--seconds", "1"];
+    let printed = done(&node, &arguments);
+    let lines = Vec::from_iter(printed.lines().map(|line| line.parse::<Value>().unwrap()));
+    let [summary, writes, near_splits, _] = &lines[..] else { panic!("{printed}") };
+    let [p50, p99, p999, max] = ["p50-ms", "p99-ms", "p999-ms", "max-ms"].map(|name| writes[name].as_f64().unwrap());
+    let count = writes["count"].as_u64().unwrap();
+    let (head, tail) = (format!("all writes         {count:>7}:"), format!("the longest {max:.1} ms"));
+    let of_0_1_3 =
+        format!("{head} half within {p50:.1} ms, 99 % within {p99:.1} ms, 99.9 % within {p999:.1} ms, {tail}");
+    let of_0_1_4 = format!("{head} p50 {p50:.1} ms, p99 {p99:.1} ms, p99.9 {p999:.1} ms, {tail}");
+    assert_eq!(writes["message"], format!("{of_0_1_3}; {of_0_1_4}"));
+    assert!(0.0 < p50 && [p50, p99, p999, max].is_sorted() && near_splits["count"] == 0, "{printed}");
+    let [rate, seconds] = ["requests-per-second", "seconds"].map(|name| summary[name].as_f64().unwrap());
+    assert!((rate * seconds).round() == count as f64 && summary["clients"] == 2, "{printed}");
+}

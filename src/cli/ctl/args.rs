@@ -214,7 +214,10 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 600)]
         wait: u64,
     },
-    /// Write and read random keys, and say how long that takes, also while shards are split. Leaves its keys behind
+    /// Write and read random keys, and say how long that takes, also while shards are split. Leaves its keys behind.
+    /// With `-o json` each line has a `kind`. The kinds `reads`, `writes`, `writes-around-splits` and `other-writes` have
+    /// a `count`, and unless that is 0 `p50-ms`, `p99-ms`, `p999-ms` and `max-ms`. The `summary` has `clients`, `keys`,
+    /// `value-bytes`, `requests-per-second`, `seconds`, `retries`, `shards-before`, `shards-after` and `splits`
     Bench {
         /// Clients, each with one request under way
         #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=4096))]

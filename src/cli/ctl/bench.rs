@@ -15,11 +15,12 @@ use std::{
 };
 
 use serde::de::IgnoredAny;
+use serde_json::json;
 
 use super::{End, ask, decode, load::warn_of_late_writes};
 use crate::{
     api::cluster::Shards,
-    cli::out::print_line,
+    cli::out,
     client::{
         Failure,
         http::{Answer, reason},
@@ -208,35 +209,50 @@ fn report(
     };
     let split = splits.iter().map(|(_, count)| count).sum::<usize>();
     let rate = (writes.len() + reads.len()) as f64 / took.as_secs_f64().max(0.001);
-    print_line!(
-        "{} clients, {} keys, values of {} bytes: {rate:.0} requests a second for {took:.0?}; tried again {}; {before} shards, \
-         then {}",
-        load.clients,
-        load.keys,
-        load.value_bytes,
-        tried_again,
-        after,
+    let Load { clients, keys, value_bytes, .. } = load;
+    let message = format!(
+        "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {took:.0?}; \
+         tried again {tried_again}; {before} shards, then {after}"
     );
-    if !reads.is_empty() {
-        print_line!("all reads          {}", quantiles(reads.to_vec()));
+    if out::is_json() {
+        out::print(json!({
+            "message": message, "kind": "summary", "clients": clients, "keys": keys, "value-bytes": value_bytes,
+            "requests-per-second": rate, "seconds": took.as_secs_f64(), "retries": tried_again,
+            "shards-before": before, "shards-after": after, "splits": split,
+        }));
+    } else {
+        out::print(message);
     }
-    print_line!("all writes         {}", quantiles(writes.to_vec()));
-    print_line!("around {split:>4} splits  {}", quantiles(near));
-    print_line!("otherwise          {}", quantiles(far));
+    if !reads.is_empty() {
+        print_latencies("reads", "all reads          ", &reads);
+    }
+    print_latencies("writes", "all writes         ", &writes);
+    print_latencies("writes-around-splits", &format!("around {split:>4} splits  "), &near);
+    print_latencies("other-writes", "otherwise          ", &far);
     End::Done
 }
 
-fn quantiles(requests: Vec<Request>) -> String {
+/// Prints a line that begins with `label`; in JSON an object of this `kind`.
+fn print_latencies(kind: &str, label: &str, requests: &[Request]) {
     let mut times: Vec<Duration> = requests.iter().map(|request| request.took).collect();
     times.sort();
-    let Some(longest) = times.last() else { return "none".into() };
-    let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize].as_secs_f64() * 1000.0;
-    let longest = longest.as_secs_f64() * 1000.0;
-    format!(
-        "{:>7}: p50 {:.1} ms, p99 {:.1} ms, p99.9 {:.1} ms, the longest {longest:.1} ms",
-        times.len(),
-        at(0.5),
-        at(0.99),
-        at(0.999)
-    )
+    let count = times.len();
+    let (text, object) = if count == 0 {
+        let text = format!("{label}none");
+        (text.clone(), json!({ "message": text, "kind": kind, "count": count }))
+    } else {
+        let at = |part: f64| times[((count - 1) as f64 * part) as usize].as_micros() as f64 / 1000.0;
+        let [p50, p99, p999, max] = [0.5, 0.99, 0.999, 1.0].map(at);
+        let line = |[a, b, c]: [&str; 3]| {
+            format!("{label}{count:>7}: {a} {p50:.1} ms, {b} {p99:.1} ms, {c} {p999:.1} ms, the longest {max:.1} ms")
+        };
+        let text = line(["p50", "p99", "p99.9"]);
+        // Releases had no numeric fields, so programs parse the message: in the words of 0.1.3, or in those of 0.1.4.
+        let message = format!("{}; {text}", line(["half within", "99 % within", "99.9 % within"]));
+        let object = json!({
+            "message": message, "kind": kind, "count": count, "p50-ms": p50, "p99-ms": p99, "p999-ms": p999, "max-ms": max,
+        });
+        (text, object)
+    };
+    if out::is_json() { out::print(object) } else { out::print(text) }
 }
