@@ -7,9 +7,11 @@ use std::{
     thread,
 };
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+
 use crate::{
     stores::{HEARTBEATS, cluster, id, leader, shard_at, shards},
-    support::{Folder, Node, ctl, done, single, within},
+    support::{Folder, Node, asked, ctl, done, single, within},
 };
 
 fn starts(node: &Node) -> BTreeSet<String> {
@@ -153,4 +155,48 @@ fn a_busy_shard_is_split_and_a_hot_key_is_named() {
             code == 0 && status.contains("NOTICE") && status.contains("k33")
         });
     });
+}
+
+/// As lossy text these boundaries have another order, two of them are equal, and one equals a key that is text.
+#[test]
+fn ctl_compares_boundaries_by_their_bytes() {
+    let folder = Folder::new();
+    let node = single(&folder, HEARTBEATS);
+    done(&node, &["split", "m"]);
+    let reserved = [&[0xff; 17][..], b"s"].concat();
+    split_at_bytes(&node, &[b"x\x80P", b"x\x81\x10", b"x\x82\x10", b"x\xfe", &reserved]);
+    within("all shards are known", || shards(&node).len() == 7);
+    let all = shards(&node);
+    for (key, place) in [("xz", 1), ("x\u{e9}", 4), ("x\u{fffd}", 4), ("y", 5), ("\u{1f511}", 5)] {
+        let named = serde_json::from_str(&done(&node, &["-o", "json", "where", key])).unwrap();
+        assert_eq!(id(&named), id(&all[place]), "{key}");
+    }
+    assert_eq!(all[5]["range"]["start-base64"], BASE64_STANDARD.encode(b"x\xfe"));
+
+    done(&node, &["merge", "m", "--wait", "20"]);
+    done(&node, &["split", "x\u{fffd}"]);
+    assert_eq!(shards(&node).len(), 7);
+    done(&node, &["merge", "x\u{fffd}", "--wait", "20"]);
+    assert_eq!(shards(&node).len(), 6);
+}
+
+#[test]
+fn ctl_sees_the_end_of_a_recovery_despite_binary_boundaries() {
+    let folder = Folder::new();
+    let mut nodes = cluster(&folder, 2, 2);
+    split_at_bytes(&nodes[0], &[b"x\x80P", b"x\x81\x10"]);
+    within("all shards are known", || shards(&nodes[0]).len() == 3);
+    let lost = nodes.pop().unwrap().kill();
+    let is_silent = || asked(&nodes[0], "/status")["stores-silent"] == 1;
+    within("the node is missed", is_silent);
+    let preview = asked(&nodes[0], &format!("/recovery?lost={}", lost.host));
+    assert_eq!(preview["shards"][1]["start-base64"], BASE64_STANDARD.encode(b"x\x80P"), "{preview}");
+    assert!(done(&nodes[0], &["recover", &lost.host, "--yes", "--wait", "40"]).contains("every shard can be read"));
+}
+
+fn split_at_bytes(node: &Node, keys: &[&[u8]]) {
+    for key in keys {
+        let body = serde_json::json!({ "key-base64": BASE64_STANDARD.encode(key) }).to_string();
+        within("the shard splits", || node.request("POST", "/presplit", body.as_bytes()).status == 200);
+    }
 }

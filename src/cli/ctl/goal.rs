@@ -85,11 +85,13 @@ impl Goal {
 
 /// Whether the shards leave out some keys.
 fn has_gap(known: &Shards) -> bool {
-    let mut ranges: Vec<_> = known.all().iter().map(|shard| &shard.range).collect();
-    ranges.sort_by_key(|range| &range.start);
-    let starts = ranges.iter().map(|range| range.start.as_str()).chain([""]);
-    let ends = [""].into_iter().chain(ranges.iter().map(|range| range.end.as_str()));
-    !starts.eq(ends)
+    // The order of the boundaries plays no part, since the lossy text of an older node does not keep it. The empty key
+    // is both the first start and the last end.
+    let ranges = known.all().iter().map(|shard| (shard.range.start_key(), shard.range.end_key()));
+    let (mut starts, mut ends): (Vec<_>, Vec<_>) = ranges.unzip();
+    starts.sort();
+    ends.sort();
+    starts.is_empty() || starts != ends
 }
 
 /// Looks at a cluster, and gives it the commands of `operate.rs`.
@@ -113,7 +115,7 @@ impl<E: Env> Asker<'_, E> {
         match goal {
             Goal::Begins { key } => {
                 let known: Shards = self.get("/shards").await?;
-                let Some(shard) = known.all().iter().find(|shard| shard.range.start == *key) else {
+                let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
                 // Prophet explains a shard once its leader has reported it.
@@ -122,7 +124,7 @@ impl<E: Env> Asker<'_, E> {
             }
             Goal::Merged { key } => {
                 let known: Shards = self.get("/shards").await?;
-                let is_merged = !has_gap(&known) && known.all().iter().all(|shard| shard.range.start != *key);
+                let is_merged = !has_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
             Goal::Leads { shard, store } => {
@@ -203,5 +205,28 @@ impl<E: Env> Asker<'_, E> {
         let known: Shards = self.get("/shards").await?;
         let found = known.find(shard).ok_or(format!("there is no shard {shard}"))?;
         Ok(found.replicas.iter().find(|replica| replica.store_id == store.id).cloned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::cluster::Range;
+
+    #[test]
+    fn gaps_are_found_by_the_bytes_of_boundaries() {
+        // As text, the third boundary sorts before the second, and equals the fourth.
+        let keys: [&[u8]; 6] = [b"", b"\x80P", b"\x81\x10", b"\x82\x10", "\u{1f511}".as_bytes(), b""];
+        let exact = Vec::from_iter(keys.windows(2).map(|pair| Range::new(pair[0], pair[1])));
+        let leave_out_keys = |ranges: Vec<Range>| {
+            let shards = ranges.into_iter().map(|range| Shard { range, ..Shard::default() });
+            has_gap(&Shards { store_id: 1, shards: Some(shards.collect()) })
+        };
+        let of_older_node = exact.iter().map(|range| Range { start_base64: None, end_base64: None, ..range.clone() });
+        assert!(!leave_out_keys(of_older_node.collect()) && !leave_out_keys(exact.clone()));
+        for missing in 0..exact.len() {
+            assert!(leave_out_keys([&exact[..missing], &exact[missing + 1..]].concat()), "{missing}");
+        }
+        assert!(leave_out_keys(Vec::new()));
     }
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     api::{
-        cluster::{self, Prophet, Replica, Shard, Shards, StoreState, Stores},
+        cluster::{self, Prophet, Range, Replica, Shard, Shards, StoreState, Stores},
         operators::Admin,
         recovery::{Fate, Lost, Outlook, Recovery},
         status::Status,
@@ -23,6 +23,7 @@ use crate::{
     client::http::Answer,
     env::Env,
     etcd_layer::rows::RESERVED,
+    types::KeyRange,
 };
 
 /// The time for replicas to catch up, while the preview depends on them.
@@ -37,8 +38,8 @@ struct Toll {
     outvoted: Vec<String>,
     /// The keys of those without a replica.
     gone: Vec<String>,
-    /// The starts and ends of both kinds, with neighbours joined.
-    recovered: Vec<(String, String)>,
+    /// The ranges of both kinds, with neighbours joined.
+    recovered: Vec<KeyRange>,
 }
 
 impl Toll {
@@ -54,26 +55,27 @@ impl Toll {
             } else {
                 Fate::Empty
             };
-            toll.add(&range.start, &range.end, fate);
+            toll.add(range, fate);
         }
         toll
     }
 
     fn of_preview(preview: &Recovery) -> Toll {
         let mut toll = Toll::default();
-        preview.shards.iter().for_each(|shard| toll.add(&shard.start, &shard.end, shard.fate));
+        preview.shards.iter().for_each(|shard| toll.add(&shard.range, shard.fate));
         toll
     }
 
-    fn add(&mut self, start: &str, end: &str, fate: Fate) {
+    fn add(&mut self, range: &Range, fate: Fate) {
+        let keys = keys_of(range);
         match fate {
             Fate::Kept => return self.replicated += 1,
-            Fate::OneReplica => self.outvoted.push(span(start, end)),
-            Fate::Empty => self.gone.push(span(start, end)),
+            Fate::OneReplica => self.outvoted.push(span(&keys)),
+            Fate::Empty => self.gone.push(span(&keys)),
         }
         match self.recovered.last_mut() {
-            Some((_, last_end)) if last_end == start => end.clone_into(last_end),
-            _ => self.recovered.push((start.into(), end.into())),
+            Some(last) if last.end == keys.start => last.end = keys.end,
+            _ => self.recovered.push(keys),
         }
     }
 
@@ -94,19 +96,16 @@ impl Toll {
         }
         // A key that is only read counts too: the shard of a transaction's first key has the record of its commit.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
-        self.recovered
-            .iter()
-            .for_each(|(start, end)| print_line!("  those that read or wrote a key {}", span(start, end)));
+        self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", span(keys)));
         if self.reaches_etcd_rows() {
             print_line!("if etcd's API is in use, its keyspaces may be torn and their revisions go back:");
             print_line!("  `ctl etcd delete` them afterwards, and restore them from a backup");
         }
     }
 
-    /// Whether a recovered shard has a part of the etcd layer's range, whose first key is shown as lossy text.
+    /// Whether a recovered shard has a part of the etcd layer's range.
     fn reaches_etcd_rows(&self) -> bool {
-        let reserved = String::from_utf8_lossy(RESERVED);
-        self.recovered.iter().any(|(_, end)| end.is_empty() || end.starts_with(&*reserved))
+        self.recovered.iter().any(|keys| keys.end.is_empty() || *keys.end > *RESERVED)
     }
 }
 
@@ -257,8 +256,13 @@ fn report_once(why: String, reported: &mut String) {
     }
 }
 
-fn span(start: &str, end: &str) -> String {
-    format!("from {} to {}", json(start), json(end))
+fn keys_of(range: &Range) -> KeyRange {
+    KeyRange { start: range.start_key(), end: range.end_key() }
+}
+
+fn span(keys: &KeyRange) -> String {
+    let [start, end] = [&keys.start, &keys.end].map(|key| json(String::from_utf8_lossy(key)));
+    format!("from {start} to {end}")
 }
 
 fn print_silent(name: &str) {
@@ -278,7 +282,7 @@ fn print_preview(preview: &Recovery) {
     toll.print_line();
     print_files_aside(preview, &toll);
     for shard in unsettled(preview) {
-        print_line!("the keys {} fare better if a replica catches up first", span(&shard.start, &shard.end));
+        print_line!("the keys {} fare better if a replica catches up first", span(&keys_of(&shard.range)));
     }
     if !preview.prophet_keeps_majority {
         print_line!(
@@ -297,8 +301,8 @@ fn print_files_aside(preview: &Recovery, toll: &Toll) {
     }
     let names: BTreeSet<_> = preview.files_aside.iter().map(|store| store.name.as_str()).collect();
     print_line!("these nodes have files that they set aside as damaged: {}", Vec::from_iter(names).join(", "));
-    toll.recovered.iter().for_each(|(start, end)| {
-        print_line!("  they may have the only copy of acknowledged writes to the keys {}", span(start, end));
+    toll.recovered.iter().for_each(|keys| {
+        print_line!("  they may have the only copy of acknowledged writes to the keys {}", span(keys));
     });
     // Beside a working Prophet such a node has registered a successor at once.
     if !preview.prophet_keeps_majority {
@@ -325,7 +329,7 @@ mod tests {
     fn a_majority_counts_voters() {
         let shard = |start: &str, replicas: &[(u64, bool)]| {
             let replica = |&(store_id, learner)| Replica { store_id, learner, ..Replica::default() };
-            let range = cluster::Range { start: start.into(), end: "z".into() };
+            let range = Range::new(start.as_bytes(), b"z");
             Shard { range, replicas: replicas.iter().map(replica).collect(), ..Shard::default() }
         };
         let voters = |stores: &[u64]| stores.iter().map(|store| (*store, false)).collect::<Vec<_>>();
@@ -336,16 +340,18 @@ mod tests {
             shard("d", &voters(&[1, 2])),
         ];
         let toll = Toll::new(&shards, &BTreeSet::from([1, 2]));
-        let outvoted = vec![span("b", "z"), span("c", "z")];
+        let outvoted = vec!["from \"b\" to \"z\"".to_owned(), "from \"c\" to \"z\"".to_owned()];
         assert_eq!((toll.replicated, toll.outvoted, toll.gone), (1, outvoted, vec!["from \"d\" to \"z\"".into()]));
     }
 
     #[test]
     fn the_ranges_of_torn_transactions_leave_out_the_shards_that_are_kept() {
         let mut toll = Toll::default();
-        let shards =
-            [("", "b", Fate::Empty), ("b", "c", Fate::OneReplica), ("c", "d", Fate::Kept), ("d", "", Fate::Empty)];
-        shards.into_iter().for_each(|(start, end, fate)| toll.add(start, end, fate));
-        assert_eq!(toll.recovered, [(String::new(), "c".into()), ("d".into(), String::new())]);
+        // Both boundaries of the shard that is kept have the same text.
+        let keys: [&[u8]; 5] = [b"", b"b", b"c\x80", b"c\x81", b""];
+        let fates = [Fate::Empty, Fate::OneReplica, Fate::Kept, Fate::Empty];
+        keys.windows(2).zip(fates).for_each(|(pair, fate)| toll.add(&Range::new(pair[0], pair[1]), fate));
+        let range = |start: &[u8], end: &[u8]| KeyRange { start: start.into(), end: end.into() };
+        assert_eq!(toll.recovered, [range(b"", b"c\x80"), range(b"c\x81", b"")]);
     }
 }

@@ -1,5 +1,6 @@
 //! The shards, the stores and the members of Prophet.
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
 
 /// The shards that a node knows.
@@ -36,7 +37,7 @@ pub struct Shard {
     pub shard_id: u64,
     /// Its replicas.
     pub replicas: Vec<Replica>,
-    /// Its keys. Bytes that are not UTF-8 are shown as replacement characters.
+    /// Its keys.
     pub range: Range,
     /// Counts its changes.
     pub epoch: Epoch,
@@ -77,11 +78,53 @@ pub enum ReplicaRole {
 /// A range of keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
 pub struct Range {
-    /// The first key.
+    /// The first key. Bytes that are not UTF-8 are shown as replacement characters, which sort differently.
     pub start: String,
-    /// The first key beyond the range; empty at the end of all keys.
+    /// The first key beyond the range, shown in the same way; empty at the end of all keys.
     pub end: String,
+    /// The exact `start` in base64, if that has a replacement character.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_base64: Option<String>,
+    /// The exact `end` in base64, if that has a replacement character.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_base64: Option<String>,
+}
+
+impl Range {
+    /// The keys from `start` on and before `end`.
+    pub fn new(start: &[u8], end: &[u8]) -> Range {
+        let [(start, start_base64), (end, end_base64)] = [start, end].map(|key| {
+            let text = String::from_utf8_lossy(key).into_owned();
+            // Valid text with that character gets the field too, so its absence marks the answer of an older node.
+            let base64 = text.contains(char::REPLACEMENT_CHARACTER).then(|| BASE64_STANDARD.encode(key));
+            (text, base64)
+        });
+        Range { start, end, start_base64, end_base64 }
+    }
+
+    /// The bytes of `start`. Compare these, and never the text.
+    pub fn start_key(&self) -> Vec<u8> {
+        boundary(&self.start, self.start_base64.as_deref())
+    }
+
+    /// The bytes of `end`.
+    pub fn end_key(&self) -> Vec<u8> {
+        boundary(&self.end, self.end_base64.as_deref())
+    }
+
+    /// Whether `key` is the first key.
+    pub fn begins_at(&self, key: &str) -> bool {
+        self.start == key && (self.start_base64.is_none() || self.start_key() == key.as_bytes())
+    }
+}
+
+/// Releases up to 0.1.4 send only the text. Each byte that it has lost counts as 0xff, which is right for the prefix of
+/// the etcd layer's rows, and orders the boundary rightly against all ASCII keys.
+fn boundary(text: &str, base64: Option<&str>) -> Vec<u8> {
+    let guess = || Vec::from_iter(text.split(char::REPLACEMENT_CHARACTER).map(str::as_bytes)).join(&0xff);
+    base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok()).unwrap_or_else(guess)
 }
 
 /// Counts the changes of a shard.

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster::Range;
+
 /// The result that giving up some stores would have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -45,10 +47,9 @@ pub struct NamedStore {
 pub struct Outlook {
     /// The number of their shard; null if no node knows it.
     pub shard_id: Option<u64>,
-    /// The first key.
-    pub start: String,
-    /// The first key beyond the range; empty at the end of all keys.
-    pub end: String,
+    /// The keys.
+    #[serde(flatten)]
+    pub range: Range,
     /// The future of the shard.
     pub fate: Fate,
     /// False if the fate may get better while a replica catches up.

@@ -55,8 +55,8 @@ impl Layout {
     /// Asks for the boundaries again, since shards split while they are loaded.
     pub async fn refresh<E: Env>(&mut self, tool: &Tool<E>) -> Option<()> {
         let shards: Shards = ask(tool, "/shards").await?;
-        let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start.into_bytes());
-        // Prophet hears of a split a little late, and shows a boundary exactly only if it is text.
+        let starts = shards.shards.into_iter().flatten().map(|shard| shard.range.start_key());
+        // Prophet hears of a split a little late.
         self.boundaries = starts.chain(self.made.iter().cloned()).collect();
         self.boundaries.sort_unstable();
         self.boundaries.dedup();

@@ -11,7 +11,10 @@ use super::{
     parse::{self, ApiError},
 };
 use crate::{
-    api::recovery::{NamedStore, Outlook, Recovery},
+    api::{
+        cluster::Range,
+        recovery::{NamedStore, Outlook, Recovery},
+    },
     coordinator::recovery::Preview,
     env::Env,
     types::KeyRange,
@@ -25,12 +28,10 @@ impl From<Preview> for Recovery {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
         };
-        let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
         let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
             shard_id: id.map(|id| id.0),
             is_final: unsettled.binary_search_by(|range| range.start.cmp(&start)).is_err(),
-            start: text(start),
-            end: text(end),
+            range: Range::new(&start, &end),
             fate,
         });
         Recovery {

@@ -59,11 +59,10 @@ fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet
         learner: peer.role == PeerRole::Learner,
         quarantined: quarantined.contains(&peer.replica),
     };
-    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
     Shard {
         shard_id: shard.id.0,
         replicas: shard.peers.iter().map(replica).collect(),
-        range: Range { start: text(&shard.range.start), end: text(&shard.range.end) },
+        range: Range::new(&shard.range.start, &shard.range.end),
         epoch: Epoch { conf_ver: shard.epoch.conf_ver, version: shard.epoch.version },
         term: *term,
     }

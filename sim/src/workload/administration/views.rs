@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
     types::{Epoch, PeerRole, ShardId, StoreId},
     wire::{Health, OperatorInfo},
@@ -170,8 +171,14 @@ impl Look<'_> {
             demand(leaders.iter().all(is_winner), &format!("{winner:?} leads {id} in that term"))?;
             // Prophet shows the first shards, and recovered ones, before a store has made them.
             let Some(shard) = observer.descriptor(id, Epoch { conf_ver, version }) else { continue };
-            let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-            let range = json!({ "start": text(&shard.range.start), "end": text(&shard.range.end) });
+            let mut range = json!({});
+            for (name, key) in [("start", &shard.range.start), ("end", &shard.range.end)] {
+                let text = String::from_utf8_lossy(key);
+                if text.contains(char::REPLACEMENT_CHARACTER) {
+                    range[format!("{name}-base64")] = BASE64_STANDARD.encode(key).into();
+                }
+                range[name] = text.into();
+            }
             let peers =
                 shard.peers.iter().map(|peer| json!([peer.replica.0, peer.store.0, peer.role == PeerRole::Learner]));
             let shown_peers =

@@ -8,10 +8,12 @@ const list = { order: "keys", page: 0 };
 // A character for each byte of a key. Keys ascend by their bytes, but strings by UTF-16.
 const encoder = new TextEncoder();
 const sortable = key => (/^[\0-\x7f]*$/.test(key) ? key : Array.from(encoder.encode(key), byte => String.fromCharCode(byte)).join(""));
+// The text of a boundary has lost its bytes that are not UTF-8.
+const boundary = (range, name) => (range[`${name}-base64`] ? atob(range[`${name}-base64`]) : sortable(range[name]));
 
 function sortShards(answer) {
   const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas }) => ({
-    id, range, replicas, start: sortable(range.start), end: sortable(range.end),
+    id, range, replicas, start: boundary(range, "start"), end: boundary(range, "end"),
   }));
   return all.sort((a, b) => (a.start < b.start ? -1 : Number(a.start > b.start)));
 }
