@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # A rolling upgrade of real processes: four nodes begin with the last release. Each restarts with this build, while clients read and
 # write. The history must be linearizable, and have writes with a condition. If this build has a higher cluster version, all nodes
-# reach it, and the release opens no data folder any more.
-#   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]
+# reach it, and the release opens no data folder any more. If the release serves etcd's API, etcd/upgrade.sh upgrades a second cluster
+# under etcdctl.
+#   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]    with OLD_SERVER nothing is built
+#   ETCD=FOLDER      has etcdctl; else it comes from Debian unstable
 #   RELEASE=COMMIT   an earlier release than the last
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-bce6fbf1}
+release=${RELEASE:-819765a0}
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}
@@ -28,6 +30,8 @@ grep -E '^(seed|.*operations)' "$folder/said.txt"
 swaps=$(grep -c '"type":"ok","f":"cas"' "$folder/history.jsonl" || true)
 echo "$swaps writes with a condition were done"
 [ "$swaps" -gt 0 ]
+
+if git cat-file -e "$release:src/etcd" 2>/dev/null; then MATRIXKV=$server bash tests/soak/etcd/upgrade.sh "$old"; fi
 
 version='pub const BUILD: ClusterVersion'
 [ "$(git grep -h "$version" "$release" -- '*.rs')" != "$(git grep -h "$version" -- '*.rs')" ] || exit 0
