@@ -11,6 +11,8 @@ mod checker_abd7be7;
 mod checker_bce6fbf1;
 #[path = "../../../tests/releases/c0d92ee7/checker.rs"]
 mod checker_c0d92ee7;
+#[path = "../../../tests/releases/819765a0/testing.rs"]
+mod testing_819765a0;
 #[path = "../../../tests/releases/bce6fbf1/testing.rs"]
 mod testing_bce6fbf1;
 #[path = "../../../tests/support/transcript.rs"]
@@ -79,6 +81,11 @@ fn commands_and_a_program_of_bce6fbf1_work() {
 #[test]
 fn a_test_of_a_program_of_bce6fbf1_works() {
     testing_bce6fbf1::main();
+}
+
+#[test]
+fn commands_and_a_test_of_a_program_of_819765a0_work() {
+    replay("819765a0", |_| testing_819765a0::main());
 }
 
 #[test]

@@ -3,6 +3,8 @@
 
 #[path = "../../releases/28b82ad/client.rs"]
 mod client_28b82ad;
+#[path = "../../releases/819765a0/client.rs"]
+mod client_819765a0;
 #[path = "../../releases/abd7be7/client.rs"]
 mod client_abd7be7;
 #[path = "../../releases/bce6fbf1/client.rs"]
@@ -95,6 +97,15 @@ fn requests_commands_and_a_program_of_bce6fbf1_work() {
 }
 
 #[test]
+fn requests_commands_and_a_program_of_819765a0_work() {
+    let folder = Folder::new();
+    let node = serve("819765a0", &folder);
+    let address = format!("token-of-root@{}", node.plan.address());
+    // A waiter that misses a release would wait for ever.
+    runtime().block_on(async { tokio::time::timeout(PATIENCE, client_819765a0::main(&address)).await.unwrap() });
+}
+
+#[test]
 fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
@@ -120,11 +131,13 @@ fn take_turn(cluster: &str) -> fs::File {
     lock
 }
 
-/// Starts the three nodes in the format's `killed.tar.gz`. `more` gives further top-level keys for a host.
-fn start_killed_cluster(format: u8, folder: &Folder, more: impl Fn(&str) -> String) -> [Node; 3] {
-    unpack(&format!("format{format}/killed.tar.gz"), folder);
+/// Starts the three nodes in `killed.tar.gz` of the folder `data`, whose number is a part of their addresses. `more`
+/// gives further top-level keys for a host.
+fn start_killed_cluster(data: &str, folder: &Folder, more: impl Fn(&str) -> String) -> [Node; 3] {
+    unpack(&format!("{data}/killed.tar.gz"), folder);
+    let network = data.trim_start_matches(char::is_alphabetic);
     let mut nodes = [1, 2, 3].map(|number| {
-        let plan = Plan::new(&folder.0, &format!("127.{format}.9.{number}"), "", "");
+        let plan = Plan::new(&folder.0, &format!("127.{network}.9.{number}"), "", "");
         let config = more(&plan.host) + &fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
         start(Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan })
     });
@@ -132,46 +145,47 @@ fn start_killed_cluster(format: u8, folder: &Folder, more: impl Fn(&str) -> Stri
     nodes
 }
 
-/// Replays the format's `killed.txt` on those nodes.
-fn open_killed_cluster(format: u8) {
-    let _turn = take_turn(&format!("format{format}"));
+/// Replays the folder's `killed.txt` on those nodes.
+fn open_killed_cluster(data: &str) {
+    let _turn = take_turn(data);
     let folder = Folder::new();
-    let nodes = start_killed_cluster(format, &folder, |_| String::new());
-    replay(&file(&format!("format{format}/killed.txt")), &nodes, &folder.0);
+    let nodes = start_killed_cluster(data, &folder, |_| String::new());
+    replay(&file(&format!("{data}/killed.txt")), &nodes, &folder.0);
 }
 
-/// Replays the format's `backup.txt` on a new node, beside the unpacked `backup.tar.gz`.
-fn restore_backup(format: u8) {
+/// Replays the folder's `backup.txt` on a new node, beside the unpacked `backup.tar.gz`. `more` gives its further keys.
+fn restore_backup(data: &str, more: impl Fn(&str) -> String) {
     let folder = Folder::new();
-    unpack(&format!("format{format}/backup.tar.gz"), &folder);
-    let mut node = start(Plan::member(&folder.0, &next_host(), "", ""));
+    unpack(&format!("{data}/backup.tar.gz"), &folder);
+    let host = next_host();
+    let mut node = start(Plan::member(&folder.0, &host, "", &more(&host)));
     node.wait_until_ready();
-    replay(&file(&format!("format{format}/backup.txt")), &[node], &folder.0);
+    replay(&file(&format!("{data}/backup.txt")), &[node], &folder.0);
 }
 
 #[test]
 fn a_killed_cluster_of_format_11_opens_whole() {
-    open_killed_cluster(11);
+    open_killed_cluster("format11");
 }
 
 #[test]
 fn a_backup_of_format_11_is_restored_whole() {
-    restore_backup(11);
+    restore_backup("format11", |_| String::new());
 }
 
 #[test]
 fn a_killed_cluster_of_format_12_opens_whole() {
-    open_killed_cluster(12);
+    open_killed_cluster("format12");
 }
 
 #[test]
 fn a_backup_of_format_12_is_restored_whole() {
-    restore_backup(12);
+    restore_backup("format12", |_| String::new());
 }
 
 #[test]
 fn a_killed_cluster_of_format_13_opens_whole() {
-    open_killed_cluster(13);
+    open_killed_cluster("format13");
 }
 
 /// The list asks every node. One of an older build would drop that connection, with the writes on it.
@@ -179,14 +193,15 @@ fn a_killed_cluster_of_format_13_opens_whole() {
 fn a_cluster_of_version_13_refuses_the_list_of_etcds_members() {
     let _turn = take_turn("format13");
     let folder = Folder::new();
-    let nodes = start_killed_cluster(13, &folder, |host| format!("hold-upgrade = true\netcd.addr = \"{host}:2479\"\n"));
+    let nodes =
+        start_killed_cluster("format13", &folder, |host| format!("hold-upgrade = true\netcd.addr = \"{host}:2479\"\n"));
     let refusal = call(&etcd_address(&nodes[0]), "cluster/member/list", json!({})).unwrap_err();
     assert!(refusal.contains("the cluster has 13"), "{refusal}");
 }
 
 #[test]
 fn a_chain_of_backups_of_format_13_is_restored_whole() {
-    restore_backup(13);
+    restore_backup("format13", |_| String::new());
 }
 
 /// Each node starts by the script in its folder, with the flags or variables with which the release was started.
@@ -205,4 +220,14 @@ fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
     });
     nodes.iter_mut().for_each(Node::wait_until_ready);
     replay(&file("format13/peers.txt"), &nodes, &folder.0);
+}
+
+#[test]
+fn a_killed_cluster_of_version_14_opens_whole_with_its_keyspaces() {
+    open_killed_cluster("version14");
+}
+
+#[test]
+fn a_chain_of_backups_of_version_14_is_restored_whole_with_its_keyspaces() {
+    restore_backup("version14", |host| format!("etcd.addr = \"{host}:2479\""));
 }

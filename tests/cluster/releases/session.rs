@@ -4,11 +4,16 @@
 //!   the place of `http`, the value of the tag is a part of the answer;
 //! - `metrics`, for the names, types and labels of the metrics, and `settings`, for their values;
 //! - `redis COMMAND`;
+//! - `etcd PATH | NAME: VALUE | BODY`, a call of the JSON gateway below `/v3/`. A watch ends at its first events;
 //! - `matrixkv ARGUMENTS`.
 //!
 //! `$ETAG` is the last tag that was received, `$STORE` the first node's store, and `$SHARD` a shard of it.
 
-use std::{path::Path, process::Command};
+use std::{
+    io::{BufRead, BufReader},
+    path::Path,
+    process::Command,
+};
 
 use bytes::Bytes;
 use http::Response;
@@ -19,6 +24,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::transcript::{self, body, recorded_program};
 use crate::{
+    keyspaces::etcd_address,
     redis,
     support::{Line, Node, asked, within},
 };
@@ -57,6 +63,7 @@ impl Session<'_> {
             ("metrics", headers) => metrics(self.exchange(&format!("GET /metrics {headers}")).body()),
             ("settings", headers) => settings(&self.http(&format!("GET /config {headers}"))["body"]),
             ("redis", command) => self.redis(command),
+            ("etcd", request) => self.etcd(request),
             ("matrixkv", arguments) => self.run(arguments),
             _ => panic!("{request:?} is no request"),
         }
@@ -98,13 +105,9 @@ impl Session<'_> {
 
     /// Sends the request again after 503, which says that it did not happen.
     fn exchange(&mut self, request: &str) -> Response<Bytes> {
-        let mut parts = request.split('|').map(str::trim);
-        let (method, path) = parts.next().unwrap().split_once(' ').unwrap();
-        let (headers, bodies): (Vec<_>, Vec<_>) = parts.partition(|part| part.contains(": "));
-        let headers: Vec<_> = headers.iter().flat_map(|header| header.split_once(": ")).collect();
-        let body: Vec<u8> = percent_decode_str(&bodies.concat()).collect();
-        self.requests += 1;
-        let address = self.nodes[self.requests % self.nodes.len()].plan.address();
+        let Parts { target, headers, body } = Parts::of(request);
+        let (method, path) = target.split_once(' ').unwrap();
+        let address = self.next_node().plan.address();
         let mut answer = Response::default();
         within(request, || {
             answer = self.runtime.block_on(async {
@@ -115,6 +118,27 @@ impl Session<'_> {
             answer.status() != 503
         });
         answer
+    }
+
+    fn next_node(&mut self) -> &Node {
+        self.requests += 1;
+        &self.nodes[self.requests % self.nodes.len()]
+    }
+
+    fn etcd(&mut self, request: &str) -> Value {
+        let Parts { target, headers, body: sent } = Parts::of(request);
+        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let head = format!("POST /v3/{target} HTTP/1.1\r\nhost: x\r\n{headers}content-length: {}\r\n\r\n", sent.len());
+        let mut line = Line::open(&etcd_address(self.next_node()));
+        line.send(&[head.as_bytes(), &sent].concat());
+        let mut answer = line.answer();
+        if answer.head.contains("transfer-encoding: chunked") {
+            // Each message of a stream is a line, between the lines with the lengths of the chunks.
+            let mut lines = BufReader::new(line.0).lines().map(Result::unwrap);
+            let wanted = if target == "watch" { "\"events\"" } else { "{" };
+            answer.body = lines.find(|line| line.contains(wanted)).unwrap();
+        }
+        json!({ "status": answer.status, "body": body(answer.body.as_bytes()) })
     }
 
     /// Of an error only the code counts.
@@ -128,6 +152,23 @@ impl Session<'_> {
         let mut command = Command::new(recorded_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv").into()));
         command.current_dir(self.folder).env("MATRIXKV_NODES", self.nodes[0].plan.address());
         transcript::run(&mut command, arguments)
+    }
+}
+
+/// The parts of a request that `|` separates.
+struct Parts<'a> {
+    target: &'a str,
+    headers: Vec<(&'a str, &'a str)>,
+    body: Vec<u8>,
+}
+
+impl Parts<'_> {
+    fn of(request: &str) -> Parts<'_> {
+        let mut parts = request.split('|').map(str::trim);
+        let target = parts.next().unwrap();
+        let (headers, bodies): (Vec<_>, Vec<_>) = parts.partition(|part| part.contains(": "));
+        let headers = headers.iter().flat_map(|header| header.split_once(": ")).collect();
+        Parts { target, headers, body: percent_decode_str(&bodies.concat()).collect() }
     }
 }
 
