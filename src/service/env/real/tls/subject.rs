@@ -1,30 +1,55 @@
-//! The common name of a certificate. webpki gives the subject only as DER.
+//! The common name of a certificate. webpki gives the subject only as DER, which yasna reads.
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
+use yasna::{
+    PCBit,
+    models::{ObjectIdentifier, TaggedDerValue},
+    tags,
+};
 
-/// The object identifier 2.5.4.3.
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+const COMMON_NAME: &[u64] = &[2, 5, 4, 3];
 
-/// The last common name of the subject, which is the one that etcd takes.
+/// The last common name of the subject, which is the one that etcd takes. `None` if any part of the subject is
+/// malformed, since an earlier name would be that of another user.
 pub(in crate::env::real) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = EndEntityCert::try_from(certificate).ok()?;
-    // A subject is a list of sets of pairs, each with an identifier and a value.
-    let pairs = elements(parsed.subject()).flat_map(elements).map(elements);
-    let name = pairs.filter_map(|mut pair| (pair.next()? == COMMON_NAME).then(|| pair.next())?).last()?;
-    String::from_utf8(name.to_vec()).ok()
+    // webpki has removed the header of the sequence.
+    let subject = yasna::construct_der(|der| der.write_sequence(|sets| sets.next().write_der(parsed.subject())));
+    let (_, name) = attributes(&subject).ok()?.into_iter().rfind(|(kind, _)| kind.components() == COMMON_NAME)?;
+    text(&name)
 }
 
-/// The contents of each element in `der`, whatever its tag.
-fn elements(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let (length, mut rest) = match der {
-            [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => (usize::from(*length), rest),
-            [_, 0x82, high, low, rest @ ..] => (usize::from(u16::from_be_bytes([*high, *low])), rest),
-            _ => return None,
-        };
-        let contents = rest.split_off(..length)?;
-        der = rest;
-        Some(contents)
-    })
+/// The types and values in a subject. It is read as BER, since some authorities do not sort their sets.
+fn attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, TaggedDerValue)>> {
+    let sets = yasna::parse_ber(subject, |subject| {
+        subject.collect_sequence_of(|set| {
+            set.collect_set_of(|pair| {
+                pair.read_sequence(|pair| Ok((pair.next().read_oid()?, pair.next().read_tagged_der()?)))
+            })
+        })
+    })?;
+    Ok(sets.concat())
+}
+
+/// The characters of a string of any type. Their set is not checked, since some authorities put `_` or `@` into a
+/// `PrintableString`.
+fn text(string: &TaggedDerValue) -> Option<String> {
+    let width = match string.tag() {
+        _ if string.pcbit() == PCBit::Constructed => return None,
+        tags::TAG_UTF8STRING => return string.as_str().map(String::from),
+        tags::TAG_PRINTABLESTRING
+        | tags::TAG_IA5STRING
+        | tags::TAG_TELETEXSTRING
+        | tags::TAG_VISIBLESTRING
+        | tags::TAG_NUMERICSTRING => 1,
+        tags::TAG_BMPSTRING => 2,
+        tags::TAG_UNIVERSALSTRING => 4,
+        _ => return None,
+    };
+    let character = |bytes: &[u8]| {
+        let code_point = bytes.iter().fold(0, |high, low| high << 8 | u32::from(*low));
+        char::from_u32(code_point).filter(|_| bytes.len() == width)
+    };
+    string.value().chunks(width).map(character).collect()
 }
