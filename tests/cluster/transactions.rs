@@ -14,8 +14,9 @@ use tokio::runtime::Runtime;
 
 use crate::{
     stores::{HEARTBEATS, cluster_that_heartbeats},
-    support::{Answer, Folder, Line, Node, PATIENCE, ctl, done, single, within},
+    support::{Answer, Folder, Line, Node, PATIENCE, Plan, ctl, done, single, within},
     users,
+    watch_http::{self, bearer},
 };
 
 /// One node whose keys below `m` are in one shard, and the others in a second one.
@@ -114,6 +115,39 @@ fn a_user_needs_the_right_for_each_key_of_both_branches() {
     assert_eq!(send(&node, "", &json!({ "then": [own] })).status, 401);
     let allowed = txn(&node, &alice, &json!({ "then": [get("z/1"), own] }));
     assert!(allowed["results"].as_array().unwrap().iter().all(|result| result["found"] == false), "{allowed}");
+}
+
+#[test]
+fn an_idempotency_key_belongs_to_its_user() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    // The second key is in the same shard, and then in another one.
+    let programs = [("a", "b"), ("c", "z")].map(|(first, second)| json!({ "then": [add(first, 1), add(second, 1)] }));
+    let counts = |node: &Node, login: &str, name: &str| {
+        let head = format!("{login}idempotency-key: {name}\r\n");
+        programs.each_ref().map(|program| txn(node, &head, program)["results"][1]["number"].as_i64())
+    };
+    assert_eq!(counts(&node, "", "early"), [Some(1); 2]);
+    let root = users::add(None, &node, &["root", "--role", "admin"]);
+    let [ann, bob] = ["ann", "bob"].map(|name| bearer(&users::add(Some(&root), &node, &[name, "--write", ""])));
+    // A node of cluster version 14 sends the same id as one without users.
+    assert_eq!(counts(&node, &ann, "early"), [Some(1); 2]);
+    for _ in 0..2 {
+        assert_eq!([counts(&node, &ann, "same"), counts(&node, &bob, "same")], [[Some(2); 2], [Some(3); 2]]);
+    }
+    let put = |login: &str| {
+        let answer = watch_http::send(&node, "PUT /kv/k", &format!("{login}idempotency-key: same\r\n"), "v").answer();
+        answer.head.lines().find(|line| line.starts_with("etag")).unwrap().to_owned()
+    };
+    let tags = [put(&ann), put(&bob)];
+    assert_ne!(tags[0], tags[1]);
+    assert_eq!([put(&ann), put(&bob)], tags);
+
+    // The retry of a user's write has no user on this node.
+    let plan = node.kill();
+    let mut node = Plan { config: format!("{}\n[security]\ntoken-auth = false\n", plan.config), ..plan }.start();
+    node.wait_until_ready();
+    assert_eq!(counts(&node, &bob, "same"), [Some(3); 2]);
 }
 
 #[test]

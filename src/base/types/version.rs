@@ -68,6 +68,9 @@ impl ClusterVersion {
     /// The timeline's kinds of events for outages, splits and merges.
     pub const OUTAGES: ClusterVersion = ClusterVersion(15);
 
+    /// An `Idempotency-Key` belongs to its user: `wire::WriteId::of_user`.
+    pub const USER_WRITE_IDS: ClusterVersion = ClusterVersion(15);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::OUTAGES;
 }

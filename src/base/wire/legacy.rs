@@ -169,6 +169,7 @@ impl Op {
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
+            OpForm::Once(Once(.., id)) if id.user_of_key().is_some() => ClusterVersion::USER_WRITE_IDS,
             OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
             OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))
             | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,

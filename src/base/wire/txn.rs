@@ -155,6 +155,12 @@ impl TxnOp {
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
         match self {
+            // A transaction decides and settles only with an id that it has held its keys with.
+            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. })
+                if id.user_of_key().is_some() =>
+            {
+                ClusterVersion::USER_WRITE_IDS
+            }
             TxnOp::Run(_, Some(id)) if id.keeps_results() => ClusterVersion::REPLAYS,
             TxnOp::Decide(_, keys)
                 if keys.iter().flat_map(|(_, effect)| effect).any(|effect| effect.remember.replay().is_some()) =>

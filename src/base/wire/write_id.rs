@@ -14,14 +14,26 @@ use super::encode;
 const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
 /// This one announces an id that [keeps results](WriteId::keeping_results).
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
+/// This one announces the `Idempotency-Key` [of a user](WriteId::of_user).
+const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
 
 /// The id of a write and its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// Of the request, and of the name or number that its client gave it.
     hash: [u8; 16],
-    sequence: Option<Sequence>,
+    scope: Scope,
     keeps_results: bool,
+}
+
+/// Whose retries an id recognises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    /// An `Idempotency-Key` without a user.
+    Anyone,
+    /// An `Idempotency-Key` of the user whose name has this hash.
+    User(u64),
+    Session(Sequence),
 }
 
 /// The place of a write in a client session.
@@ -51,15 +63,35 @@ impl Sequence {
 impl WriteId {
     /// The id with this hash, which the written key remembers.
     pub(super) fn named(hash: [u8; 16]) -> WriteId {
-        let hash = if matches!(hash, SESSION_FOLLOWS | KEEPS_RESULTS) { [0; 16] } else { hash };
-        WriteId { hash, sequence: None, keeps_results: false }
+        let hash = if matches!(hash, SESSION_FOLLOWS | KEEPS_RESULTS | USER_FOLLOWS) { [0; 16] } else { hash };
+        WriteId { hash, scope: Scope::Anyone, keeps_results: false }
+    }
+
+    /// This `Idempotency-Key` as that of `user`, since [`crate::types::ClusterVersion::USER_WRITE_IDS`]. The id of a
+    /// session has its user already. The hash stays, so that [`Self::is_same_write`] finds a try without a user.
+    pub fn of_user(self, user: &str) -> WriteId {
+        match self.scope {
+            Scope::Anyone => WriteId { scope: Scope::User(xxh3_64(user.as_bytes())), ..self },
+            Scope::User(_) | Scope::Session(_) => self,
+        }
+    }
+
+    /// The hash of the name that [`Self::of_user`] has got.
+    pub fn user_of_key(self) -> Option<u64> {
+        if let Scope::User(user) = self.scope { Some(user) } else { None }
+    }
+
+    /// Whether two ids with an `Idempotency-Key` are tries of one write. A try has no user if its node asks for no
+    /// tokens, or has not heard of the first user or of the cluster's version yet. It then counts as any user's.
+    pub fn is_same_write(self, other: WriteId) -> bool {
+        self.hash == other.hash && self.user_of_key().zip(other.user_of_key()).is_none_or(|(own, other)| own == other)
     }
 
     /// The id of `request` at its place in a session, which the shard remembers.
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
         // Two nodes may disagree about the user of one client, and its retry must have the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
-        WriteId { hash, sequence: Some(sequence), keeps_results: false }
+        WriteId { hash, scope: Scope::Session(sequence), keeps_results: false }
     }
 
     /// This id, with or without the order to keep the results of its [`super::TxnOp::Run`]. The coordinator gives that
@@ -80,21 +112,22 @@ impl WriteId {
 
     /// Its place in a session; `None` for an `Idempotency-Key`.
     pub fn sequence(self) -> Option<Sequence> {
-        self.sequence
+        if let Scope::Session(sequence) = self.scope { Some(sequence) } else { None }
     }
 
     /// Whether the row of the written key remembers it, so that even a deletion leaves a row.
     pub fn is_kept_in_row(self) -> bool {
-        self.sequence.is_none()
+        self.sequence().is_none()
     }
 }
 
 impl Serialize for WriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.sequence {
-            sequence if self.keeps_results => (KEEPS_RESULTS, (self.hash, sequence)).serialize(serializer),
-            None => self.hash.serialize(serializer),
-            Some(sequence) => (SESSION_FOLLOWS, (self.hash, sequence)).serialize(serializer),
+        match self.scope {
+            Scope::User(user) => (USER_FOLLOWS, (self.hash, user, self.keeps_results)).serialize(serializer),
+            _ if self.keeps_results => (KEEPS_RESULTS, (self.hash, self.sequence())).serialize(serializer),
+            Scope::Anyone => self.hash.serialize(serializer),
+            Scope::Session(sequence) => (SESSION_FOLLOWS, (self.hash, sequence)).serialize(serializer),
         }
     }
 }
@@ -121,13 +154,17 @@ impl<'de> Visitor<'de> for AnyForm {
         Ok(match hash {
             SESSION_FOLLOWS => {
                 let (hash, sequence) = fields.next_element()?.ok_or_else(missing)?;
-                WriteId { hash, sequence: Some(sequence), keeps_results: false }
+                WriteId { hash, scope: Scope::Session(sequence), keeps_results: false }
             }
             KEEPS_RESULTS => {
-                let (hash, sequence) = fields.next_element()?.ok_or_else(missing)?;
-                WriteId { hash, sequence, keeps_results: true }
+                let (hash, sequence): (_, Option<Sequence>) = fields.next_element()?.ok_or_else(missing)?;
+                WriteId { hash, scope: sequence.map_or(Scope::Anyone, Scope::Session), keeps_results: true }
             }
-            _ => WriteId { hash, sequence: None, keeps_results: false },
+            USER_FOLLOWS => {
+                let (hash, user, keeps_results) = fields.next_element()?.ok_or_else(missing)?;
+                WriteId { hash, scope: Scope::User(user), keeps_results }
+            }
+            _ => WriteId { hash, scope: Scope::Anyone, keeps_results: false },
         })
     }
 }
@@ -166,8 +203,8 @@ mod tests {
     #[test]
     fn all_forms_of_an_id_leave_the_next_field_alone() {
         let in_session = WriteId::in_session(Sequence::new("user", b"session", 7), &"request");
-        for id in [WriteId::named([1; 16]), WriteId::named(SESSION_FOLLOWS), WriteId::named(KEEPS_RESULTS), in_session]
-        {
+        let named = [[1; 16], SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS].map(WriteId::named);
+        for id in named.into_iter().chain([in_session, named[0].of_user("user")]) {
             let ids = (id, id.keeping_results(true), 9_u8);
             assert_eq!(decode(&encode(&ids)), Ok(ids));
         }

@@ -27,7 +27,7 @@ const BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 /// Shard and [`Name`] follow this in [`Table::Meta`].
 const PREFIX: &[u8] = b"replay/";
 
-/// The hash of a write's id, and then its user. Two users may send the same request in sessions of the same name.
+/// The hash of a write's id, and then its user. Two users may send the same request under the same name.
 type Name = [u8; 24];
 
 fn name(hash: [u8; 16], user: u64) -> Name {
@@ -38,7 +38,7 @@ fn name(hash: [u8; 16], user: u64) -> Name {
 }
 
 fn user_of(id: WriteId) -> u64 {
-    id.sequence().map_or(0, |sequence| sequence.user)
+    id.sequence().map(|sequence| sequence.user).or(id.user_of_key()).unwrap_or(0)
 }
 
 fn key(shard: ShardId, name: &Name) -> Vec<u8> {
@@ -114,10 +114,11 @@ impl Replays {
             return Ok(None);
         }
         let mut found = ReplayTable::read(shard, &name(id.bytes(), 0), &name(id.bytes(), u64::MAX), batch)?.0;
-        let anonymous = id.sequence().map_or(0, |sequence| sequence.anonymous().user);
-        let own = [user_of(id), anonymous].into_iter().find_map(|user| found.remove(&name(id.bytes(), user)));
+        // The row of a key has told whose `Idempotency-Key` it is, so only a session looks further.
+        let anonymous = id.sequence().map(|sequence| sequence.anonymous().user);
+        let own = [user_of(id)].into_iter().chain(anonymous).find_map(|user| found.remove(&name(id.bytes(), user)));
         // An anonymous caller shares the sessions of every user.
-        let entry = own.or_else(|| found.into_values().next().filter(|_| user_of(id) == anonymous));
+        let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.replay))
     }
 

@@ -31,7 +31,13 @@ impl KvMachine {
     }
 
     /// The results of the transaction `id`, for which [`Self::earlier_try`] has found a result.
-    pub(super) fn earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
+    pub(super) fn earlier_results(
+        &self,
+        id: WriteId,
+        writes: &RecentWrites,
+        batch: &Batch,
+    ) -> Result<Option<Replay>, EngineError> {
+        let id = writes.remembered_id(id, self.time).unwrap_or(id);
         let replay = self.replays.find(self.shard.id, id, self.time, batch)?;
         probe!(replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)

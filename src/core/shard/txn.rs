@@ -126,8 +126,8 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
-    fn earlier_results(&self, id: Option<WriteId>) -> Result<Option<Replay>, EngineError> {
-        id.map_or(Ok(None), |id| self.machine.earlier_results(id, self.batch))
+    fn earlier_results(&self, id: Option<WriteId>, open: &Open) -> Result<Option<Replay>, EngineError> {
+        id.map_or(Ok(None), |id| self.machine.earlier_results(id, &open.row.writes, self.batch))
     }
 
     /// Evaluates a program, and writes its keys but the last ones, which its transaction has found as `held`.
@@ -160,7 +160,7 @@ impl Applying<'_> {
             match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
                 Ok(Some(judged)) => {
-                    let results = self.earlier_results(own_id)?.and_then(|replay| replay.results(program));
+                    let results = self.earlier_results(own_id, &open)?.and_then(|replay| replay.results(program));
                     return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results })));
                 }
                 Err(busy) => return Ok(Err(busy)),
@@ -265,7 +265,7 @@ impl Applying<'_> {
                 Ok(None) => rows.push(open),
                 Ok(Some(judged)) => {
                     let replayed =
-                        self.earlier_results(own_id)?.map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
+                        self.earlier_results(own_id, &open)?.map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
                     return Ok(Ok(replayed.unwrap_or(TxnAnswer::Remembered(judged))));
                 }
                 Err(busy) => return Ok(Err(busy)),

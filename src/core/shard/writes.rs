@@ -47,14 +47,27 @@ impl RecentWrites {
 
     /// The result of the write with this id, if it is remembered at `time`. The error says that no other fits.
     pub fn find(&self, id: WriteId, time: u64) -> Result<Option<Judged>, String> {
-        let remembered = || self.0.iter().filter(|write| write.until >= time);
-        let found = remembered().find(|write| write.id == id);
+        let found = self.earlier_try(id, time);
         let found = if planted(Bug::ForgetWriteIds) { None } else { found };
-        if found.is_none() && remembered().count() >= WRITES_MAX {
+        if found.is_none() && self.remembered(time).count() >= WRITES_MAX {
             let why = "in ten minutes a key takes no more writes with an Idempotency-Key; others are possible";
             return Err(format!("this would be number {}: {why}", WRITES_MAX + 1));
         }
         Ok(found.map(|write| write.judged))
+    }
+
+    /// The id under which the write `id` is remembered at `time`. It differs if only one of the tries has a user.
+    pub(super) fn remembered_id(&self, id: WriteId, time: u64) -> Option<WriteId> {
+        self.earlier_try(id, time).map(|write| write.id)
+    }
+
+    /// A try without a user may match the writes of several users, and is most likely a retry of the last one.
+    fn earlier_try(&self, id: WriteId, time: u64) -> Option<&RecentWrite> {
+        self.remembered(time).rfind(|write| write.id.is_same_write(id))
+    }
+
+    fn remembered(&self, time: u64) -> impl DoubleEndedIterator<Item = &RecentWrite> {
+        self.0.iter().filter(move |write| write.until >= time)
     }
 
     /// Remembers a write that is applied at `time`.

@@ -30,7 +30,7 @@ use crate::{
     probe::probe,
     router::{Answer, Router, watch::Feeds},
     types::{ClusterVersion, KeyRange, Role, brief},
-    wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, Written},
+    wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
 };
 
 /// Takes the requests of one caller.
@@ -301,13 +301,26 @@ impl<E: Env> Front<E> {
     }
 
     /// Sends `op` to the shard of its key.
-    pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
+    pub async fn execute(&self, mut op: Op) -> Result<Answer, Failure> {
         self.caller.demand_op(&op)?;
+        if let Op::Write(Write { id: Some(id), .. }) = &mut op {
+            *id = self.own_id(*id);
+        }
         // A split neither shows nor changes a key.
         if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
             return self.guarded(!op.is_read(), || self.send(op)).await;
         }
         self.send(op).await
+    }
+
+    /// `id` as that of the caller, so that another user's request with the same `Idempotency-Key` is another write.
+    pub(super) fn own_id(&self, id: WriteId) -> WriteId {
+        match &self.caller {
+            Caller::User(user) if id.is_kept_in_row() && self.router.knows(ClusterVersion::USER_WRITE_IDS) => {
+                id.of_user(&user.name)
+            }
+            _ => id,
+        }
     }
 
     /// A page of the shard that has `from`, see [`Op::Export`].

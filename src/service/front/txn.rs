@@ -57,6 +57,7 @@ enum Short {
 impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
+        let id = id.map(|id| self.own_id(id));
         let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
         let run = Arc::new(TxnOp::Run(program, in_one_shard));
         let is_one_command = self.check_program(program_of(&run))?;
