@@ -12,12 +12,20 @@ use crate::{
 /// Refusals that are shown.
 const SHOWN: usize = 20;
 
-pub(super) async fn load<E: Env>(env: &E, nodes: &[String], pairs: Pairs, tries: Tries) -> End {
+pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tries: Tries) -> End {
+    let keyspaces = backup::take_keyspaces(&mut pairs);
     let total = pairs.len();
     let (bar, began) = (file::bar(total, "loading"), env.now());
     let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;
     bar.finish_and_clear();
-    report(&sums, total, env.now().since(began))
+    let end = report(&sums, total, env.now().since(began));
+    if keyspaces.is_empty() {
+        return end;
+    }
+    let names = keyspaces.join(", ");
+    file::failed(&format!(
+        "these keyspaces of etcd's API are not loaded: {names}; `ctl restore` takes them from a backup"
+    ))
 }
 
 /// Says how the load of `total` keys went.

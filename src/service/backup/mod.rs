@@ -22,6 +22,7 @@ mod metadata;
 mod pairs;
 mod parts;
 mod records;
+mod rescued;
 mod restore;
 mod restore_keyspaces;
 mod rows;
@@ -32,6 +33,7 @@ pub use keyspaces::{Closed, Keyspace, Keyspaces};
 pub use load::{Sums, Tries, load};
 pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};
+pub use rescued::take_keyspaces;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use undo::{Preview, Selection};
 
