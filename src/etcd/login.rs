@@ -37,5 +37,7 @@ pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<d
     };
     // A token of another server makes its client log in again, unless there are no users.
     let (name, secret) = parse().unwrap_or_default();
-    peer.sign_in(Some((&name, &secret))).await
+    let caller = peer.sign_in(Some((&name, &secret))).await?;
+    // The last user was removed. Its client must not go on in the keyspace of the time without users.
+    if caller.user().is_empty() && !name.is_empty() { Err(Status::INVALID_TOKEN) } else { Ok(caller) }
 }

@@ -1,7 +1,7 @@
 //! The port for etcd's clients: bad input, limits, large revisions and users. The simulator judges its consistency, and
 //! `tests/soak/etcd` compares it with a real etcd.
 
-use std::{sync::Arc, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
@@ -12,10 +12,11 @@ use matrixkv::{
     },
     etcd_layer::{Code, Message, Spawner, Status, client::Connection, proto::*},
 };
+use rcgen::{BasicConstraints, CertificateParams, DnType, DnValue, IsCa, Issuer, KeyPair};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
-    keyspaces::{etcd_address, with_etcd},
+    keyspaces::{etcd_address, open_etcd_port, with_etcd},
     security::{self, cert, section},
     support::{Folder, Line, Node, PATIENCE, Plan, asked, done, next_host, signal, within},
     users::add,
@@ -213,6 +214,49 @@ fn each_user_has_a_keyspace_and_no_keys_are_orphaned() {
     assert_eq!(Client::login(&node, name, &token).unwrap().keys(), expected[1]);
 }
 
+fn without_token_auth(node: Node) -> Node {
+    let plan = node.kill();
+    let config = plan.config.replace("[security]", "[security]\ntoken-auth = false");
+    let config = if config == plan.config { config + "\n[security]\ntoken-auth = false" } else { config };
+    Plan { config, ..plan }.start()
+}
+
+#[test]
+fn a_login_keeps_its_keyspace_on_a_node_that_asks_for_no_tokens() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let token = add(None, &node, &["root", "--role", "admin"]);
+    let before = Client::login(&node, "root", &token).unwrap();
+    before.put("own", "").unwrap();
+    let mut node = without_token_auth(node);
+    node.wait_until_ready();
+    let mut resumed = Client::connect(&node, None);
+    resumed.1.token = before.1.token.clone();
+    assert_eq!(resumed.keys(), Ok((2, "own".into())));
+    assert_eq!(Client::login(&node, "root", &token).unwrap().keys(), Ok((2, "own".into())));
+    assert_eq!(Client::login(&node, "root", "wrong").err(), Some(Status::AUTH_FAILED));
+    assert_eq!(Client::connect(&node, None).keys(), Ok((1, String::new())));
+
+    let (_requests, mut events) = resumed.0.block_on(resumed.1.stream("Watch/Watch", &watch_everything())).unwrap();
+    let mut next_response = || resumed.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap();
+    assert!(next_response().created);
+    resumed.put("later", "").unwrap();
+    assert_eq!(next_response().events.len(), 1);
+
+    done(&node, &["user", "remove", "root"]);
+    assert_eq!(resumed.keys(), Err(Status::INVALID_TOKEN));
+}
+
+#[test]
+fn a_login_gets_its_keyspace_from_a_node_that_has_not_heard_of_users() {
+    let folder = Folder::new();
+    let first = with_etcd(&folder, "");
+    let second = open_etcd_port(Plan::store(&folder.0, &next_host(), &[&first.plan.host]));
+    let token = add(None, &first, &["root", "--role", "admin"]);
+    Client::login(&second, "root", &token).unwrap().put("own", "").unwrap();
+    assert_eq!(Client::login(&first, "root", &token).unwrap().keys(), Ok((2, "own".into())));
+}
+
 #[test]
 fn a_certificate_names_its_user() {
     let (folder, host) = (Folder::new(), next_host());
@@ -220,17 +264,48 @@ fn a_certificate_names_its_user() {
     for arguments in [&["ca"][..], &["node", &host], &["client", "alice"], &["client", "bob"]] {
         cert(&dir, arguments);
     }
+    // A second authority writes names in the other types of string.
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let both = fs::read_to_string(dir.join("ca.crt")).unwrap() + &params.self_signed(&key).unwrap().pem();
+    fs::write(dir.join("ca.crt"), both).unwrap();
+    let issuer = Issuer::new(params, key);
+    let sign = |name: DnValue| {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        fs::write(dir.join("other.crt"), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+        fs::write(dir.join("other.key"), key.serialize_pem()).unwrap();
+        "other"
+    };
     let config = format!("{}\n[etcd]\naddr = \"{host}:2479\"", section(&dir, &host, ""));
     let node = Plan::member(&folder.0, &host, "", &config).start();
     within("the node is ready", || security::ctl(&node, &dir, "alice", &["health", "--ready"]).0);
     let (is_done, output) = security::ctl(&node, &dir, "alice", &["user", "add", "alice", "--role", "admin"]);
     assert!(is_done, "{output}");
-    let connect = |name: &str| {
+    let connect = |node: &Node, name: &str| {
         let own = Some((dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))));
-        Client::connect(&node, Some(Tls::read(TlsFiles { ca: dir.join("ca.crt"), own }, false).unwrap()))
+        Client::connect(node, Some(Tls::read(TlsFiles { ca: dir.join("ca.crt"), own }, false).unwrap()))
     };
-    assert_eq!(connect("alice").put("a", ""), Ok(2));
-    assert_eq!(connect("bob").keys(), Err(Status::PERMISSION_DENIED));
+    assert_eq!(connect(&node, "alice").put("a", ""), Ok(2));
+    assert_eq!(connect(&node, "bob").keys(), Err(Status::PERMISSION_DENIED));
+
+    let node = without_token_auth(node);
+    within("the node is ready", || security::ctl(&node, &dir, "alice", &["health", "--ready"]).0);
+    assert_eq!(connect(&node, "alice").keys(), Ok((2, "a".into())));
+    assert_eq!(connect(&node, "bob").keys(), Err(Status::PERMISSION_DENIED));
+
+    for name in [
+        DnValue::BmpString("alice".try_into().unwrap()),
+        DnValue::Ia5String("alice".try_into().unwrap()),
+        DnValue::PrintableString("alice".try_into().unwrap()),
+        DnValue::TeletexString("alice".try_into().unwrap()),
+        DnValue::UniversalString("alice".try_into().unwrap()),
+    ] {
+        assert_eq!(connect(&node, sign(name.clone())).keys(), Ok((2, "a".into())), "{name:?}");
+    }
+    assert!(security::ctl(&node, &dir, "alice", &["user", "add", "shop", "--write", "x/"]).0);
+    let same_bytes_as_shop = DnValue::BmpString("\u{7368}\u{6f70}".try_into().unwrap());
+    assert_eq!(connect(&node, sign(same_bytes_as_shop)).keys(), Err(Status::PERMISSION_DENIED));
 }
 
 #[test]

@@ -18,10 +18,16 @@ pub fn etcd_address(node: &Node) -> String {
     format!("{}:2479", node.plan.host)
 }
 
-fn start_with_etcd(plan: Plan) -> Node {
+/// A ready node whose port for etcd's clients nobody has called.
+pub fn open_etcd_port(plan: Plan) -> Node {
     let config = format!("{}\n[etcd]\naddr = \"{}:2479\"\n", plan.config, plan.host);
     let mut node = Plan { config, ..plan }.start();
     node.wait_until_ready();
+    node
+}
+
+fn start_with_etcd(plan: Plan) -> Node {
+    let node = open_etcd_port(plan);
     within("it serves etcd's API", || call(&etcd_address(&node), "kv/range", json!({ "key": "AA==" })).is_ok());
     node
 }

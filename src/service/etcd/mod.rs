@@ -64,7 +64,7 @@ async fn connection<E: Env>(front: Front<E>, mut stream: E::Stream, layer: Arc<L
     if !matches!(within(&front.env, front.limits.header_timeout, stream.read_exact(&mut first)).await, Some(Ok(_))) {
         return;
     }
-    let client = Client { front, certified_name: E::certified_name(&stream) };
+    let client = Client::new(front, E::certified_name(&stream));
     let (reader, writer) = split(stream);
     let socket = Box::new(join(Cursor::new(first).chain(reader), writer));
     layer.serve(socket, first == HTTP2_BEGINNING, Arc::new(client)).await;

@@ -91,7 +91,7 @@ pub fn hash_digits(secret: &[u8]) -> String {
 impl Access {
     /// `users` are those that the node knew last, if it ever did.
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
-        let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure;
+        let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure || !config.token_auth;
         let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
         let wait = RwLock::new("its folder is new, and it waits for a majority of Prophet".into());
         Access {
@@ -161,9 +161,11 @@ impl Access {
 
     /// The sender of a request with this token.
     pub fn caller(&self, token: Option<&Token>) -> Caller {
-        if !self.wants_tokens {
-            return Caller::Anonymous;
-        }
+        if self.wants_tokens { self.identify(token) } else { Caller::Anonymous }
+    }
+
+    /// As [`Self::caller`], also on a node that asks for no tokens.
+    pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly(self.wait_with_doubts()) };
         let user = token.map(|token| match &token.hash {
