@@ -526,6 +526,8 @@ bugs! {
     EtcdProgressEarly = "etcd-progress-early",
     /// A new sequencer of the etcd layer gives no lease its TTL again.
     EtcdExpireAtTakeover = "etcd-expire-at-takeover",
+    /// The range of the etcd layer is reserved although a client has written a key since it was found empty.
+    ReserveWithoutLock = "reserve-without-lock",
     /// A store adds a replica although it could not save the address of that replica's store.
     AddWithoutAddress = "add-without-address",
 }

@@ -54,7 +54,11 @@ pub trait Host: Send + Sync + 'static {
     /// Reports to the metrics that watchers have come or gone, and that events were sent.
     fn count_watches(&self, watchers: i64, events: u64);
 
-    /// Succeeds once the range of the layer is reserved.
+    /// Fails unless the cluster has the version in which all nodes know the layer.
+    fn demand_version(&self) -> Result<(), Status>;
+    /// Whether the range of the layer is reserved. Until it is, its keys are those of other clients.
+    fn is_reserved(&self) -> Pending<'_, bool>;
+    /// Reserves that range for good, if the cluster has the version and no key lies in the range.
     fn reserve(&self) -> Pending<'_, ()>;
     /// Reads a row, linearizably.
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
@@ -71,7 +75,7 @@ pub trait Host: Send + Sync + 'static {
     /// may name another replica.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
     /// Passes `message` to [`crate::Layer::answer`] on another node, at most once. Only a node whose
-    /// [`Self::reserve`] has succeeded, or that was called itself, knows that all others understand it.
+    /// [`Self::demand_version`] has succeeded, or that was called itself, knows that all others understand it.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
 }
 

@@ -90,6 +90,13 @@ impl Layer {
         Reply::encode_outcome(outcome.await)
     }
 
+    /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
+    pub(crate) async fn is_in_use(&self) -> Result<bool, Status> {
+        self.shared.host.demand_version()?;
+        self.shared.host.is_reserved().await
+    }
+
+    /// The first session of a cluster reserves the range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.user());
         if keyspace.known().is_none() || !keyspace.is_followed.load(SeqCst) {
@@ -114,6 +121,9 @@ impl Layer {
 
     /// Starts the timers of all leases, which must expire although no client comes after a restart of all nodes.
     pub async fn resume(&self) -> Result<(), Status> {
+        if !self.is_in_use().await? {
+            return Ok(());
+        }
         let first_key = async |range| {
             let (rows, next) = self.shared.host.scan(range, ScanDetail::Keys, 1, self.shared.limits.part_bytes).await?;
             Ok::<_, Status>(rows.into_iter().map(|(key, _)| key).chain(next).next())

@@ -155,7 +155,7 @@ async fn page(layer: &Layer, path: &str) -> Result<Response<Body>, Status> {
         "/version" => json!({ "etcdserver": VERSION, "etcdcluster": "3.5.0" }),
         "/livez" => json!({ "health": "true" }),
         "/health" | "/readyz" => {
-            layer.shared.host.reserve().await?;
+            layer.shared.host.demand_version()?;
             layer.shared.host.get(crate::rows::default_owner()).await?;
             json!({ "health": "true", "reason": "" })
         }
@@ -228,6 +228,11 @@ async fn single(
         }
         caller => caller?,
     };
+    // Monitors ask for the status. A session would reserve the range, and start a sequencer in it.
+    if route.method == Method::Status && !layer.is_in_use().await? {
+        let _in_flight = caller.admit(route.kind)?;
+        return unary::status_before_use(layer, &*caller, receive().await?);
+    }
     let session = layer.session(caller).await?;
     let _in_flight = session.caller.admit(route.kind)?;
     session.call(route, receive().await?).await

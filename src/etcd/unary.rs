@@ -5,7 +5,7 @@ use futures_util::{StreamExt, stream};
 use prost::Message;
 
 use crate::{
-    Code, Status,
+    Caller, Code, Status,
     call::{Command, Reply},
     draft::Draft,
     grpc::frame,
@@ -14,6 +14,7 @@ use crate::{
     methods::{Method, Route},
     proto::*,
     routing,
+    rows::{Head, Rows},
     serve::Outbound,
     txn, validate,
     view::View,
@@ -31,8 +32,8 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
     let header = layer.shared.header(0);
     if method == Method::Members {
         decode::<MemberListRequest>(request)?;
-        // That demands the cluster version. A node of an older build drops the connection on which it is asked.
-        layer.shared.host.reserve().await?;
+        // A node of an older build drops the connection on which it is asked.
+        layer.shared.host.demand_version()?;
         return Ok(frame(&MemberListResponse { header, members: layer.members().await }));
     }
     // No quota and no hash can raise an alarm.
@@ -40,6 +41,14 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
         0 => Ok(frame(&HeaderResponse { header })),
         _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: there are no alarms to set; use `matrixkv ctl status`")),
     }
+}
+
+/// The status of a keyspace while the range is not reserved, so that it has no rows.
+pub(crate) fn status_before_use(layer: &Layer, caller: &dyn Caller, request: Bytes) -> Result<Bytes, Status> {
+    decode::<Empty>(request)?;
+    let header = layer.shared.header(Head::empty().revision);
+    let leader = layer.shared.host.leader_of(&Rows::of(caller.user()).head(), 0).unwrap_or_default();
+    Ok(frame(&StatusResponse { header, leader, ..StatusResponse::of_any_node() }))
 }
 
 impl Session {

@@ -1,5 +1,7 @@
 //! The range of the etcd layer: ordinary keys until it is reserved, and out of every client's reach from then on.
 
+use std::{fs, thread};
+
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::{
     client::key_path,
@@ -10,8 +12,10 @@ use serde_json::{Value, json};
 
 use crate::{
     batches::batch,
+    keyspaces::{call, etcd_address, open_etcd_port, with_etcd},
     redis,
-    support::{Answer, Folder, Node, asked, done},
+    security::matrixkv,
+    support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
     users::add,
     watch_http::{Stream, bearer, send},
 };
@@ -154,4 +158,94 @@ fn a_watch_that_is_older_than_the_reservation_sees_nothing_of_it() {
     assert_eq!(write_secret(&node).status, 200);
     assert!(node.writes("c", "3"));
     assert_eq!([watch.next(), resumed.next()], [["c=3"]; 2]);
+}
+
+/// The end of a ring of SHA-256 hashes.
+const LAST_HASH: &[u8] = &[0xff; 32];
+
+fn with_unused_port(folder: &Folder) -> Node {
+    open_etcd_port(Plan::member(&folder.0, &next_host(), "", ""))
+}
+
+fn read_by_etcd(node: &Node) -> Result<Value, String> {
+    call(&etcd_address(node), "kv/range", json!({ "key": "AA==" }))
+}
+
+fn probe(node: &Node) {
+    for path in ["/version", "/livez", "/health", "/readyz"] {
+        let mut line = Line::open(&etcd_address(node));
+        line.send(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes());
+        assert_eq!(line.answer().status, 200, "{path}");
+    }
+    let ask = |path| call(&etcd_address(node), path, json!({})).unwrap();
+    let status = ask("maintenance/status");
+    assert!(status["header"]["revision"] == "1" && status["leader"] == status["header"]["member_id"], "{status}");
+    assert_eq!(ask("cluster/member/list")["members"].as_array().unwrap().len(), 1);
+    ask("maintenance/alarm");
+    done(node, &["etcd", "list"]);
+}
+
+#[test]
+fn an_open_port_and_its_probes_reserve_nothing() {
+    let folder = Folder::new();
+    let (node, path) = (with_unused_port(&folder), key_path(LAST_HASH));
+    probe(&node);
+    assert_eq!(asked(&node, "/scan")["rows"], json!([]));
+    assert_eq!(node.request("PUT", &path, b"last").status, 200);
+    probe(&node);
+    assert!(read_by_etcd(&node).unwrap_err().contains("move it"));
+    assert!(node.request("GET", &path, b"").is(200, "last"));
+
+    assert_eq!(node.request("DELETE", &path, b"").status, 200);
+    call(&etcd_address(&node), "lease/leases", json!({})).unwrap();
+    assert_eq!(node.request("PUT", &path, b"last").status, 403);
+    probe(&node);
+}
+
+/// The simulator tries more orders, in `plain_writes_race_with_the_reservation`.
+#[test]
+fn the_reservation_hides_no_write_that_races_with_it() {
+    let folder = Folder::new();
+    let (node, path) = (with_unused_port(&folder), key_path(LAST_HASH));
+    assert_eq!(node.request("PUT", &path, b"last").status, 200);
+    thread::scope(|scope| {
+        scope.spawn(|| within("the range is reserved", || (0..100).any(|_| read_by_etcd(&node).is_ok())));
+        loop {
+            // With 504 the reservation has followed this deletion at once.
+            let deletion = node.request("DELETE", &path, b"");
+            assert!([200, 504].contains(&deletion.status), "an acknowledged key is out of reach: {deletion:?}");
+            let put = node.request("PUT", &path, b"last");
+            if put.status != 200 {
+                return assert!([403, 504].contains(&put.status), "{put:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_load_of_rescued_rows_leaves_out_the_reservation() {
+    let folder = Folder::new();
+    let file = folder.0.join("rows").display().to_string();
+    let rescue = |node: Node| {
+        let plan = node.stop();
+        fs::write(&file, matrixkv(&["inspect", plan.data().to_str().unwrap(), "--rows"]).stdout).unwrap();
+        assert!(fs::read_to_string(&file).unwrap().contains("reserved for the etcd layer"));
+        plan
+    };
+    let old = with_etcd(&folder, "");
+    assert!(old.writes("plain", "1"));
+    let old = rescue(old);
+    let (unreserved, reserved) = (single(&folder, ""), with_etcd(&folder, ""));
+    for new in [&unreserved, &reserved] {
+        assert!(done(new, &["load", &file]).contains("1 of 1 keys") && new.reads("plain", "1"));
+    }
+
+    let mut old = old.start();
+    old.wait_until_ready();
+    call(&etcd_address(&old), "kv/put", json!({ "key": "YQ==" })).unwrap();
+    rescue(old);
+    let (code, _, error) = ctl(&unreserved, &["load", &file]);
+    assert!(code == 1 && error.contains("not loaded: default"), "{code}: {error}");
+    assert_eq!(done(&unreserved, &["scan"]), "plain\t1\n");
+    assert_eq!(unreserved.request("PUT", &key_path(LAST_HASH), b"last").status, 200);
 }

@@ -438,6 +438,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::EtcdReadWithoutLog => (&[Transactions], &[Scenario("etcd::sequencers_change")]),
         Bug::EtcdProgressEarly => (&[Watch], &[Scenario("etcd::a_user_has_tiny_limits_and_a_short_history")]),
         Bug::EtcdExpireAtTakeover => (&[Keys], &[Scenario("etcd::sequencers_change")]),
+        Bug::ReserveWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
 
         // Their author had not read the simulator.
         Bug::VoteWithoutSync

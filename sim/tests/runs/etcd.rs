@@ -5,6 +5,7 @@ use matrixkv_sim::{
     knobs::{KeyShape, Knobs},
     plan::Plan,
     target::Target,
+    workload::Etcd,
 };
 
 use crate::support::*;
@@ -49,4 +50,16 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
     let tiny = ["etcd-apply-keys", "etcd-page-rows", "etcd-part-bytes", "etcd-tail-bytes"];
     knobs.thresholds.extend(tiny.map(|name| (name.into(), 1)));
     at_least(&must_hold(knobs, crashes()), "etcd revisions", 10);
+}
+
+/// A cluster reserves the range once, so each short run has one race.
+#[test]
+pub fn plain_writes_race_with_the_reservation() {
+    let mut written = 0;
+    for seed in 1..=4 {
+        let knobs = serving_etcd(seed, 2).with(Etcd { races_reservation: true });
+        let report = must_hold(knobs, Plan { heal_at: secs(5), ..Plan::empty(secs(6)) });
+        written += report.counters.get("plain keys before the reservation");
+    }
+    assert!(written > 0, "no plain write came before the reservation");
 }

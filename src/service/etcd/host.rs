@@ -11,7 +11,7 @@ use crate::{
     env::Env,
     front::Front,
     router::{Answer, CallError, Origin, no_page},
-    types::{Instant, KeyRange, StoreId},
+    types::{ClusterVersion, Instant, KeyRange, StoreId},
     wire::{EtcdMessage, Forwarded, Op, Program, Ran, Response, ScanDetail},
 };
 
@@ -69,10 +69,18 @@ impl<E: Env> Host for NodeHost<E> {
         self.0.count_watches(watchers, events);
     }
 
+    fn demand_version(&self) -> Result<(), Status> {
+        self.0.router.demand_version(ClusterVersion::ETCD).map_err(status_of)
+    }
+
+    fn is_reserved(&self) -> Pending<'_, bool> {
+        self.0.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
+    }
+
     fn reserve(&self) -> Pending<'_, ()> {
         let failed =
             |failure| if let Failure::Unknown(why) = failure { Status::unavailable(why) } else { status_of(failure) };
-        async move { self.0.router.reserve().await.map_err(failed) }.boxed()
+        async move { self.0.reserve_range().await.map_err(failed) }.boxed()
     }
 
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {

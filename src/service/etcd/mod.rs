@@ -11,11 +11,9 @@ use tokio::io::{AsyncReadExt, join, split};
 
 use self::{host::NodeHost, peer::Client};
 use crate::{
-    client::Failure,
     config::Config,
     env::{Env, within},
     front::{Front, accept},
-    log,
 };
 
 /// The pause before another attempt to prepare the layer.
@@ -45,14 +43,8 @@ pub(crate) async fn serve<E: Env>(front: Front<E>, listener: E::Listener, layer:
     accept(front.env.clone(), listener, front.limits.clone(), front.stop.clone(), 0, run).await;
 }
 
-/// Reserves the range as soon as the cluster can, so that an administrator hears of an obstacle before a client does.
+/// Resumes the leases as soon as the cluster serves. An open port alone reserves no keys.
 async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
-    while let Err(failure) = front.router.reserve().await {
-        if let Failure::Invalid(why) = failure {
-            return log::error!("clients of etcd are refused: {why}");
-        }
-        front.env.sleep(PAUSE).await;
-    }
     while layer.resume().await.is_err() {
         front.env.sleep(PAUSE).await;
     }

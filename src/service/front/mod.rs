@@ -13,6 +13,7 @@ mod hint;
 mod layer;
 mod measure;
 mod requests;
+mod reservation;
 mod reserved;
 mod subject;
 mod txn;

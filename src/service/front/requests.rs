@@ -72,6 +72,8 @@ pub struct Parts<E: Env> {
     pub(super) cuts: CutCoordinator<E>,
     pub(crate) metrics: Arc<Metrics>,
     pub(super) feeds: Arc<Feeds<E>>,
+    /// The calls that want to reserve the range of the etcd layer wait here, so that only one takes the lock of its row.
+    pub(super) reserving: tokio::sync::Mutex<()>,
     in_flight: AtomicUsize,
     clients: Clients,
 }
@@ -140,6 +142,7 @@ impl<E: Env> Front<E> {
                 stop,
                 metrics,
                 feeds,
+                reserving: tokio::sync::Mutex::default(),
                 in_flight,
                 clients: Clients::default(),
             }),

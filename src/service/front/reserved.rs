@@ -92,14 +92,15 @@ impl<E: Env> Front<E> {
         Box::pin(async move {
             if self.has_etcd_rows {
                 if may_write {
-                    self.router.reserve().await?;
+                    self.reserve_range().await?;
                     self.audit(&"write rows of the etcd layer");
                 }
                 return request().await;
             }
             self.demand_unreserved().await?;
             let result = request().await;
-            // The range may have been reserved and filled meanwhile, and an error can show a value too.
+            // The range may have been reserved and filled meanwhile, and an error can show a value too. This read also
+            // keeps the reservation from hiding an acknowledged write, see `super::reservation`.
             match self.demand_unreserved().await {
                 Ok(()) => result,
                 Err(failure) if may_write => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),

@@ -106,6 +106,19 @@ impl<E: Env> Front<E> {
         Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
     }
 
+    /// As [`Self::hold`], for one row of the etcd layer that is to be written. It is no request of a client.
+    pub(super) async fn hold_for_layer(&self, key: Bytes) -> Result<Holding<E>, Failure> {
+        Program::check_key(&key, self.limits.key_bytes_max).map_err(Failure::Invalid)?;
+        if self.router.store().is_none() {
+            return Err(Failure::NotNow("this node is not registered with Prophet yet".into()));
+        }
+        let uses = vec![(key.clone(), KeyUse::UPDATE)];
+        let wanted = Wanted { uses: &uses, id: None, may_grow: true, waits: false, deadline: self.deadline() };
+        let (taken, seen) = self.take(wanted).await?.map_err(|_| unexpected())?;
+        let seen = [key].into_iter().zip(seen).collect();
+        Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
+    }
+
     /// Makes the edit of `write` if its key still has the `version` that it had at `revision`, and gives whether it
     /// has. The next leader knows the outcome if the answer is lost. It needs [`ClusterVersion::SESSIONS`].
     pub(crate) async fn swap(

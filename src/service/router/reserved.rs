@@ -1,13 +1,12 @@
 //! The range of keys that is reserved for the etcd layer. Its first row says so, and is never removed.
 
-use bytes::Bytes;
 use matrixkv_etcd::rows::{RESERVATION, RESERVED};
 
 use super::{Answer, Router, lock, no_page};
 use crate::{
     client::Failure,
     env::Env,
-    types::{ClusterVersion, KeyRange},
+    types::KeyRange,
     wire::{Edit, Op, When, Write},
 };
 
@@ -32,29 +31,6 @@ impl<E: Env> Router<E> {
         let is_reserved = rows.first().is_some_and(|(_, value)| value == RESERVATION);
         lock(&self.state).is_reserved |= is_reserved;
         Ok(is_reserved)
-    }
-
-    /// Reserves the range, unless clients have keys in it.
-    pub(crate) async fn reserve(&self) -> Result<(), Failure> {
-        self.demand_version(ClusterVersion::ETCD)?;
-        if self.is_known_reserved() {
-            return Ok(());
-        }
-        let Answer::Rows { rows, .. } = self.scan(KeyRange::of_prefix(RESERVED), 1, 1).await? else {
-            return Err(no_page());
-        };
-        // Another node may have reserved the range while the scan passed its first key.
-        if !rows.is_empty() && !self.is_reserved().await? {
-            return Err(Failure::Invalid(
-                "the API of etcd needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it"
-                    .into(),
-            ));
-        }
-        if rows.is_empty() {
-            self.execute(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION))).await?;
-        }
-        lock(&self.state).is_reserved = true;
-        Ok(())
     }
 
     /// Deletes the keys that clients have in `rest`, a part of the range. Each removal names the version of a key that

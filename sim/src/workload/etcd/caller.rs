@@ -15,7 +15,10 @@ use matrixkv::{
     types::Rng,
 };
 
-use super::history::{Call, Shared, revision_of};
+use super::{
+    Etcd,
+    history::{Call, Shared, revision_of},
+};
 use crate::{
     cluster::login,
     env::SimEnv,
@@ -161,7 +164,9 @@ impl Caller {
             self.connections.remove(&self.node);
         }
         let is_passing = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
-        if !is_passing && ![Status::COMPACTED, Status::LEASE_NOT_FOUND].contains(status) {
+        let is_racing = self.world.knobs().get::<Etcd>().races_reservation;
+        let is_kept_out = is_racing && status.message.contains("the cluster has such a key");
+        if !is_passing && !is_kept_out && ![Status::COMPACTED, Status::LEASE_NOT_FOUND].contains(status) {
             self.note_wrong(format!("{status:?}"));
         }
     }

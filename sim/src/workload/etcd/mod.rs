@@ -7,22 +7,24 @@ mod history;
 mod holder;
 mod judge;
 mod model;
+mod racer;
 mod requests;
 mod watcher;
 
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join_all, join5};
 use matrixkv::etcd_layer::proto::{Empty, LeaseLeasesResponse};
 use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
 use super::{
+    Backups, Copies, Watches,
     family::{Family, Workload},
     phases::{Phase, Phases},
 };
 use crate::{
     client::fast_clocks,
     cluster::probe::eventually,
-    knobs::{Knobs, millis, pick, seeded_rng, thresholds},
+    knobs::{Clients, Knobs, millis, pick, seeded_rng, thresholds},
     plan::Plan,
     world::World,
 };
@@ -36,10 +38,15 @@ const SHARD_BYTES_MIN: u64 = 1024;
 const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
 const WATCHERS: usize = 3;
+const RACERS: usize = 2;
 
 /// The workload of etcd's API. Its knobs `etcd-clients` and `etcd-retention` are in the nodes' configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Etcd {}
+#[serde(rename_all = "kebab-case", default)]
+pub struct Etcd {
+    /// Whether clients of HTTP write keys in the range of etcd's API until its first calls have reserved it.
+    pub races_reservation: bool,
+}
 
 impl Etcd {
     /// Adds the workload to some seeds, after their families have shaped the cluster. A family of its own would change
@@ -54,7 +61,16 @@ impl Etcd {
         if rng.chance(0.3) {
             knobs.thresholds.extend(thresholds::tiny_with_prefix("etcd-"));
         }
+        knobs.set(Etcd { races_reservation: !covers_all_keys(knobs) && rng.chance(0.5) });
     }
+}
+
+/// Whether a workload lists, copies or deletes all keys. Those take any key of the range for a row of the etcd layer.
+fn covers_all_keys(knobs: &Knobs) -> bool {
+    knobs.workloads.contains(&Clients::Commands)
+        || knobs.get::<Backups>().backs_up
+        || knobs.get::<Watches>().watches > 0
+        || knobs.get::<Copies>().has_drill
 }
 
 impl Workload for Etcd {
@@ -66,6 +82,9 @@ impl Workload for Etcd {
         }
         if knobs.etcd_clients > 0 && knobs.old_builds {
             return Err("etcd-clients: older builds do not serve etcd's API".into());
+        }
+        if self.races_reservation && covers_all_keys(knobs) {
+            return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());
         }
         Ok(())
     }
@@ -113,14 +132,16 @@ fn may_be_torn(world: &World) -> bool {
 /// Runs all clients to the end of `plan`. To be run on the watcher's machine.
 async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
+    let racers = if world.knobs().get::<Etcd>().races_reservation { RACERS } else { 0 };
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
-    join4(
+    join5(
         join_all(
             (0..world.knobs().etcd_clients).map(|number| requests::ask_until(caller("client", number), plan.end_at)),
         ),
         join_all((0..HOLDERS).map(|number| holder::hold_until(caller("holder", number), plan.end_at))),
         join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(plan.end_at))),
         faults::harm_keyspace(caller("nemesis", 0), &plan),
+        join_all((0..racers).map(|number| racer::race_until(world.clone(), number, plan.end_at))),
     )
     .await;
     watchers
