@@ -72,6 +72,10 @@ bugs! {
     OmitDeletions = "increment-without-deletions",
     /// A node with an old copy of its data folder takes part.
     TrustCopies = "trust-old-copies",
+    /// A node takes the messages of a restarted one without proof that its folder continues the last one.
+    AdmitUnproven = "admit-unproven-folder",
+    /// A node takes messages, and older users, from a store that it knows as gone.
+    ListenToGivenUp = "listen-to-given-up",
     /// A member of Prophet that lost its data folder gets its old replica id again.
     ReviveMember = "revive-lost-member",
     /// Commands are applied whatever their epoch.

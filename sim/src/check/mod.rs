@@ -2,6 +2,7 @@
 
 pub mod beginning;
 pub mod converge;
+pub mod folders;
 pub mod ledger;
 pub mod sums;
 pub mod wire;

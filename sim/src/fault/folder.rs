@@ -31,6 +31,16 @@ pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
 /// The time for which a node runs on after its folder was copied, so that others hear of that incarnation.
 const OLD_INCARNATION: Duration = Duration::from_secs(4);
 
+/// The time by which a node returns before all others: the shortest and the longest that a seed draws.
+const AHEAD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// The time for all nodes to save the new incarnation of another one.
+const SAVED_WITHIN: Duration = Duration::from_secs(8);
+
+/// The time for which a node misses writes before an outage, and for which it then runs beside the old copy alone.
+const BEHIND: Duration = Duration::from_secs(2);
+const BESIDE_COPY: Duration = Duration::from_secs(4);
+
 /// How much later than a store a member of Prophet may come back: its leader, which may change, must miss the lost one
 /// first.
 const MEMBER_MARGIN: Duration = Duration::from_secs(10);
@@ -47,7 +57,7 @@ pub struct EmptyFolder {
     #[serde(with = "span")]
     pub down: Duration,
     /// If not zero, all others lose power with it and start so much later. Where that is longer than `founding-wait`,
-    /// the node's configuration says that its cluster exists, as docs/disasters.md asks for. Random plans leave it out.
+    /// the node's configuration says that its cluster exists, as docs/disasters.md asks for.
     #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
     pub ahead: Duration,
     /// Other nodes that lose their folders with it, so that shards lose their majority. An administrator gives up all
@@ -117,13 +127,9 @@ impl FaultType for EmptyFolder {
     /// Most often the first one, which is where a second cluster could come from.
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let node = if rng.chance(0.4) { 0 } else { draw_node(knobs, rng) };
-        EmptyFolder {
-            node,
-            down,
-            ahead: Duration::ZERO,
-            also: Vec::new(),
-            is_drained: !knobs.old_builds && rng.chance(0.6),
-        }
+        let is_drained = !knobs.old_builds && rng.chance(0.6);
+        let ahead = if rng.chance(0.3) { knobs.founding_wait + rng.duration(AHEAD.0, AHEAD.1) } else { Duration::ZERO };
+        EmptyFolder { node, down, ahead, also: Vec::new(), is_drained }
     }
 
     fn lasts(&self) -> Duration {
@@ -188,12 +194,17 @@ pub struct OldFolder {
     /// How long it is away, each time.
     #[serde(with = "span")]
     pub down: Duration,
+    /// If not zero, all nodes lose power with it, and the copy starts so long before the next one. That one knows of
+    /// the node's later incarnation, and has missed the last writes, so the two would form a majority without these.
+    #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
+    pub ahead: Duration,
 }
 
 impl OldFolder {
     async fn copy(&self, world: &World) -> Option<Image> {
         let node = self.node;
-        if node % 2 == 1 {
+        // Others save the batches of one incarnation only in steps, so they may forget them in an outage.
+        if node % 2 == 1 && self.ahead.is_zero() {
             return Some(world.disk(node).image());
         }
         if !world.kill(node, KillKind::Process).await {
@@ -204,6 +215,57 @@ impl OldFolder {
         world.restart(node);
         Some(image)
     }
+
+    /// The node returns with `image` while all others run. False if there is no moment for it.
+    async fn replace_among_others(&self, site: &Site<World>, image: &Image) -> bool {
+        let (world, node) = (&site.cluster, self.node);
+        world.sleep(OLD_INCARNATION).await;
+        if !wait_for_a_loss(world).await || !world.kill(node, KillKind::Power).await {
+            return false;
+        }
+        world.put_back(node, image);
+        site.report(self.down, &format!("the disk of node{node} is put back to an old copy"));
+        world.sleep(self.down).await;
+        world.restart(node);
+        world.sleep(CONTACT_MARGIN).await;
+        true
+    }
+
+    /// The node returns with `image` after an outage, before all others. False if there is no moment for it.
+    async fn replace_in_outage(&self, site: &Site<World>, image: &Image) -> bool {
+        let (world, node) = (&site.cluster, self.node);
+        let mut others: Vec<_> = (0..world.knobs().nodes).filter(|other| *other != node).collect();
+        let until = world.now() + SAVED_WITHIN;
+        while !others.iter().all(|other| world.truth().folders.knows_incarnation(*other, node)) {
+            if world.now() > until {
+                return false;
+            }
+            world.sleep(GLANCE * 50).await;
+        }
+        if others.is_empty() || !wait_for_a_loss(world).await {
+            return false;
+        }
+        let first = self.ahead.as_millis() as usize % others.len();
+        others.rotate_left(first);
+        let lasts = BEHIND + self.ahead + BESIDE_COPY + self.down * others.len() as u32;
+        let behind = others[0];
+        site.report(
+            lasts,
+            &format!("after an outage node{node} starts from an old copy, and then node{behind}, which is behind"),
+        );
+        world.kill(behind, KillKind::Process).await;
+        world.sleep(BEHIND).await;
+        lose_power_everywhere(world).await;
+        world.put_back(node, image);
+        world.restart(node);
+        world.sleep(self.ahead).await;
+        for other in others {
+            world.restart(other);
+            world.sleep(if other == behind { BESIDE_COPY } else { self.down }).await;
+        }
+        world.record().count("old copies that started first", 1);
+        true
+    }
 }
 
 impl FaultType for OldFolder {
@@ -211,11 +273,17 @@ impl FaultType for OldFolder {
     const LOSES_A_FOLDER: bool = true;
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        OldFolder { node: draw_node(knobs, rng), down }
+        let node = draw_node(knobs, rng);
+        OldFolder { node, down, ahead: if rng.chance(0.6) { rng.duration(AHEAD.0, AHEAD.1) } else { Duration::ZERO } }
     }
 
     fn lasts(&self) -> Duration {
-        self.down * 3 + OLD_INCARNATION + EMPTY_PATIENCE + CONTACT_MARGIN
+        let first_start = match self.ahead {
+            Duration::ZERO => OLD_INCARNATION,
+            // At most five other nodes return.
+            ahead => SAVED_WITHIN + BEHIND + ahead + BESIDE_COPY + self.down * 4,
+        };
+        self.down * 3 + first_start + EMPTY_PATIENCE + CONTACT_MARGIN
     }
 
     fn nodes(&self) -> Vec<usize> {
@@ -223,7 +291,10 @@ impl FaultType for OldFolder {
     }
 
     fn words(&self) -> String {
-        format!("node{}", self.node)
+        match self.ahead {
+            Duration::ZERO => format!("node{}", self.node),
+            ahead => format!("node{}, {} before all others", self.node, show::time(ahead)),
+        }
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
@@ -232,20 +303,20 @@ impl FaultType for OldFolder {
             return Injected::Skipped;
         }
         let Some(image) = self.copy(world).await else { return Injected::Skipped };
-        world.sleep(OLD_INCARNATION).await;
-        if !wait_for_a_loss(world).await || !world.kill(node, KillKind::Power).await {
+        let is_replaced = match self.ahead {
+            Duration::ZERO => self.replace_among_others(site, &image).await,
+            _ => self.replace_in_outage(site, &image).await,
+        };
+        if !is_replaced {
             return Injected::Skipped;
         }
-        world.put_back(node, &image);
-        site.report(self.down, &format!("the disk of node{node} is put back to an old copy"));
+        demand_silence(world, node).await;
         // A copy must be refused each time that it starts.
-        for _ in 0..2 {
-            world.sleep(self.down).await;
-            world.restart(node);
-            world.sleep(CONTACT_MARGIN).await;
-            demand_silence(world, node).await;
-            world.kill(node, KillKind::Process).await;
-        }
+        world.kill(node, KillKind::Process).await;
+        world.sleep(self.down).await;
+        world.restart(node);
+        world.sleep(CONTACT_MARGIN).await;
+        demand_silence(world, node).await;
         world.take_away(node);
         Injected::Yes
     }

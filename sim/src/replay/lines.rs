@@ -192,6 +192,7 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
         Fact::ReadTaken { shard, .. } | Fact::ReadAnswered { shard, .. } => ("read", shard.0),
         Fact::Recovers { .. } => ("recovers", 0),
         Fact::Resumed { .. } => ("cut", 0),
+        Fact::FoldersSaved { .. } => ("folders", 0),
         Fact::UsersSent { .. } | Fact::UsersKnown { .. } | Fact::PolicyDecided { .. } | Fact::PolicyKnown { .. } => {
             ("users", 0)
         }

@@ -10,6 +10,7 @@
 
 pub(crate) mod annex;
 mod counters;
+mod given_up;
 mod machines;
 mod places;
 mod processes;
@@ -73,6 +74,8 @@ pub enum State {
 struct Node {
     machine: Option<NodeId>,
     disk: SimDisk,
+    /// The folder of a store that was given up, while the machine runs on that instead.
+    given_up_disk: Option<SimDisk>,
     cpu: Cpu,
     /// Where it serves HTTP; its other ports follow.
     port: u16,
@@ -405,6 +408,7 @@ impl Node {
             cpu,
             machine: None,
             disk: new_disk(knobs, node, trace),
+            given_up_disk: None,
             port: HTTP_PORT,
             wrong_address: None,
             may_found: true,

@@ -16,6 +16,9 @@ const PEER_PORT: u16 = 5;
 /// How far a port at which nothing listens is from the HTTP port.
 const UNUSED_PORT: u16 = 9;
 
+/// The same for a port that no client and no other node knows.
+const HIDDEN_PORT: u16 = 6;
+
 /// An address that a node advertises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -49,6 +52,11 @@ impl World {
     /// Where the member of Prophet on `node` has its client URL.
     pub fn member_address(&self, node: usize) -> String {
         self.address(node, CLIENT_PORT)
+    }
+
+    /// An address of `node` for an HTTP port that nobody asks.
+    pub(super) fn hidden_address(&self, node: usize) -> String {
+        self.address(node, HIDDEN_PORT)
     }
 
     fn address(&self, node: usize, behind_http: u16) -> String {
@@ -86,7 +94,10 @@ impl World {
 
     /// `node` is at other ports from its next start on. The configuration of each node that starts later names them.
     pub fn change_ports(&self, node: usize) {
-        self.nodes()[node].port += NEXT_PORTS;
+        let slot = &mut self.nodes()[node];
+        slot.port += NEXT_PORTS;
+        // A simulated disk cannot prove that it is no copy, so the first member must name others.
+        slot.joins = true;
     }
 
     /// The configuration of `node` says from its next start on that its cluster exists.

@@ -72,7 +72,12 @@ impl World {
 
     /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
+        let given_up_disk = self.nodes()[node].given_up_disk.clone();
+        if let Some(disk) = given_up_disk {
+            return self.live_given_up(node, disk).await;
+        }
         self.notice_files_given_up(node);
+        self.truth().folders.started(node);
         self.0.record.observer.started(node, self.now());
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
         self.recording(node, NodeState::Up);
@@ -232,7 +237,10 @@ impl World {
 
     /// Ends all nodes, so that nothing of them is left when the runtime goes.
     pub async fn abandon(&self) {
-        (0..self.knobs().nodes).for_each(|node| _ = self.end(node, KillKind::Process));
+        for node in 0..self.knobs().nodes {
+            self.end(node, KillKind::Process);
+            self.end_given_up(node);
+        }
         time::sleep(KILL_WAIT).await;
     }
 

@@ -7,7 +7,9 @@ use matrixkv::types::{DiskFact, Fact};
 
 use super::{World, tap::Tapped};
 use crate::{
-    check::{Invariant, beginning::Beginning, progress::Progress, rivals::Rivals, settings::Settings},
+    check::{
+        Invariant, beginning::Beginning, folders::Folders, progress::Progress, rivals::Rivals, settings::Settings,
+    },
     knobs::{Knobs, LastingFault, Place},
 };
 
@@ -22,6 +24,8 @@ pub struct Truth {
     pub beginning: Beginning,
     /// The progress of all replicas.
     pub progress: Progress,
+    /// What the nodes have saved about each other's folders.
+    pub folders: Folders,
     /// Whether a bit has flipped in a long value.
     pub has_rot: bool,
     /// The settings of the cluster.
@@ -52,6 +56,7 @@ impl Truth {
         Truth {
             rivals: Rivals::default(),
             beginning: Beginning::default(),
+            folders: Folders::default(),
             has_rot: false,
             progress: Progress::default(),
             settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
@@ -109,6 +114,7 @@ impl World {
             self.record().violation(Invariant::Recovery, now, message);
         }
         truth.progress.fact(node, fact);
+        truth.folders.fact(node, fact);
         let Truth { beginning, settings, .. } = &mut *truth;
         let replicas = || settings.numbers("max-replicas", Duration::ZERO).min().map_or(1, |fewest| fewest as usize);
         if let Some((invariant, message)) = beginning.fact(self.knobs(), node, fact, replicas) {

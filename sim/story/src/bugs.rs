@@ -280,6 +280,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
         ),
 
+        Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
+        Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
+
         // A vote and a log that a majority counted on are gone.
         Bug::ReviveMember => (
             &[Ranges, Election, LogMatching, Applied, Panic],

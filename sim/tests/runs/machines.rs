@@ -251,7 +251,7 @@ pub fn a_node_returns_with_an_old_copy() {
         if early {
             plan = plan.with(secs(4), Kill { node: Target::Node(node), down: millis(300) });
         }
-        let plan = plan.with(secs(12), OldFolder { node, down: millis(500) });
+        let plan = plan.with(secs(12), OldFolder { node, down: millis(500), ahead: secs(0) });
         let report = must_hold(patient(moving(seed)), plan);
         at_least(&report, "fault old-folder", 1);
         at_least(&report, "old copies that ended their node", 1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{ClusterVersion, Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, StoreId};
+use super::{ClusterVersion, Epoch, Incarnation, Instant, KeyRange, ReplicaId, Shard, ShardId, StoreId};
 
 /// A step of a raft group, or of a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -288,6 +288,15 @@ pub enum Fact {
     PolicyKnown {
         /// Its stamp.
         stamp: u64,
+    },
+    /// A node has this memory of data folders on its disk.
+    FoldersSaved {
+        /// Its own incarnation.
+        own: Incarnation,
+        /// The last incarnation that it has admitted of each other folder.
+        admitted: Vec<Incarnation>,
+        /// The stores that it knows as gone.
+        gone: Vec<StoreId>,
     },
     /// A committed command deletes all values of a range. Their rows change later, with [`Cause::Sweep`].
     RangeDeleted {

@@ -71,8 +71,11 @@ impl ClusterVersion {
     /// An `Idempotency-Key` belongs to its user: `wire::WriteId::of_user`.
     pub const USER_WRITE_IDS: ClusterVersion = ClusterVersion(15);
 
+    /// Every node challenges a restarted one, and answers such a challenge. A folder records where it has run.
+    pub const ADMISSION: ClusterVersion = ClusterVersion(15);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::OUTAGES;
+    pub const BUILD: ClusterVersion = ClusterVersion::ADMISSION;
 }
 
 impl Default for ClusterVersion {

@@ -7,13 +7,14 @@ use tokio::sync::{mpsc, watch};
 
 use super::{
     addresses,
+    admission::{Action, Admission, Message},
     cold::Cold,
     dedup::{Dedup, Origin},
     disk_requests,
     forward::Forwarder,
     moves,
     parts::Parts,
-    ranges,
+    ranges, refusal,
     tickets::ReplyTo,
     transactions,
 };
@@ -42,6 +43,7 @@ fn may_newcomer_send(body: &Body) -> bool {
 pub(super) struct Dispatcher<E: Env> {
     pub parts: Arc<Parts<E>>,
     pub contact: watch::Sender<Option<Identity>>,
+    pub admission: Admission,
     /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
@@ -156,7 +158,31 @@ impl<E: Env> Dispatcher<E> {
             log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
             return self.refuse(&via, body, "the request is malformed");
         }
-        self.parts.versions.hear(&sender);
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        if self.admission.passes(&address_book, &sender, &body) {
+            drop(address_book);
+            return self.deliver(channel, sender, via, body);
+        }
+        let message = Message { channel, sender, via: via.clone(), body };
+        let actions = self.admission.step(self.parts.env.now(), &address_book, message);
+        drop(address_book);
+        for action in actions {
+            match action {
+                Action::Deliver(Message { channel, sender, via, body }) => self.deliver(channel, sender, via, body),
+                Action::Reply(body) => self.parts.network.reply(&via, body),
+                Action::Ask(address, body) => self.parts.network.send(Channel::Client, &address, body),
+                Action::Exit(refusal) => {
+                    let witness =
+                        self.name_of(sender.identity.node).unwrap_or_else(|| sender.identity.store.to_string());
+                    // A full queue means that the node is ending already.
+                    let _ = self.parts.fatal.try_send(refusal::error(&self.parts.config, refusal, &witness));
+                }
+            }
+        }
+    }
+
+    /// Passes on a message that admission has let through.
+    fn deliver(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
         moves::hear(self.parts.network.allowed(), &sender.identity, &via, &body);
         match (channel, body) {
             // A full inbox drops raft messages. raft sends them again.
@@ -312,17 +338,6 @@ impl<E: Env> Dispatcher<E> {
                 if self.is_new(&sender) {
                     transactions::step_cut(&self.parts, reply_to, cut, step);
                 }
-            }
-            (Channel::Client, Request::LastVersion) => {
-                let response = match self.is_gone(sender.identity.node) {
-                    true => Response::GivenUp,
-                    false => Response::LastVersion(self.parts.versions.of(sender.identity.node)),
-                };
-                self.parts.network.reply(&via, Body::Response { call, response });
-            }
-            (Channel::Client, Request::NewVersion) => {
-                self.parts.versions.replace(&sender);
-                self.parts.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
             }
             (Channel::Prophet, Request::Prophet(request)) => {
                 if !self.is_repeated_command(&sender, &request) {

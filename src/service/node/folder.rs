@@ -4,7 +4,7 @@ use std::{path::Path, sync::atomic::Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeError, ballast, damaged_files::DamagedFiles, versions::VERSIONS_MAX};
+use super::{NodeError, ballast, damaged_files::DamagedFiles, refusal, versions};
 use crate::{
     config::Config,
     engine::{
@@ -59,8 +59,8 @@ impl Record {
         let found = prophet.map_or(0, Engine::found);
         let is_member = matches!(self.membership, Membership::Member(_));
         let of_prophet = if is_member { found } else { found.max(self.prophet_batches) };
-        self.versions.push(FolderVersion { incarnation: self.incarnation, batch: store.found() + of_prophet });
-        self.versions.drain(..self.versions.len().saturating_sub(VERSIONS_MAX));
+        let version = FolderVersion { incarnation: self.incarnation, batch: store.found() + of_prophet };
+        versions::append(&mut self.versions, version);
     }
 }
 
@@ -108,6 +108,7 @@ impl Folder {
             false => None,
         };
         let (record, address_book, users, policy) = read(&engine)?;
+        refusal::check_saved(config, &address_book)?;
         let has_peers = !config.peers.is_empty();
         // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
         if has_peers && record.as_ref().is_none_or(|record| record.store.is_none()) {
@@ -272,7 +273,9 @@ pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Re
     };
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
-    let record = admit(env, config, ClusterVersion::BUILD, read(&engine)?.0)?;
+    let (record, address_book, ..) = read(&engine)?;
+    refusal::check_saved(config, &address_book)?;
+    let record = admit(env, config, ClusterVersion::BUILD, record)?;
     Ok(unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }
 

@@ -18,6 +18,7 @@ use crate::{
     env::{Channel, Disk, Env, Space},
     log,
     planted::{Bug, planted},
+    router::AddressBook,
     store::{self, StoreStats},
     types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
     wire::{
@@ -161,12 +162,12 @@ impl<E: Env> HeartbeatClient<E> {
                 }
             }
             match answer {
-                Ok(ProphetReply::Store(orders)) => {
+                Ok(ProphetReply::Store(mut orders)) => {
                     self.parts.router.hear_prophet();
+                    users::confirm_settings(&self.parts, &mut orders).await?;
                     self.warn_of_settings(&orders.settings, &mut warned);
                     self.parts.address_book.lock().expect("no holder panics").follow(&orders);
                     self.learn_version(orders.version).await?;
-                    self.parts.check_policy(&orders);
                     self.parts.router.hear_of_stores(&orders.stores);
                     self.parts.router.upgrade().hear(&orders.stores);
                     self.raise_folder(orders.folder).await?;
@@ -312,6 +313,16 @@ impl<E: Env> HeartbeatClient<E> {
                 return Ok(());
             }
             self.parts.env.sleep(DISK_SPACE_INTERVAL).await;
+        }
+    }
+
+    fn report_folders(&self, written: &AddressBook) {
+        if E::OBSERVES {
+            self.parts.env.observe(&Fact::FoldersSaved {
+                own: self.parts.identity.get().incarnation,
+                admitted: written.versions.values().map(|version| version.incarnation).collect(),
+                gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
+            });
         }
     }
 

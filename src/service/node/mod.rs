@@ -2,10 +2,12 @@
 //!
 //! Invariants:
 //! - the new incarnation is durable before the node sends the first byte;
+//! - a message of another node reaches the store, Prophet or a waiting call only through [`admission`];
 //! - a node that was called by a running cluster never founds another one;
 //! - a disk that fails or hangs ends the node. Damage does not: see [`repair`] and [`refill`].
 
 mod addresses;
+mod admission;
 mod aside;
 mod aside_values;
 mod ballast;
@@ -45,6 +47,7 @@ mod prophet;
 mod ranges;
 mod recheck;
 mod refill;
+mod refusal;
 mod rejoin;
 mod repair;
 mod sampler;

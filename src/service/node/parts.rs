@@ -26,7 +26,7 @@ use crate::{
     metrics::Metrics,
     router::{AddressBook, ProphetClient, Router, Rpc},
     types::ClusterVersion,
-    wire::{Policy, StoreOrders},
+    wire::Policy,
 };
 
 /// The parts that the tasks of a node share.
@@ -49,6 +49,8 @@ pub(super) struct Parts<E: Env> {
     pub access: Arc<Access>,
     /// The decisions of administrators, as Prophet sent them last.
     pub policy: Mutex<Option<Policy>>,
+    /// Held from a question for the policy until its answer is in use.
+    pub policy_question: AsyncMutex<()>,
     pub versions: LastVersions,
     /// Raised when the data folder is known to be no old copy.
     pub may_start: Signal,
@@ -94,15 +96,6 @@ impl<E: Env> Parts<E> {
     /// The decisions of administrators, if this node has them.
     pub fn policy(&self) -> Option<Policy> {
         self.policy.lock().expect("no holder panics").clone()
-    }
-
-    /// Asks for the policy at once if the answer to a heartbeat shows that it has changed.
-    pub fn check_policy(&self, orders: &StoreOrders) {
-        let policy = self.policy.lock().expect("no holder panics");
-        let is_current = policy.as_ref().is_some_and(|policy| policy.settings == *orders.settings);
-        if orders.version >= ClusterVersion::REPORTS && !is_current {
-            self.access.stale.notify_one();
-        }
     }
 
     /// The settings of the cluster as this node heard them last. Without any it splits no shard.

@@ -9,7 +9,9 @@ use futures_util::future::join3;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup,
+    NodeError, NodeOptions, Stop,
+    admission::Admission,
+    checkup,
     cold::Cold,
     copies,
     damaged_files::DamagedFiles,
@@ -25,7 +27,7 @@ use super::{
     peer_list,
     peers::Peers,
     prophet::ProphetTask,
-    refill, rejoin, sampler,
+    refill, refusal, rejoin, sampler,
     store::run_store,
     tickets::Tickets,
     versions::LastVersions,
@@ -44,7 +46,7 @@ use crate::{
     prophet, redis,
     router::{Discovery, ProphetClient, Router, Rpc, watch::Issuer},
     store,
-    types::{Fact, FolderVersion, User},
+    types::{Fact, User},
 };
 
 /// Requests of this node to itself that may wait.
@@ -62,6 +64,11 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Runs a node until `stop` is raised, or until it must end.
 pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
+    let config = options.config.clone();
+    run_to_end(env, options, stop).await.map_err(|error| refusal::warn_of_founding(&config, error))
+}
+
+async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
     let (fatal, mut failed) = mpsc::channel(16);
     let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
@@ -69,11 +76,14 @@ pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(),
     let mut node = Node::start(env, options, folder, closing, fatal).await?;
     tokio::select! {
         biased;
-        Some(error) = failed.recv() => tokio::select! {
-            biased;
-            error = refill::judge(&node.parts, error) => Err(error),
-            () = stop.raised() => Ok(()),
-        },
+        Some(error) = failed.recv() => {
+            copies::save_refusal(&node.parts, &error).await;
+            tokio::select! {
+                biased;
+                error = refill::judge(&node.parts, error) => Err(error),
+                () = stop.raised() => Ok(()),
+            }
+        }
         () = stop.raised() => {
             node.parts.router.gate().begin_shutdown();
             if !delay.is_zero() {
@@ -147,6 +157,7 @@ impl<E: Env> Node<E> {
         let parts = Arc::new(Parts {
             access: Arc::new(Access::new(&config.security, folder.known_users())),
             policy: Mutex::new(folder.policy.clone()),
+            policy_question: AsyncMutex::new(()),
             versions: LastVersions::new(folder.address_book.versions.clone(), router.issuers().clone()),
             may_start: asked.signal(),
             engine: folder.engine.clone(),
@@ -182,9 +193,12 @@ impl<E: Env> Node<E> {
         let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
         let layer = etcd::layer(&front, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
+        let disowned = parts.config.disown_incarnation;
+        let admission = Admission::new(parts.identity.get(), own_versions, disowned, parts.versions.clone());
         let dispatcher = Dispatcher {
             parts: parts.clone(),
             contact,
+            admission,
             dedup: Dedup::default(),
             forwarder,
             layer: layer.clone(),
@@ -194,7 +208,7 @@ impl<E: Env> Node<E> {
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
         parts.env.spawn("judge peers", watch);
-        let ask = clear_start(parts.clone(), moved, discovered.clone(), own_versions, asked);
+        let ask = clear_start(parts.clone(), moved, discovered.clone(), asked);
         parts.spawn("ask whether this is an old copy", ask);
         if parts.config.prophet.prophet_node {
             start_prophet(&parts, contacted, discovery, stop.clone()).await?;
@@ -269,7 +283,6 @@ async fn clear_start<E: Env>(
     parts: Arc<Parts<E>>,
     moved: Option<moves::Move>,
     discovered: watch::Receiver<Discovery>,
-    versions: Vec<FolderVersion>,
     may_start: Raise,
 ) -> Result<(), NodeError> {
     if let Some(moved) = moved
@@ -282,7 +295,8 @@ async fn clear_start<E: Env>(
     if parts.network.allowed().is_set() {
         parts.spawn("keep the allow-list", moves::keep(parts.clone(), discovered));
     }
-    copies::ask(parts, versions, may_start).await
+    copies::ask(parts, may_start).await;
+    Ok(())
 }
 
 /// Starts Prophet's client URL, and this node's part in Prophet.

@@ -11,10 +11,11 @@ use std::{
 };
 
 use super::{
-    copies,
     damaged_files::DamagedFiles,
     folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
     outside::Outside,
+    refusal,
+    versions::holds,
 };
 use crate::{
     config::Config,
@@ -65,6 +66,7 @@ pub async fn take_back<E: Env>(
     let engine = open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing(STORE_FILE)))?;
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
     let (record, book, ..) = folder::read(&engine).map_err(|error| not_whole(text(error)))?;
+    refusal::check_saved(config, &book).map_err(text)?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
     let mut record = folder::admit(env, config, ClusterVersion::BUILD, record).map_err(text)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
@@ -175,7 +177,7 @@ async fn ask_others<E: Env>(
     for (address, name) in known.iter().filter(|(address, _)| answered.contains(*address)) {
         // A node that has seen a later incarnation refuses the connection.
         match folder.ask(address, Request::LastVersion).await {
-            Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| copies::holds(&record.versions, heard)) => {}
+            Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| holds(&record.versions, heard)) => {}
             _ => {
                 return Err(format!(
                     "{name} does not confirm that these files have all writes: they may be an old copy"

@@ -73,6 +73,11 @@ impl AddressBook {
         stores.map(|store| store.node).chain(members.map(|member| member.node))
     }
 
+    /// Whether the store of this data folder was removed or given up.
+    pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
+        self.stores.values().any(|store| store.node == node && store.state.is_gone())
+    }
+
     /// A store for logs: with its node's name, if that is known.
     pub fn name_of(&self, store: StoreId) -> String {
         self.stores.get(&store).map_or_else(|| store.to_string(), StoreInfo::full_name)

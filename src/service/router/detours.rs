@@ -101,6 +101,9 @@ impl<E: Env> Detours<E> {
         patience: Duration,
         end: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
+        if self.has_only_gone_stores(address) {
+            return Err(CallError::NotSent);
+        }
         probe!(matches!(&request, Forwarded::Data(data) if !data.op.is_read()), "a write goes through a third node");
         probe!(matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
         // The third node gives up first, so that there is time for its report that the request never left.
@@ -110,6 +113,13 @@ impl<E: Env> Detours<E> {
             Response::Unanswered => Err(CallError::Lost),
             response => Ok(response),
         }
+    }
+
+    /// This node would drop the answer of such a store, and a third node that does not know better would pass it on.
+    fn has_only_gone_stores(&self, address: &str) -> bool {
+        let address_book = self.address_book();
+        let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
+        nodes.peek().is_some() && nodes.all(|node| address_book.is_gone(node))
     }
 
     /// `address` has not answered in time.

@@ -181,6 +181,7 @@ impl<E: Env> ProphetClient<E> {
             self.note_time(began, timeout);
             match answer {
                 Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
+                Ok(found) if self.is_led_by_gone_store(&found) => why = format!("the leader of {url} was given up"),
                 Ok(found) if cluster.is_none() || found.cluster == cluster => {
                     cluster = found.cluster;
                     first.get_or_insert(found);
@@ -199,6 +200,15 @@ impl<E: Env> ProphetClient<E> {
             }
         }
         first.map(|found| self.learn(found)).ok_or(why)
+    }
+
+    /// Members that were given up can elect a leader among themselves, and would hide the true ones.
+    fn is_led_by_gone_store(&self, found: &Discovery) -> bool {
+        if planted(Bug::ListenToGivenUp) {
+            return false;
+        }
+        let address_book = self.address_book.lock().expect("no holder panics");
+        found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }
 
     /// Remembers the members. Gives their addresses, the leader's first.

@@ -7,6 +7,7 @@
 
 mod absence;
 mod administrator;
+mod comeback;
 mod merging;
 mod preview;
 
@@ -107,6 +108,8 @@ struct Disaster {
     stores: Vec<u64>,
     /// The stores whose folders are lost.
     lost_stores: Vec<u64>,
+    /// Those folders as they were, with their nodes.
+    old_folders: Vec<(usize, Image)>,
     /// The values of [`KEYS`].
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
@@ -163,8 +166,7 @@ impl FaultType for LoseMajority {
             site.report(AWAY * 2 + down, &format!("{away} stay away from Prophet, while node{other} keeps up"));
             Procedure::begin(world, async move |mut procedure| {
                 disaster.play_absence(&mut procedure, &absence, down, pick).await;
-                disaster.read_witness(&procedure).await;
-                disaster.write_witness(&mut procedure).await;
+                disaster.finish(&mut procedure, pick).await;
             });
             return Injected::Yes;
         }
@@ -183,8 +185,7 @@ impl FaultType for LoseMajority {
             procedure.world.sleep(down).await;
             behind.inspect(|node| procedure.world.restart(*node));
             disaster.recover(&mut procedure, &lost, None, pick).await;
-            disaster.read_witness(&procedure).await;
-            disaster.write_witness(&mut procedure).await;
+            disaster.finish(&mut procedure, pick).await;
         });
         Injected::Yes
     }
@@ -198,6 +199,7 @@ impl Disaster {
             world: world.clone(),
             stores: Vec::new(),
             lost_stores: Vec::new(),
+            old_folders: Vec::new(),
             values,
             kept_until: Duration::ZERO,
             may_lose_half: false,
@@ -413,6 +415,7 @@ impl Disaster {
         let world = &self.world;
         for node in lost {
             assert!(world.end(*node, KillKind::Power), "node{node} was up");
+            self.old_folders.push((*node, world.disk(*node).image()));
             world.replace_folder(*node);
             world.keep_away(*node);
         }
@@ -484,6 +487,16 @@ impl Disaster {
             _ => {}
         }
         (!has_majority).then_some(left)
+    }
+
+    /// Judges the witness after the recovery. Half of the picks then bring the lost folders back.
+    async fn finish(&self, procedure: &mut Procedure, pick: usize) {
+        self.read_witness(procedure).await;
+        self.write_witness(procedure).await;
+        // The pick has chosen the lost nodes by its remainders.
+        if (pick / 5).is_multiple_of(2) {
+            self.bring_old_folders_back(pick).await;
+        }
     }
 
     /// The witness has lost at most the writes that no replica which is left had, and all nodes agree on the rest.

@@ -70,7 +70,7 @@ impl Workload for Administration {
             weight: 1,
             knobs: make_space_for_moves,
             faults: &["old-folder"],
-            sources: &["node/copies"],
+            sources: &["node/admission"],
         },
         Family {
             name: "disasters",

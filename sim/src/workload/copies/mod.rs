@@ -47,7 +47,7 @@ impl Workload for Copies {
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
-        sources: &["node/addresses", "node/copies", "node/peers", "prophet/addresses"],
+        sources: &["node/addresses", "node/admission", "node/peers", "prophet/addresses"],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

@@ -19,7 +19,11 @@ impl Known {
             What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
             What::Fact(
                 _,
-                Fact::Uses { .. } | Fact::UsersSent { .. } | Fact::PolicyDecided { .. } | Fact::PolicyKnown { .. },
+                Fact::Uses { .. }
+                | Fact::FoldersSaved { .. }
+                | Fact::UsersSent { .. }
+                | Fact::PolicyDecided { .. }
+                | Fact::PolicyKnown { .. },
             ) => None,
             What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),

@@ -1,0 +1,40 @@
+//! What each node has saved about the data folders of others. A node is only bound to refuse a folder that it knows
+//! better, so the faults that bring old folders back wait for this.
+
+use std::collections::BTreeMap;
+
+use matrixkv::types::{Fact, Incarnation, StoreId};
+
+/// The last [`Fact::FoldersSaved`] of each node.
+#[derive(Default)]
+pub struct Folders(BTreeMap<usize, Saved>);
+
+struct Saved {
+    own: Incarnation,
+    admitted: Vec<Incarnation>,
+    gone: Vec<StoreId>,
+}
+
+impl Folders {
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, fact: &Fact) {
+        if let Fact::FoldersSaved { own, admitted, gone } = fact {
+            self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
+        }
+    }
+
+    /// `node` starts, perhaps with another folder.
+    pub fn started(&mut self, node: usize) {
+        self.0.remove(&node);
+    }
+
+    /// Whether `node` has saved the present incarnation of `other`.
+    pub fn knows_incarnation(&self, node: usize, other: usize) -> bool {
+        self.0.get(&node).zip(self.0.get(&other)).is_some_and(|(saved, other)| saved.admitted.contains(&other.own))
+    }
+
+    /// Whether `node` has saved that all these stores are gone.
+    pub fn knows_as_gone(&self, node: usize, stores: &[u64]) -> bool {
+        self.0.get(&node).is_some_and(|saved| stores.iter().all(|store| saved.gone.contains(&StoreId(*store))))
+    }
+}

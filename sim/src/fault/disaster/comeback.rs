@@ -1,0 +1,60 @@
+//! After the recovery all nodes lose power. Those that were given up start first, with their old folders, and then the
+//! survivors one by one. No survivor may take users or data from them, which the ordinary checks judge.
+
+use std::time::Duration;
+
+use super::Disaster;
+use crate::{cluster::Cluster, env::KillKind, show, world::State};
+
+/// The time for the survivors to save which stores are gone: a heartbeat, and a save of the address book.
+const SAVED_WITHIN: Duration = Duration::from_secs(10);
+
+/// The time for which the old folders run alone, at least. They elect leaders meanwhile.
+const AHEAD: Duration = Duration::from_secs(4);
+
+/// The pause after the start of each survivor.
+const PAUSE: Duration = Duration::from_millis(1500);
+
+impl Disaster {
+    /// `pick` chooses the order and the pauses. Nothing happens unless each survivor has saved that the stores are gone.
+    pub(super) async fn bring_old_folders_back(&self, pick: usize) {
+        let world = &self.world;
+        let nodes = 0..world.knobs().nodes;
+        let has_old_folder = |node: &usize| self.old_folders.iter().any(|(lost, _)| lost == node);
+        let (lost, mut survivors): (Vec<_>, Vec<_>) = nodes.clone().partition(has_old_folder);
+        let is_moment = || {
+            let are_up = world.nodes_in(State::Up).len() == nodes.len();
+            (are_up && survivors.iter().all(|node| world.truth().folders.knows_as_gone(*node, &self.lost_stores)))
+                .then_some(())
+        };
+        if lost.is_empty()
+            || survivors.is_empty()
+            || self.look_for(world.now() + SAVED_WITHIN, is_moment).await.is_none()
+        {
+            return;
+        }
+        for node in nodes {
+            assert!(world.end(node, KillKind::Power), "node{node} was up");
+            world.keep_away(node);
+        }
+        let ahead = AHEAD * (1 + pick as u32 % 3);
+        let words =
+            format!("lose-majority: all nodes lose power, and {} return with their old folders", show::nodes(&lost));
+        world.record().observer.fault(world.now(), ahead + PAUSE * (survivors.len() as u32 + 1), words);
+        world.sleep(PAUSE).await;
+        for (node, folder) in &self.old_folders {
+            world.start_given_up(*node, folder);
+        }
+        world.sleep(ahead).await;
+        let first = pick % survivors.len();
+        survivors.rotate_left(first);
+        for node in survivors {
+            world.bring_back(node);
+            world.sleep(PAUSE).await;
+        }
+        lost.iter().for_each(|node| world.end_given_up(*node));
+        world.sleep(super::GLANCE).await;
+        lost.into_iter().for_each(|node| world.bring_back(node));
+        world.record().count("returns of folders that were given up", 1);
+    }
+}
