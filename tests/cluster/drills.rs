@@ -137,13 +137,15 @@ fn single_copies_find_that_their_originals_run() {
     let folder = Folder::new();
     let plans: Vec<_> = three(&folder).into_iter().map(Node::stop).collect();
     let [first, second] = [0, 1].map(|node| copies(&folder, &plans[node..=node]).remove(0));
-    let originals = start_all(&plans);
+    // The copy starts beside the other members while its original is still down, and must not take that for a move.
+    let mut originals = start_all(&plans[1..]);
+    let mut alone = first.start();
+    alone.wait_for_log("it calls no node at an address from before");
+    originals.extend(start_all(&plans[..1]));
     for _ in 0..3 {
         let log = second.start_expecting_failure();
         assert!(log.contains("its original runs at"), "{log}");
     }
-    let mut alone = first.start();
-    alone.wait_for_log("it calls no node at an address from before");
     within("the copy goes on alone", || ctl(&alone, &["recover", &plans[1].host, &plans[2].host, "--yes"]).0 == 0);
     within("the copy writes", || alone.writes("drill", "1") && alone.reads("k", "v"));
     all_write(&originals, "original");

@@ -90,6 +90,13 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Takes all rights to a file or folder from other users, where the disk has such rights.
     fn make_private(&self, _path: &Path) {}
 
+    /// A number that tells this very folder from each copy of it, on any machine. It may change when the machine boots.
+    /// `None` where the disk cannot tell.
+    #[doc(hidden)]
+    fn fingerprint(&self, _folder: &Path) -> Option<u64> {
+        None
+    }
+
     /// Opens a file that exists, to read and write.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
 

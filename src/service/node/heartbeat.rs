@@ -329,6 +329,7 @@ impl<E: Env> HeartbeatClient<E> {
     /// Writes the address book when it has changed.
     pub async fn keep_house(self) -> Result<(), NodeError> {
         let mut written = self.parts.address_book.lock().expect("no holder panics").essence();
+        let mut fingerprint = moves::Fingerprint::new(&self.parts)?;
         loop {
             let routes = self.parts.router.known().0;
             let address_book = {
@@ -340,6 +341,8 @@ impl<E: Env> HeartbeatClient<E> {
                 save_address_book(&self.parts.env, &self.parts.engine, &address_book).await?;
                 written = address_book;
             }
+            self.report_folders(&written);
+            fingerprint.save(&self.parts, written.version).await?;
             self.parts.env.sleep(HOUSEKEEPING).await;
         }
     }

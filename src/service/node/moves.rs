@@ -6,8 +6,8 @@
 //! - if they name a member at an address that the folder knows, the node has moved alone, and calls all nodes;
 //! - if they name none, the cluster has moved as a whole or was copied, which looks the same. The node keeps an
 //!   allow-list: its configured peers, and the addresses at which nodes have been heard since the move;
-//! - the first member's file may name no peers at all. That node waits. It has moved alone if the other members run at
-//!   their old addresses, its own is silent, and no member calls it at the new one.
+//! - the first member's file may name no peers at all. That node has moved alone if its [`Fingerprint`] proves that the
+//!   folder is no copy. A silent old address proves nothing, since the original may start at any time.
 //!
 //! The allow-list is a row of the folder, since Prophet goes on naming the old addresses of nodes that were not copied.
 //! For the same reason a new node inherits the restriction from the member that takes it in. The list ends when it has
@@ -17,7 +17,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -39,14 +39,12 @@ use crate::{
 };
 
 const ROW: &[u8] = b"allow-list";
+const FINGERPRINT_ROW: &[u8] = b"fingerprint";
 
 /// The interval at which a node that has moved looks for its peers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The time for an answer at a member's client URL.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
-/// A first member takes its original for gone after the other members have run without it for this time. The
-/// original's nodes do not all start in the same moment.
-const ORIGINAL_STARTS_WITHIN: Duration = Duration::from_millis(1500);
 /// A complete allow-list is kept for this time, so that the new addresses reach the disks of Prophet's members.
 const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
 /// A node logs the peers that it does not call after this time, and again after each pause.
@@ -61,6 +59,33 @@ struct Row {
     /// The node's own raft and client addresses, for which the list was made.
     own: [String; 2],
     allowed: BTreeSet<String>,
+}
+
+/// Tells whether the node runs on the very folder of its last run, see [`Disk::fingerprint`].
+pub(super) struct Fingerprint {
+    saved: Option<u64>,
+    present: Option<u64>,
+}
+
+impl Fingerprint {
+    pub fn new<E: Env>(parts: &Parts<E>) -> Result<Fingerprint, EngineError> {
+        let saved = parts.engine.view().get(Table::Meta, FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
+        Ok(Fingerprint { saved, present: parts.env.disk().fingerprint(&parts.config.dir_data) })
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.present.is_some() && self.present == self.saved
+    }
+
+    /// Saves the present one, if a cluster of this `version` has that row.
+    pub async fn save<E: Env>(&mut self, parts: &Parts<E>, version: ClusterVersion) -> Result<(), EngineError> {
+        let Some(present) = self.present else { return Ok(()) };
+        if version >= ClusterVersion::ADMISSION && !self.is_unchanged() {
+            put(&parts.env, &parts.engine, FINGERPRINT_ROW, encode(&present)).await?;
+            self.saved = Some(present);
+        }
+        Ok(())
+    }
 }
 
 /// A start at new addresses, before it is known whether the node has moved alone.
@@ -134,7 +159,14 @@ impl Move {
             }
             true
         } else if peers.is_empty() && config.peers.is_empty() && !others.is_empty() {
-            has_first_member_moved_alone(parts, own.first(), &others).await
+            let is_original = Fingerprint::new(parts)?.is_unchanged();
+            if !is_original {
+                log::warn!(
+                    "this node has new addresses and no `join`, and its data folder may be a copy: it waits until a member \
+                     calls. If it has moved alone, name a running member in `join`, see docs/reference/copies.md"
+                );
+            }
+            is_original
         } else {
             false
         };
@@ -159,42 +191,6 @@ async fn known_members<E: Env>(parts: &Parts<E>) -> Result<Vec<MemberInfo>, Engi
         }
     }
     Ok(folder.address_book.members.clone())
-}
-
-async fn has_first_member_moved_alone<E: Env>(
-    parts: &Parts<E>,
-    own: Option<&MemberInfo>,
-    others: &[MemberInfo],
-) -> bool {
-    log::info!("this node has new addresses and no `join`: it waits until a member calls, or runs at its old address");
-    let (node, configured) = (parts.identity.get().node, parts.network.allowed().get());
-    let is_called = async {
-        while parts.network.allowed().get() == configured {
-            parts.env.sleep(LOOK_EVERY).await;
-        }
-    };
-    let is_original_gone = async {
-        let mut others_run_since = None;
-        loop {
-            let began = parts.env.now();
-            let at_own = join_all(own.map(|own| node_at(parts, own)));
-            let (at_own, at_others) = join(at_own, join_all(others.iter().map(|other| node_at(parts, other)))).await;
-            if at_own.into_iter().flatten().any(|found| found == node || found.is_none()) {
-                return false;
-            }
-            if at_others.iter().all(Option::is_none) {
-                others_run_since = None;
-            } else if began.since(*others_run_since.get_or_insert(began)) >= ORIGINAL_STARTS_WITHIN {
-                return true;
-            }
-            parts.env.sleep(LOOK_EVERY).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = is_called => false,
-        is_gone = is_original_gone => is_gone,
-    }
 }
 
 /// The folder of the node of this cluster that runs at the member's old client URL; [`NodeToken::NONE`] if it is an

@@ -182,6 +182,13 @@ impl Disk for RealDisk {
         Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
     }
 
+    fn fingerprint(&self, folder: &Path) -> Option<u64> {
+        let metadata = fs::metadata(folder).ok()?;
+        // A clone of the whole volume has the same inodes, and on another machine perhaps the same device number.
+        let place = format!("{} {} {}", os::boot_id()?, metadata.dev(), metadata.ino());
+        Some(xxhash_rust::xxh3::xxh3_64(place.as_bytes()))
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let RealFile { file, .. } = self.open_private(OpenOptions::new().create(true).truncate(false), path)?;
         match file.try_lock() {

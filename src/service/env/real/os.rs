@@ -14,6 +14,11 @@ pub fn resident_bytes() -> u64 {
     kilobytes.unwrap_or_default() << 10
 }
 
+/// The random name that the kernel has drawn when it booted, where the system tells it.
+pub fn boot_id() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+}
+
 #[cfg(target_os = "linux")]
 mod linux {
     use std::{
