@@ -59,6 +59,7 @@ mod redis_replies;
 mod rejoining;
 mod releases;
 mod reserved;
+mod returns;
 mod security;
 mod sessions;
 mod settings;

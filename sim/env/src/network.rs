@@ -2,7 +2,7 @@
 
 use matrixkv::{
     env::{Channel, LinkFailure, Network, PeerVerdict, Via, stream_network::StreamNetwork},
-    types::{CallId, NodeToken},
+    types::{CallId, ClusterId, NodeToken},
     wire::Body,
 };
 
@@ -39,6 +39,10 @@ impl Network for TappedNetwork {
 
     fn failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
+    }
+
+    fn overhear(&self, cluster: ClusterId) {
+        self.network.overhear(cluster);
     }
 
     fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {

@@ -52,7 +52,7 @@ pub enum Input {
     },
     /// Another member says that this replica was removed.
     Removed(ReplicaId),
-    /// A node of another cluster called this member's peer address: it counts this node among its own members.
+    /// A node of another cluster sent a raft message to this member's peer address: it counts this node among its own members.
     CalledFrom(ClusterId),
     /// The node stops: transfer the leadership.
     HandOver,

@@ -52,6 +52,8 @@ use std::{
 
 pub use io::{Ended, Input, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
 pub use meta::{Command, MetaMachine, Reply};
+#[doc(hidden)]
+pub use removal::ESTABLISHED_STORES;
 pub use view::{ClusterView, HeardStore, Load};
 
 use crate::{

@@ -18,6 +18,11 @@ const LOST_AFTER: u32 = 3;
 /// After this many election time-outs a leader has heard from every running member.
 const ACQUAINTED_AFTER: u32 = 2;
 
+/// No other cluster ends one that has ever had so many stores. A smaller one has no majority without its founder, so it
+/// stops as a whole.
+#[doc(hidden)]
+pub const ESTABLISHED_STORES: usize = 3;
+
 impl Prophet {
     /// `None` if the answer follows when the removal is decided.
     pub(super) fn remove_member(&mut self, ticket: Ticket, id: ReplicaId) -> Option<ProphetReply> {
@@ -93,20 +98,14 @@ impl Prophet {
         self.config.group.tick * self.config.group.election_ticks as u32
     }
 
-    /// Only members of one cluster call each other. So this node belongs to the cluster `other`, lost its data folder,
-    /// and founded a second cluster instead of returning.
+    /// The cluster `other` has a member at this address. So this node belongs to it, lost its data folder, and founded or
+    /// joined a second cluster instead of returning. For an established cluster the caller is rather a leftover of an
+    /// earlier one at the same addresses.
     pub(super) fn called_from(&mut self, other: ClusterId) {
-        let is_other = self.meta().is_some_and(|meta| !other.is_none() && other != meta.cluster());
-        if is_other && self.is_alone() {
+        let Some(meta) = self.meta() else { return };
+        let is_other = !other.is_none() && other != meta.cluster();
+        if is_other && meta.stores().len() < ESTABLISHED_STORES {
             self.ended = Some(Ended::SecondCluster(other));
         }
-    }
-
-    /// Whether no other node has ever registered a store or become a member here.
-    fn is_alone(&self) -> bool {
-        let Some(meta) = self.meta() else { return false };
-        let Some(own) = meta.member(self.group.replica()) else { return false };
-        let members = meta.members();
-        members.len() == 1 && meta.stores().values().all(|store| store.node == own.node)
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use super::{Channel, LinkFailure, Network, PeerVerdict, Via};
 use crate::{
-    types::{CallId, NodeToken},
+    types::{CallId, ClusterId, NodeToken},
     wire::{Body, JoinReply, ProphetReply, Response},
 };
 
@@ -99,6 +99,10 @@ impl<N: Network> Network for Restricted<N> {
 
     fn failures(&self) -> Vec<LinkFailure> {
         self.network.failures()
+    }
+
+    fn overhear(&self, cluster: ClusterId) {
+        self.network.overhear(cluster);
     }
 
     fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {

@@ -198,6 +198,11 @@ pub trait Network: Clone + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Reads what the next node of the other cluster `cluster` has to say on [`Channel::Member`], before it is refused.
+    /// [`NetworkEvent::CalledAsMember`] reports a raft message.
+    #[doc(hidden)]
+    fn overhear(&self, _cluster: ClusterId) {}
+
     /// Takes the verdict on `node`, which answers over the dialled connection to `address`. Unless it is the expected
     /// one the connection is closed, so that the name is resolved again for the next envelope.
     fn judge_peer(&self, _channel: Channel, _address: &str, _node: NodeToken, _verdict: PeerVerdict) {}
@@ -300,6 +305,12 @@ pub enum NetworkEvent {
     /// This node has no cluster yet, and a node of an existing cluster connected. So this node may have to join that
     /// one instead of founding another.
     Contact {
+        /// The other node.
+        peer: Identity,
+    },
+    /// A node of another cluster has sent a raft message of Prophet, so its members include one at this address.
+    #[doc(hidden)]
+    CalledAsMember {
         /// The other node.
         peer: Identity,
     },

@@ -100,9 +100,12 @@ impl<E: Env> Dispatcher<E> {
                 log::warn!(name, ?peer, address, why, "a connection was refused");
                 // A node with `peers` is not ready beside other clusters, and must go on for a backup of its keys.
                 let may_end = channels == [Channel::Member] && self.parts.config.peers.is_empty();
-                if let Some(peer) = peer.filter(|_| may_end) {
-                    self.parts.inboxes.to_prophet(prophet::Input::CalledFrom(peer.cluster));
+                if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
+                    self.parts.network.overhear(peer.cluster);
                 }
+            }
+            NetworkEvent::CalledAsMember { peer } => {
+                self.parts.inboxes.to_prophet(prophet::Input::CalledFrom(peer.cluster));
             }
         }
     }
@@ -128,10 +131,9 @@ impl<E: Env> Dispatcher<E> {
         address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
     }
 
-    /// Whether Prophet said that the node's store may not return.
-    fn is_gone(&self, node: NodeToken) -> bool {
-        let address_book = self.parts.address_book.lock().expect("no holder panics");
-        address_book.stores.values().any(|store| store.node == node && store.state.is_gone())
+    /// Prophet decides that. This only spares larger clusters from listening to strangers.
+    fn may_be_second_cluster(&self) -> bool {
+        self.parts.address_book.lock().expect("no holder panics").stores.len() < prophet::ESTABLISHED_STORES
     }
 
     fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {

@@ -377,9 +377,10 @@ pub(super) fn admit<E: Env>(
 /// The error that ends a founder whose node belongs to the cluster `first`.
 pub(super) fn second_cluster(config: &Config, first: ClusterId) -> NodeError {
     NodeError::Identity(format!(
-        "dir-data = {:?} holds a second cluster: this node founded it with an empty folder, although it is a member of the \
-         running {first}. The writes to this node since then are in no other place, and `matrixkv inspect \
-         --rows` prints them; move the folder away, and the node returns to its cluster",
+        "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
+         member of the running {first}. The writes to this node since then are in no other place, and \
+         `matrixkv inspect --rows` prints them; move the folder away, also on a node that has joined this one, and the node \
+         returns to its cluster",
         config.dir_data.display().to_string()
     ))
 }

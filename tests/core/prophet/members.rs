@@ -301,9 +301,9 @@ fn a_removed_member_that_returns_is_notified() {
     assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed));
 }
 
-/// Seen to fail when a founder never ends, and when it ends although another node has registered.
+/// Seen to fail when a founder never ends, and when it ends although its cluster is established.
 #[test]
-fn a_founder_that_another_cluster_calls_ends_unless_another_node_has_registered() {
+fn a_founder_that_another_cluster_calls_ends_unless_it_has_three_stores() {
     let (own, other) = (1, 10);
     let mut founder = Member::found();
     founder.register(own);
@@ -313,11 +313,12 @@ fn a_founder_that_another_cluster_calls_ends_unless_another_node_has_registered(
     }
     founder.prophet.step(founder.now, Input::CalledFrom(ClusterId(5)));
     assert_eq!(founder.prophet.ended(), Some(Ended::SecondCluster(ClusterId(5))));
-    let mut founder = Member::found();
-    founder.register(own);
-    founder.register(other);
-    founder.prophet.step(founder.now, Input::CalledFrom(ClusterId(5)));
-    assert_eq!(founder.prophet.ended(), None, "it is the cluster of another node too");
+    for (nodes, ends) in [(&[own, other][..], true), (&[own, other, other + 1], false)] {
+        let mut founder = Member::found();
+        nodes.iter().for_each(|node| _ = founder.register(*node));
+        founder.prophet.step(founder.now, Input::CalledFrom(ClusterId(5)));
+        assert_eq!(founder.prophet.ended().is_some(), ends, "{nodes:?}");
+    }
 }
 
 /// raft-rs would accept the second of these messages, and panic on the others.

@@ -133,6 +133,7 @@ impl TestNode {
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
             NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),
             NetworkEvent::Contact { peer } => format!("contact {}", peer.cluster),
+            NetworkEvent::CalledAsMember { peer } => format!("a member of {}", peer.cluster),
             NetworkEvent::Refused { why, .. } => format!("refused: {why}"),
         }
     }

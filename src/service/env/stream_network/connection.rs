@@ -2,6 +2,7 @@
 
 use std::{future::pending, io, pin::pin, sync::Arc, time::Duration};
 
+use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::{HELLO_MAX, Shared, goodbye::Writes, lock, outbox::Outbox};
@@ -9,13 +10,17 @@ use crate::{
     env::{
         Channel, Env, Identity, NetworkEvent, Via,
         failures::TIMED_OUT,
-        link::{self, Event, Hello, Link, Verdict},
+        link::{
+            self, Event, Hello, Link, Verdict,
+            frame::{self, Frame},
+        },
         within,
     },
     log,
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::Body,
+    types::ClusterId,
+    wire::{Body, Envelope},
 };
 
 /// Bytes of one read.
@@ -33,6 +38,9 @@ const FAREWELL_BYTES_MAX: u64 = 1 << 20;
 /// after which its caller has given up. The caller's later requests wait meanwhile.
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 const ANSWERS_POLL: Duration = Duration::from_millis(2);
+
+/// The time for which a node of another cluster is overheard: a member without a leader asks for votes within it.
+const OVERHEAR_MAX: Duration = Duration::from_secs(3);
 
 /// The end of a connection.
 pub(super) enum End {
@@ -98,6 +106,17 @@ impl<E: Env> Connection<E> {
             Ok(peer)
         };
         let heard = within(&shared.env, HELLO_MAX, hear).await.unwrap_or_else(|| Err(too_slow()));
+        if let Err(end @ End::Verdict(Some(peer), Verdict::Refuse(link::Refusal::Cluster { .. }))) = &heard
+            && channels == [Channel::Member]
+            && lock(&shared.overheard).take_if(|cluster| *cluster == peer.cluster).is_some()
+        {
+            if within(&shared.env, OVERHEAR_MAX, overhear(shared, &mut reader, &mut writer)).await.flatten().is_some() {
+                shared.report(NetworkEvent::CalledAsMember { peer: *peer }).await;
+            }
+            writer.send_refusal(shared, &mut reader, end).await;
+            // Reported as a refusal, this would make the node overhear every connection of that cluster.
+            return Err(End::Broken("it is of another cluster".into()));
+        }
         Self::stand(shared, reader, writer, link, heard).await
     }
 
@@ -181,6 +200,23 @@ async fn hear_hello<E: Env>(
             Some(Event::Hello(peer, channel)) => return Ok((peer, channel)),
             Some(Event::Envelope(..)) => unreachable!("a link gives no envelope before the hello"),
             None => fill(reader, link).await?,
+        }
+    }
+}
+
+/// Sends a hello without a cluster, which the other side accepts, and reads until a raft message of Prophet comes. No
+/// message is passed on. `None` if the connection ends before.
+async fn overhear<E: Env>(shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, writer: &mut Writer<E>) -> Option<()> {
+    let ours = Identity { cluster: ClusterId::NONE, ..shared.identity.get() };
+    writer.hello = Hello::new(ours, Channel::Member);
+    writer.send_hello().await.ok()?;
+    let mut input = BytesMut::new();
+    loop {
+        match frame::take(&mut input, shared.limits.frame_bytes_max).ok()? {
+            Some(Frame::Envelope(Envelope { body: Body::Member { .. }, .. })) => return Some(()),
+            Some(_) => {}
+            None if reader.read_buf(&mut input).await.ok()? == 0 => return None,
+            None => {}
         }
     }
 }

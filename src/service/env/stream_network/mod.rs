@@ -51,7 +51,7 @@ use super::{
 };
 use crate::{
     log,
-    types::{CallId, NodeToken},
+    types::{CallId, ClusterId, NodeToken},
     wire::Body,
 };
 use outbox::Outbox;
@@ -85,6 +85,8 @@ struct Shared<E: Env> {
     writers: AtomicU64,
     /// See [`Network::leave`].
     leaving: Raise,
+    /// See [`Network::overhear`].
+    overheard: Mutex<Option<ClusterId>>,
     failures: Mutex<Failures>,
     events: mpsc::Sender<NetworkEvent>,
     /// Envelopes that `send` could not queue, on their way to `events`: `send` cannot wait for space there.
@@ -115,6 +117,7 @@ impl<E: Env> StreamNetwork<E> {
             accepted_last: AtomicU64::new(0),
             writers: AtomicU64::new(0),
             leaving: Raise::new(),
+            overheard: Mutex::default(),
             failures: Mutex::default(),
             events,
             dropped,
@@ -160,6 +163,10 @@ impl<E: Env> Network for StreamNetwork<E> {
 
     fn failures(&self) -> Vec<LinkFailure> {
         lock(&self.shared.failures).list(self.shared.env.now())
+    }
+
+    fn overhear(&self, cluster: ClusterId) {
+        *lock(&self.shared.overheard) = Some(cluster);
     }
 
     fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
