@@ -21,6 +21,7 @@ pub mod fault;
 pub mod foreign;
 #[doc(hidden)]
 pub mod knobs;
+mod listener;
 #[doc(hidden)]
 pub mod mutants;
 #[doc(hidden)]

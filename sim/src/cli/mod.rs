@@ -108,6 +108,9 @@ struct Run {
     /// Write the trace here
     #[arg(long)]
     trace: Option<PathBuf>,
+    /// Write the logs of all nodes here
+    #[arg(long)]
+    log: Option<PathBuf>,
     /// Print nothing but the hash of the trace
     #[arg(long)]
     hash_only: bool,
@@ -221,8 +224,8 @@ fn cores() -> usize {
 
 fn run_one(arguments: Run) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(arguments.without_bug)?;
-    let (history, trace) = (arguments.history, arguments.trace);
-    let mut report = run::run(Options { bug, history, trace, ..Options::of_plan(knobs, plan) });
+    let (history, trace, log) = (arguments.history, arguments.trace, arguments.log);
+    let mut report = run::run(Options { bug, history, trace, log, ..Options::of_plan(knobs, plan) });
     // A plan's file names its bug: without that it is another plan.
     report.plan_file = arguments.chosen.plan_file().filter(|_| !arguments.without_bug);
     if arguments.hash_only {

@@ -9,6 +9,7 @@ mod course;
 mod drive;
 mod early;
 mod liveness;
+mod log;
 mod report;
 mod results;
 mod settle;
@@ -69,6 +70,8 @@ pub struct Options {
     pub history: Option<PathBuf>,
     /// Where to write the trace as text.
     pub trace: Option<PathBuf>,
+    /// Where to write the logs of the nodes.
+    pub log: Option<PathBuf>,
     /// Whether to keep what a page of the run is drawn from.
     pub recording: bool,
     /// When it is over.
@@ -112,7 +115,7 @@ impl Options {
 
     /// `plan` instead of the seed's own.
     pub fn of_plan(knobs: Knobs, plan: Plan) -> Self {
-        Options { knobs, plan, bug: None, history: None, trace: None, recording: false, until: Until::End }
+        Options { knobs, plan, bug: None, history: None, trace: None, log: None, recording: false, until: Until::End }
     }
 }
 
@@ -226,6 +229,7 @@ fn simulate(options: &Options, other: Option<Course>, record: &Record, trace: &T
     let runtime = ManuallyDrop::new(runtime);
     let (world, end) = runtime.block_on(async {
         let world = World::new(options.knobs.clone(), trace.clone(), record.clone());
+        let _logging = options.log.as_ref().and_then(|path| log::write(&world, path));
         let course = || drive::drive(&world, &options.plan);
         let end = match (other, options.until) {
             (Some(other), _) => other(world.clone()).await,

@@ -1,17 +1,18 @@
 //! Fixed seeds of each profile, of which 12 run with every `cargo test`, and a seed that runs twice. A change of the
 //! core makes other runs of them, so none is picked for what it happens to reach. `matrixkv-sim hunt` tries new ones.
 
-use std::{ops::Range, sync::Mutex, time::Duration};
+use std::{ops::Range, path::Path, sync::Mutex, time::Duration};
 
 use matrixkv::probe;
 use matrixkv_sim::{
-    plan::Profile,
+    knobs::Knobs,
+    plan::{Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
     run::{LENGTH, Options, Verdict, run},
 };
 
-use crate::support::share;
+use crate::support::{busy, share};
 
 type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
@@ -82,4 +83,15 @@ fn the_simulator_waits_for_its_children_if_its_parent_ignores_sigchld() {
     let mut bash = std::process::Command::new("bash");
     let output = bash.args(["-c", script, env!("CARGO_BIN_EXE_matrixkv-sim")]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn the_log_of_a_run_names_its_nodes_and_leaves_the_trace_alone() {
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("nodes-{}.log", std::process::id()));
+    let options = Options::of_plan(Knobs { clients: 1, ..busy(8) }, Plan::empty(Duration::from_secs(3)));
+    let logged = run(Options { log: Some(path.clone()), ..options.clone() });
+    let log = std::fs::read_to_string(&path).unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert!(log.contains(" node0 INFO starting") && log.contains(" node2 INFO starting"), "{log}");
+    assert_eq!(logged.trace_hash, run(options).trace_hash);
 }
