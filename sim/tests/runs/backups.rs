@@ -1,14 +1,18 @@
 //! A cluster is backed up under faults, and restored into a new one.
 
+use std::path::Path;
+
+use matrixkv::backup::{Moments, Pace, back_up};
 use matrixkv_sim::{
     fault::{Configure, Kill},
     knobs::Knobs,
     plan::Plan,
     target::Target,
+    testing::Test,
     workload::Backups,
 };
 
-use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
+use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
 
 /// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
 #[test]
@@ -34,4 +38,23 @@ pub fn a_chain_of_increments_restores_exactly() {
     let report =
         must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));
     at_least(&report, "backups restored", 1);
+}
+
+/// No node gets a newer build, so the cluster keeps version 1, and refuses the read that finds a reserved range.
+#[test]
+fn a_cluster_of_the_first_version_is_backed_up() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 1, old_builds: true, ..patient(busy(8)) };
+    let knobs = Knobs { think_max: millis(400), ..knobs }.with(Backups { backs_up: true, increments: 0 });
+    assert_eq!(knobs.old_build().0, 1);
+    at_least(&must_hold(knobs, Plan::empty(secs(8))), "backups restored", 1);
+}
+
+#[test]
+fn a_failed_backup_names_the_error_of_each_node() {
+    Test::new().seeds(0..1).plan("heal-at = '1s'").run(|sim| async move {
+        let (nodes, pace) = (["node0:1".to_owned(), "node1:2".to_owned()], Pace { rate: None, page_bytes: 4096 });
+        let copied = back_up(&sim.env(), &nodes, Path::new("/backup"), pace, Moments::One, |_| {}).await;
+        let why = copied.err().expect("no node has such a port");
+        assert!(why.contains("node0:1: not sent") && why.contains("node1:2: not sent"), "{why}");
+    });
 }

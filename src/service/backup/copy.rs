@@ -6,7 +6,7 @@
 //! All rows come from one cut. If it ends too early, the backup begins again in a new one. The old files stay until the
 //! first page of the new cut has shown that it is of their cluster.
 
-use std::{io, path::Path, time::Duration};
+use std::{collections::BTreeMap, io, path::Path, time::Duration};
 
 use super::{
     PATH_BYTES_MAX,
@@ -23,13 +23,14 @@ use crate::{
         Client,
         http::{Answer, RequestError, host_of, reason},
         key_path,
+        sessions::version_in,
         tool::parse,
     },
     env::{Disk, Env},
     etcd_layer::rows::RESERVED,
     http::{export, rows::unescape},
     probe::probe,
-    types::{ClusterId, Instant},
+    types::{ClusterId, ClusterVersion, Instant},
     wire::Refusal,
 };
 
@@ -190,6 +191,25 @@ impl Source {
     }
 }
 
+/// The failed tries of one step.
+#[derive(Default)]
+struct Tries {
+    count: u32,
+    /// The last error of each node, by its place in the list. A node that is down must not hide why the others refuse.
+    errors: BTreeMap<usize, String>,
+}
+
+impl Tries {
+    /// Each error once, behind those of `nodes` that had it.
+    fn describe(&self, nodes: &[String]) -> String {
+        let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (place, why) in &self.errors {
+            hosts.entry(why).or_default().push(host_of(&nodes[*place]));
+        }
+        Vec::from_iter(hosts.iter().map(|(why, hosts)| format!("{}: {why}", hosts.join(", ")))).join("; ")
+    }
+}
+
 /// Why a step was not done.
 enum Trouble {
     /// Another try may do.
@@ -223,7 +243,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
 
     /// Copies the shard that has the first key behind the files.
     async fn copy_shard(&mut self) -> Result<(), String> {
-        let mut tries = 0;
+        let mut tries = Tries::default();
         let writer = loop {
             match self.try_shard().await {
                 Ok(writer) => break writer,
@@ -236,9 +256,9 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     async fn metadata(&mut self) -> Result<Exported, String> {
-        let mut tries = 0;
+        let mut tries = Tries::default();
         loop {
-            match self.try_metadata(tries < TRIES_FOR_FRESH).await {
+            match self.try_metadata(tries.count < TRIES_FOR_FRESH).await {
                 Ok(exported) => return Ok(exported),
                 Err(trouble) => self.back_off(trouble, &mut tries).await?,
             }
@@ -246,19 +266,21 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     /// Prepares the next try, at another node. Fails if there is to be none.
-    async fn back_off(&mut self, trouble: Trouble, tries: &mut u32) -> Result<(), String> {
+    async fn back_off(&mut self, trouble: Trouble, tries: &mut Tries) -> Result<(), String> {
         if matches!(trouble, Trouble::CutIsOver(_)) && self.cuts < CUTS_MAX {
             self.source = Source::NextCut;
             return Ok(());
         }
-        *tries += 1;
-        if !matches!(trouble, Trouble::Nodes(_)) || *tries == TRIES {
-            return Err(self.words(trouble));
+        let Trouble::Nodes(why) = trouble else { return Err(self.words(trouble)) };
+        tries.count += 1;
+        tries.errors.insert(self.turn, why.clone());
+        if tries.count == TRIES {
+            return Err(self.words(Trouble::Nodes(tries.describe(self.nodes))));
         }
-        if tries.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.cuts < CUTS_MAX {
+        if tries.count.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.cuts < CUTS_MAX {
             self.source = Source::NextCut;
         }
-        if let (Trouble::Nodes(why), Source::NextCut, 1) = (&trouble, &self.source, *tries) {
+        if tries.count == 1 && matches!(self.source, Source::NextCut) {
             (self.on_progress)(Progress::Note(&format!("the backup waits for a cut: {why}")));
         }
         self.turn = (self.turn + 1) % self.nodes.len();
@@ -350,14 +372,23 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             return Err(Trouble::Nodes("Prophet does not answer".into()));
         }
         if self.source.cut().is_none() {
-            // Only a reserved range has a key that an administrator may not read.
-            let answer = self.ask("GET", &key_path(RESERVED)).await?;
-            if answer.status == 503 {
-                return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
-            }
-            self.backup.lacks_etcd_rows = answer.status == 403;
+            self.backup.lacks_etcd_rows = self.is_reserved().await?;
         }
         Ok(Exported::Metadata(metadata))
+    }
+
+    /// Whether the cluster has reserved the range of the etcd layer.
+    async fn is_reserved(&self) -> Result<bool, Trouble> {
+        let answer = self.ask("GET", &key_path(RESERVED)).await?;
+        if answer.status == 503 {
+            // A cluster from before that layer has no such range, and may refuse this kind of read for good.
+            let version = version_in(&self.ask("GET", "/version").await?).map_err(Trouble::Nodes)?;
+            if version >= ClusterVersion::ETCD {
+                return Err(Trouble::Nodes(reason(answer.status, &answer.body)));
+            }
+        }
+        // Only a reserved range has a key that an administrator may not read.
+        Ok(answer.status == 403)
     }
 
     /// The cluster of the node that has answered, if it is that of the backup. An older build has not `named` it.

@@ -14,7 +14,7 @@ mod request;
 mod retries;
 pub(crate) mod route_hint;
 mod rows;
-mod sessions;
+pub(crate) mod sessions;
 #[doc(hidden)]
 pub mod tool;
 mod transact;

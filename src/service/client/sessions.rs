@@ -96,7 +96,7 @@ impl Sessions {
 
 /// The version in an answer to `GET /version`. A node that is starting or overloaded must not pass for an old cluster,
 /// or writes through the other nodes would go without a session.
-fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
+pub(crate) fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
     let build: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     match (answer.status, build["cluster-version"].as_u64()) {
         (408 | 429 | 500.., _) => Err(reason(answer.status, &answer.body)),
