@@ -264,7 +264,7 @@ pub struct Knobs {
     /// Which of the registers' clients read, and which write.
     #[serde(default)]
     pub mix: Mix,
-    /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. An older build knows none of them.
+    /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. A build before cluster version 13 knows none of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
     /// Whether the nodes have `hold-upgrade` where they begin with an older build. An administrator finishes the
@@ -274,6 +274,10 @@ pub struct Knobs {
     /// Whether the nodes begin with an older build. Each has the new one from its second start on, but for the third.
     #[serde(default)]
     pub old_builds: bool,
+    /// The newest cluster version that the older build knows. Seeds draw that of a release. Without this key it is 1
+    /// for an even seed, and 2 for an odd one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_version: Option<ClusterVersion>,
     /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
     #[serde(default)]
     pub speaks_redis: bool,
@@ -439,9 +443,9 @@ impl Knobs {
             && !self.old_builds
     }
 
-    /// Whether the nodes serve the Redis protocol. An older build does not know that section of the configuration.
+    /// Whether the nodes serve the Redis protocol. A build without TTLs does not know that section of the configuration.
     pub fn has_redis(&self) -> bool {
-        !self.old_builds
+        self.all_know(ClusterVersion::LIFETIMES)
     }
 
     /// Whether the nodes serve etcd's API.
@@ -451,7 +455,7 @@ impl Knobs {
 
     /// Whether the nodes find each other by the key `peers`.
     pub fn uses_peers(&self) -> bool {
-        self.has_peers && !self.old_builds
+        self.has_peers && self.all_know(ClusterVersion::REPAIRS)
     }
 
     /// The time for which a node goes on as usual after it is asked to stop.
@@ -553,7 +557,13 @@ impl Knobs {
 
     /// The build with which nodes begin if there are older ones.
     pub fn old_build(&self) -> ClusterVersion {
-        if self.seed.is_multiple_of(2) { ClusterVersion::FIRST } else { ClusterVersion::CONDITIONS }
+        let unnamed = if self.seed.is_multiple_of(2) { ClusterVersion::FIRST } else { ClusterVersion::CONDITIONS };
+        self.old_version.unwrap_or(unnamed)
+    }
+
+    /// Whether every build of the run knows `version`, so that the cluster has it from its founding on.
+    pub fn all_know(&self, version: ClusterVersion) -> bool {
+        !self.old_builds || self.old_build() >= version
     }
 
     /// Whether nodes take so few requests at a time that they refuse some on an ordinary day.

@@ -1,5 +1,7 @@
 //! Writes with an id. Copies of one arrive at several nodes, and change nothing after the first that did.
 
+use matrixkv::types::ClusterVersion;
+
 use super::{Ask, BACK_OFF, Client, Observed};
 use crate::{check::Invariant, cluster::Cluster};
 
@@ -44,7 +46,7 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
 /// The number of the next write in the client's session; `None` for the half that get an `Idempotency-Key`.
 pub fn session_number(client: &Client<impl Cluster>) -> Option<u64> {
     let now = client.cluster.now();
-    (now.as_millis().is_multiple_of(2) && !client.cluster.knobs().old_builds)
+    (now.as_millis().is_multiple_of(2) && client.cluster.knobs().all_know(ClusterVersion::SESSIONS))
         .then_some(FIRST_NUMBER + now.as_micros() as u64)
 }
 

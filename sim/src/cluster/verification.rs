@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
+use matrixkv::types::ClusterVersion;
 use serde_json::{Value, json};
 
 use super::{
@@ -48,7 +49,7 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
         }
         let why = match called.status() {
             // Some nodes run an older build for good.
-            Some(404) if world.knobs().old_builds => break,
+            Some(404) if !world.knobs().all_know(ClusterVersion::REPAIRS) => break,
             Some(200) => match see(world, &answer, must_begin) {
                 Seen::Sound => match damaged_value(world) {
                     Some((node, key)) => {

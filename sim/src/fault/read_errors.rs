@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site};
@@ -64,8 +64,8 @@ impl FaultType for ReadErrors {
     }
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if knobs.old_builds || !(1..=ERRORS_MAX).contains(&self.errors) {
-            return Err(format!("it needs 1 to {ERRORS_MAX} errors, and no old-builds"));
+        if !knobs.all_know(ClusterVersion::REPAIRS) || !(1..=ERRORS_MAX).contains(&self.errors) {
+            return Err(format!("it needs 1 to {ERRORS_MAX} errors, and no old-builds before cluster version 13"));
         }
         Ok(())
     }

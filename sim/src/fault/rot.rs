@@ -2,7 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use matrixkv::{engine::Table, types::Rng};
+use matrixkv::{
+    engine::Table,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site, damage::wait_for_all_voters};
@@ -49,8 +52,8 @@ impl FaultType for BitRot {
     }
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if knobs.replicas < 3 || knobs.old_builds {
-            return Err("it needs three replicas, and no old-builds".into());
+        if knobs.replicas < 3 || !knobs.all_know(ClusterVersion::REPAIRS) {
+            return Err("it needs three replicas, and no old-builds before cluster version 13".into());
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::{config::ClusterSettings, types::Rng};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -46,9 +46,6 @@ const SETTINGS: [(&str, &[&str], &[&str]); 16] = [
     ("prophet.schedule.avoid-leaders", &["[]", r#"["node0"]"#, r#"["node1", "node2"]"#], &["node0", "[1]"]),
     ("prophet.schedule.prefer-leaders", &["[]", r#"[["zone", "z0"]]"#, r#"[["zone", "z1"]]"#], &["z0", r#"["z0"]"#]),
 ];
-
-/// The last settings of the list, which a cluster with older builds refuses.
-const NEWER: usize = 4;
 
 /// Keys that name no setting of the cluster.
 const NO_SETTINGS: [&str; 4] = ["max-replica", "tick-interval", "raft.max-replicas", ""];
@@ -103,8 +100,9 @@ impl FaultType for Configure {
 
     /// The number of replicas is drawn most often, since it moves data.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let known = &SETTINGS[..SETTINGS.len() - if knobs.old_builds { NEWER } else { 0 }];
-        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, known) };
+        let known =
+            Vec::from_iter(SETTINGS.into_iter().filter(|(path, ..)| knobs.all_know(ClusterSettings::since(path))));
+        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &known) };
         let name = path.rsplit('.').next().expect("a path has a last part");
         let key = pick(rng, &[path, name]);
         let (key, value, is_invalid) = match rng.below(20) {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -48,7 +48,9 @@ impl FaultType for Upkeep {
     /// The shorter a node is away, the older are the heartbeats that call it alive.
     fn draw(name: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let first = draw_node(knobs, rng);
-        let nodes = (first..first + knobs.nodes.min(3)).map(|node| node % knobs.nodes).collect();
+        // An upgrade ends only when each node has started again.
+        let count = if knobs.old_builds { knobs.nodes } else { knobs.nodes.min(3) };
+        let nodes = (first..first + count).map(|node| node % knobs.nodes).collect();
         Upkeep { nodes, replaces_disks: name == Self::NAMES[1], asks_for_node: rng.chance(0.5), down: down / 4 }
     }
 
@@ -67,7 +69,7 @@ impl FaultType for Upkeep {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, upkeep) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
-        if world.fewest_replicas() < 3 || self.replaces_disks && world.knobs().old_builds {
+        if world.fewest_replicas() < 3 || self.replaces_disks && !world.knobs().all_know(ClusterVersion::REPAIRS) {
             return Injected::Skipped;
         }
         let what = if self.replaces_disks { "replaces the disks of" } else { "restarts" };

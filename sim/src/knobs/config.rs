@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::config::Config;
+use matrixkv::{config::Config, types::ClusterVersion};
 
 use super::{ETCD, Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
 
@@ -12,10 +12,13 @@ impl Knobs {
         self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
     }
 
-    /// The keys of `[prophet.schedule]` for merges and splits by load. An older build does not know them.
+    /// The keys of `[prophet.schedule]` for merges and splits by load. A build without merges does not know them.
     fn border_keys(&self) -> String {
         let (millis, load) = (self.merge_after.as_millis(), self.split_load);
-        if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
+        if !self.all_know(ClusterVersion::RANGES) {
+            return String::new();
+        }
+        format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n")
     }
 
     fn etcd_api_section(&self, Place { bind, host, port, .. }: Place) -> String {
@@ -32,17 +35,15 @@ impl Knobs {
 
     /// The keys for the first start, the shutdown and the upgrade of `node`.
     fn operation_keys(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
-        if self.is_upgrade_held() {
-            return "hold-upgrade = true\n".into();
-        }
+        let hold = if self.is_upgrade_held() { "hold-upgrade = true\n" } else { "" };
         if !self.uses_peers() {
-            return String::new();
+            return hold.into();
         }
         // The order of the list does not matter.
         let mut peers: Vec<_> = (0..self.prophet_nodes).map(|member| place(member).host).collect();
         peers.rotate_left(node % self.prophet_nodes);
         let delay = self.shutdown_delay().as_millis();
-        format!("host = {:?}\npeers = {peers:?}\nshutdown-delay = \"{delay}ms\"\n", place(node).host)
+        format!("{hold}host = {:?}\npeers = {peers:?}\nshutdown-delay = \"{delay}ms\"\n", place(node).host)
     }
 
     /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 
 use super::{
     Clients, KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
@@ -21,6 +21,9 @@ const KEYS_IN_TINY_SHARDS: usize = 6;
 
 /// The commits for which a transaction may have to wait.
 const COMMITS_IN_LINE: u32 = 50;
+
+/// The cluster versions of the releases 0.1.1 to 0.1.4. Most upgrades begin at the last release.
+const RELEASES: [u16; 8] = [6, 11, 13, 14, 14, 14, 14, 14];
 
 impl Knobs {
     /// The knobs of `seed` before it is aimed at its families: a cluster with few requests on short keys, and without
@@ -71,11 +74,16 @@ impl Knobs {
         (self.cpu_slowdown, self.scrub_interval) = (self.cpu_slowdown.min(1), Duration::ZERO);
     }
 
-    /// Lets the nodes begin with an older build, and takes away what that build does not know.
+    /// Lets the nodes begin with the build of a release, and takes away what that build does not know.
     pub(crate) fn begin_with_old_builds(&mut self) {
-        thresholds::remove_age(&mut self.thresholds);
-        (self.old_builds, self.has_peers, self.speaks_redis) = (true, false, false);
-        (self.merge_after, self.scrub_interval) = (Duration::ZERO, Duration::ZERO);
+        let release = ClusterVersion(pick(&mut seeded_rng(self.seed, "release"), &RELEASES));
+        (self.old_builds, self.old_version) = (true, Some(release));
+        if !self.all_know(ClusterVersion::RANGES) {
+            self.merge_after = Duration::ZERO;
+        }
+        if !self.all_know(ClusterVersion::REPAIRS) {
+            self.scrub_interval = Duration::ZERO;
+        }
     }
 
     /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds
@@ -200,6 +208,7 @@ impl Knobs {
             has_peers: false,
             holds_upgrade: false,
             old_builds,
+            old_version: None,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
             etcd_clients: 0,

@@ -94,6 +94,9 @@ impl Knobs {
             write!(f, "; {key} = {value}")?;
         }
         f.write_str(if self.uses_peers() { "; a list of peers" } else { "" })?;
+        if self.old_builds {
+            write!(f, "; an older build of {}", self.old_build())?;
+        }
         f.write_str(if self.is_upgrade_held() { "; a held upgrade" } else { "" })?;
         writeln!(f)
     }

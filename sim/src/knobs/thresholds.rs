@@ -135,11 +135,6 @@ pub(super) fn remove_tiny(thresholds: &mut BTreeMap<String, u64>) {
     thresholds.retain(|name, _| name == FIRST_AGE);
 }
 
-/// Lets the cluster begin young, as an older build needs it.
-pub(super) fn remove_age(thresholds: &mut BTreeMap<String, u64>) {
-    thresholds.remove(FIRST_AGE);
-}
-
 /// The threshold of a cluster that begins old, for some seeds.
 pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
     let mut rng = seeded_rng(seed, FIRST_AGE);

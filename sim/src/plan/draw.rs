@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe, types::Rng};
+use matrixkv::{
+    probe,
+    types::{ClusterVersion, Rng},
+};
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
@@ -28,8 +31,10 @@ const SPARSE_KINDS: f64 = 0.25;
 fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
     let fits = match kind.name {
         // In a large journal no value is flushed.
-        "bit-rot" => knobs.replicas >= 3 && !knobs.old_builds && knobs.journal_bytes_max <= 128 << 10,
-        "read-errors" => !knobs.old_builds,
+        "bit-rot" => {
+            knobs.replicas >= 3 && knobs.all_know(ClusterVersion::REPAIRS) && knobs.journal_bytes_max <= 128 << 10
+        }
+        "read-errors" => knobs.all_know(ClusterVersion::REPAIRS),
         "add-replica" => knobs.nodes > knobs.replicas,
         "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
         _ => true,

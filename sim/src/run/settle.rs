@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
+use matrixkv::types::ClusterVersion;
 
 use super::course::demand_full_replication;
 use crate::{
@@ -88,7 +89,7 @@ pub(super) async fn stop_nodes(world: &World) {
 /// has an owner, and logs match. So a verification that has passed over damage is found out.
 pub(super) fn recount(world: &World) {
     // A cluster with older builds cannot verify, so a bit that flipped may be read here for the first time.
-    let is_verified = |node: &usize| !world.knobs().old_builds || !world.is_spoiled(*node);
+    let is_verified = |node: &usize| world.knobs().all_know(ClusterVersion::REPAIRS) || !world.is_spoiled(*node);
     let nodes = (0..world.knobs().nodes).filter(is_verified).filter(|node| world.state(*node) == State::Down);
     for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
         world.record().violation(invariant, world.now(), message);

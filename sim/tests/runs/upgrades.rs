@@ -1,10 +1,14 @@
 //! The nodes of a cluster get a newer build one after the other, while clients use what it has added.
 
+use std::collections::BTreeSet;
+
 use matrixkv_sim::{
     fault::{Isolate, Kill},
     history::Function,
     knobs::Knobs,
-    plan::Plan,
+    plan::{Plan, Profile},
+    plan_file::PlanFile,
+    seed,
     target::Target,
     workload::Upgrades,
 };
@@ -57,4 +61,28 @@ fn folders_of_format_6_are_migrated_under_power_cuts() {
         must_hold(Knobs { clients: 1, ..patient(moving(6)) }.with(Upgrades { migrates: true }), Plan::empty(secs(6)));
     at_least(&report, "clusters migrated", 1);
     at_least(&report, "power cuts around a migration", 2);
+}
+
+#[test]
+fn seeds_begin_with_the_builds_of_releases_and_use_what_those_serve() {
+    let drawn = (0..2000).map(|seed| seed::draw(seed, secs(60), &Profile::all()).0);
+    let old: Vec<_> = drawn.filter(|knobs| knobs.old_builds).collect();
+    assert_eq!(BTreeSet::from_iter(old.iter().map(|knobs| knobs.old_build().0)), [6, 11, 13, 14].into());
+    let (last, earlier): (Vec<_>, Vec<_>) = old.iter().partition(|knobs| knobs.old_build().0 == 14);
+    assert!(last.len() > earlier.len(), "{} of the last release, {} of earlier ones", last.len(), earlier.len());
+    assert!(last.iter().any(|knobs| knobs.has_etcd()) && !earlier.iter().any(|knobs| knobs.has_etcd()));
+    assert!(last.iter().any(|knobs| knobs.has_users) && last.iter().any(|knobs| knobs.uses_peers()));
+}
+
+#[test]
+fn a_plan_that_its_older_build_cannot_serve_is_refused() {
+    let parse = |knobs: &str| PlanFile::parse(&format!("[knobs]\n{knobs}"));
+    parse("old-builds = true\nold-version = 14\netcd-clients = 2").unwrap();
+    for (knobs, why) in [
+        ("old-builds = true\nold-version = 13\netcd-clients = 2", "etcd-clients"),
+        ("old-builds = true\nold-version = 0", "old-version: 0, must be 1 to"),
+        ("old-version = 14", "it needs old-builds"),
+    ] {
+        assert!(parse(knobs).unwrap_err().contains(why), "{knobs}");
+    }
 }

@@ -10,7 +10,7 @@ use matrixkv::{
     backup::{Backup, Moments, Pace, Progress, back_up_since},
     client::{Client as Program, Failure},
     env::{Disk, Env, Raise, within},
-    types::{KeyRange, Rng},
+    types::{ClusterVersion, KeyRange, Rng},
 };
 use serde_json::{Value, json};
 
@@ -97,7 +97,8 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         // Only a backup of one moment has the keyspaces of etcd's API.
         let range = if backup.is_of_one_moment() { KeyRange::all() } else { without_reserved(KeyRange::all()) };
         compare_with_model(&world, &content, folder, range, at);
-        if moments == Moments::One && !backup.is_of_one_moment() && !world.knobs().old_builds {
+        if moments == Moments::One && !backup.is_of_one_moment() && world.knobs().all_know(ClusterVersion::TRANSACTIONS)
+        {
             return wrong(&world, "is not of one moment".into());
         }
         if has_transactions && backup.is_of_one_moment() {
@@ -171,7 +172,7 @@ fn compare_with_model(world: &World, content: &Content, folder: &str, range: Key
     // A restore leaves out a key whose TTL has run out in the chain.
     for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
         // An older build exports no TTLs.
-        read.found_with_ttl(key, value, (!world.knobs().old_builds).then_some(ttl.is_some()));
+        read.found_with_ttl(key, value, world.knobs().all_know(ClusterVersion::REPORTS).then_some(ttl.is_some()));
     }
     world.record().observer.note_read(read);
 }
@@ -270,7 +271,8 @@ fn judge(
     has_user: bool,
     began: Duration,
 ) -> Result<(), String> {
-    let may_lack_lifetimes = world.knobs().old_builds && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
+    let may_lack_lifetimes =
+        !world.knobs().all_know(ClusterVersion::REPORTS) && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
     let written =
         keys.written.clone().into_iter().filter(|(_, (_, lifetime))| lifetime.is_none() || !may_lack_lifetimes);
     has_rows(&content.rows, &written.collect(), LIFETIME / 10)?;

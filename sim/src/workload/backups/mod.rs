@@ -5,7 +5,7 @@ mod copy;
 mod restore;
 mod undo;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -60,7 +60,8 @@ fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
         return;
     }
     (knobs.large_value_bytes, knobs.shard_capacity) = (0, knobs.shard_capacity.max(256));
-    knobs.set(Backups { backs_up: true, increments: if knobs.old_builds { 0 } else { pick(rng, &[0, 1, 2, 2]) } });
+    let increments = if knobs.all_know(ClusterVersion::TRANSACTIONS) { pick(rng, &[0, 1, 2, 2]) } else { 0 };
+    knobs.set(Backups { backs_up: true, increments });
     // An increment shows most where keys stay, go and expire, and a backup of one moment beside transactions.
     if rng.chance(0.4) {
         Transactions::add_to(knobs, millis(1000));

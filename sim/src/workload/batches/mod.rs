@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
-    types::Rng,
+    types::{ClusterVersion, Rng},
 };
 use serde::{Deserialize, Serialize};
 
@@ -49,14 +49,14 @@ impl Workload for Batches {
     const FAMILIES: &[Family] = &[Family {
         name: "batches",
         weight: 3,
-        knobs: |knobs, _| knobs.set(Batches { gathers_calls: !knobs.old_builds }),
+        knobs: |knobs, _| knobs.set(Batches { gathers_calls: knobs.all_know(ClusterVersion::BULK) }),
         faults: &["kill-leader", "isolate", "pause", "reset"],
         sources: &["client/node", "http/batch", "shard/sessions"],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        let is_early = self.gathers_calls && knobs.old_builds;
-        if is_early { Err("gathers-calls: older builds have no sessions".into()) } else { Ok(()) }
+        let is_early = self.gathers_calls && !knobs.all_know(ClusterVersion::BULK);
+        if is_early { Err("gathers-calls: builds before cluster version 14 have no batches".into()) } else { Ok(()) }
     }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {

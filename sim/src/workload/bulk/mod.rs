@@ -2,7 +2,7 @@
 
 mod bursts;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -37,8 +37,8 @@ impl Workload for Bulk {
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         match self.bulk_keys {
             keys if keys > KEYS_MAX => Err(format!("bulk-keys: {keys}, must be 0 to {KEYS_MAX}")),
-            1.. if !knobs.has_redis() => {
-                Err("bulk-keys: they need the Redis port, which is closed with old-builds".into())
+            1.. if !knobs.all_know(ClusterVersion::RANGES) => {
+                Err("bulk-keys: they need deletions of ranges, which builds before cluster version 10 lack".into())
             }
             _ => Ok(()),
         }
@@ -56,7 +56,7 @@ impl Workload for Bulk {
 
 /// Many keys, and limits with which a pipeline of them passes in time.
 fn make_bulky(knobs: &mut Knobs, rng: &mut Rng) {
-    if !knobs.has_redis() {
+    if !knobs.all_know(ClusterVersion::RANGES) {
         return;
     }
     knobs.set(Bulk { bulk_keys: rng.between(1000, 2500) as usize });

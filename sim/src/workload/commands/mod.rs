@@ -11,6 +11,7 @@ mod request;
 mod turn;
 mod wrong;
 
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -36,7 +37,7 @@ impl Workload for Commands {
         name: "commands",
         weight: 4,
         knobs: |knobs, _| {
-            if knobs.has_redis() {
+            if knobs.all_know(ClusterVersion::TRANSACTIONS) {
                 knobs.workloads.insert(Clients::Commands);
             }
         },

@@ -43,7 +43,7 @@ impl Workload for Copies {
         name: "copies",
         weight: 2,
         knobs: |knobs, _| {
-            knobs.set(Copies { has_drill: !knobs.old_builds });
+            knobs.set(Copies { has_drill: knobs.all_know(ClusterVersion::SESSIONS) });
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
@@ -51,8 +51,8 @@ impl Workload for Copies {
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.has_drill && knobs.old_builds {
-            Err("has-drill: older builds call their originals".into())
+        if self.has_drill && !knobs.all_know(ClusterVersion::SESSIONS) {
+            Err("has-drill: builds before cluster version 12 call their originals".into())
         } else {
             Ok(())
         }

@@ -12,7 +12,10 @@ mod requests;
 mod watcher;
 
 use futures_util::future::{join_all, join5};
-use matrixkv::etcd_layer::proto::{Empty, LeaseLeasesResponse};
+use matrixkv::{
+    etcd_layer::proto::{Empty, LeaseLeasesResponse},
+    types::ClusterVersion,
+};
 use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
@@ -53,7 +56,7 @@ impl Etcd {
     /// the families of all seeds, and would meet fewer of the others.
     pub(crate) fn add_to_some(knobs: &mut Knobs) {
         let mut rng = seeded_rng(knobs.seed, "etcd");
-        if knobs.old_builds || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
+        if !knobs.all_know(ClusterVersion::ETCD) || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
             return;
         }
         knobs.etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
@@ -80,8 +83,8 @@ impl Workload for Etcd {
         if knobs.etcd_clients > CLIENTS_MAX {
             return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", knobs.etcd_clients));
         }
-        if knobs.etcd_clients > 0 && knobs.old_builds {
-            return Err("etcd-clients: older builds do not serve etcd's API".into());
+        if knobs.etcd_clients > 0 && !knobs.all_know(ClusterVersion::ETCD) {
+            return Err("etcd-clients: builds before cluster version 14 do not serve etcd's API".into());
         }
         if self.races_reservation && covers_all_keys(knobs) {
             return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());

@@ -4,6 +4,7 @@ mod counter;
 mod holders;
 
 use futures_util::future::join;
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -24,14 +25,14 @@ impl Workload for Locks {
     const FAMILIES: &[Family] = &[Family {
         name: "locks",
         weight: 4,
-        knobs: |knobs, _| knobs.set(Locks { takes_locks: !knobs.old_builds }),
+        knobs: |knobs, _| knobs.set(Locks { takes_locks: knobs.all_know(ClusterVersion::REPLAYS) }),
         faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
         sources: &["client/lock", "shard/replays", "shard/retries", "store/lifetimes"],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        let is_early = self.takes_locks && knobs.old_builds;
-        if is_early { Err("takes-locks: older builds have no transactions".into()) } else { Ok(()) }
+        let is_early = self.takes_locks && !knobs.all_know(ClusterVersion::REPLAYS);
+        if is_early { Err("takes-locks: builds before cluster version 14 have no locks".into()) } else { Ok(()) }
     }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {

@@ -5,7 +5,7 @@ mod tide;
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -54,7 +54,7 @@ impl Workload for Merges {
 }
 
 fn come_and_go(knobs: &mut Knobs, rng: &mut Rng) {
-    if knobs.old_builds {
+    if !knobs.all_know(ClusterVersion::RANGES) {
         return;
     }
     knobs.workloads.insert(Clients::Tide);

@@ -8,7 +8,7 @@ use futures_util::future::join;
 use matrixkv::{
     backup::{Entry, Pairs, Sums, Tries, load},
     env::Raise,
-    types::Rng,
+    types::{ClusterVersion, Rng},
 };
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ impl Workload for Tools {
         name: "tools",
         weight: 2,
         knobs: |knobs, rng| {
-            knobs.set(Tools { loads: !knobs.old_builds });
+            knobs.set(Tools { loads: knobs.all_know(ClusterVersion::SESSIONS) });
             // The node is paused after the first answer, so a load needs more requests than it has in flight.
             knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
         },
@@ -55,7 +55,11 @@ impl Workload for Tools {
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.loads && knobs.old_builds { Err("loads: older builds have no sessions".into()) } else { Ok(()) }
+        if self.loads && !knobs.all_know(ClusterVersion::SESSIONS) {
+            Err("loads: builds before cluster version 12 have no sessions".into())
+        } else {
+            Ok(())
+        }
     }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

@@ -13,6 +13,7 @@ mod teller;
 
 use std::time::Duration;
 
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -63,7 +64,7 @@ impl Workload for Transactions {
         knobs: |knobs, rng| {
             Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
             // In tiny shards each of their keys would get one of its own.
-            if !knobs.old_builds && knobs.shard_capacity > 64 && rng.chance(0.6) {
+            if knobs.all_know(ClusterVersion::TRANSACTIONS) && knobs.shard_capacity > 64 && rng.chance(0.6) {
                 knobs.set(Transactions { writes_pairs: true, ..knobs.get() });
                 // A coordinator that was aborted begins again only before its deadline.
                 knobs.request_deadline = millis(5000);

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use matrixkv::types::ClusterVersion;
 use serde_json::Value;
 
 use super::teller::{End, Teller};
@@ -123,7 +124,7 @@ impl<G: Cluster> Teller<G> {
         match answer.status {
             200 => serde_json::from_slice(&answer.body).map_err(|_| End::Wrong(words())),
             400..500 if path.contains("cut=") => Err(End::Refused(words())),
-            404 if self.client.cluster.knobs().old_builds => Err(End::Refused(words())),
+            404 if !self.client.cluster.knobs().all_know(ClusterVersion::TRANSACTIONS) => Err(End::Refused(words())),
             _ => Err(End::Wrong(words())),
         }
     }

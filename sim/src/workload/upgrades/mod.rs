@@ -3,15 +3,16 @@
 mod held;
 mod migration;
 
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
 };
-use crate::{plan::Plan, world::World};
+use crate::{knobs::Knobs, plan::Plan, world::World};
 
-/// The knobs of upgrades, beside `old-builds` and `holds-upgrade`, which are in the nodes' configuration.
+/// The knobs of upgrades, beside `old-builds`, `old-version` and `holds-upgrade`, which are in the nodes' configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Upgrades {
@@ -28,9 +29,19 @@ impl Workload for Upgrades {
             knobs.holds_upgrade = rng.chance(0.5);
             knobs.set(Upgrades { migrates: rng.chance(0.2) });
         },
-        faults: &["restart", "kill", "kill-loop", "power-loss-all"],
+        faults: &["rolling-restart", "restart", "kill", "kill-loop", "power-loss-all"],
         sources: &["prophet/version", "router/upgrade", "node/start"],
     }];
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        match knobs.old_version {
+            Some(_) if !knobs.old_builds => Err("old-version: it needs old-builds".into()),
+            Some(version) if !(ClusterVersion::FIRST..=ClusterVersion::BUILD).contains(&version) => {
+                Err(format!("old-version: {}, must be 1 to {}", version.0, ClusterVersion::BUILD.0))
+            }
+            _ => Ok(()),
+        }
+    }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().is_upgrade_held() {

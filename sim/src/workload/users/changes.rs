@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::{join, join_all};
 use matrixkv::{
     front::hash_digits,
-    types::{Rng, Role},
+    types::{ClusterVersion, Rng, Role},
 };
 use serde_json::{Value, json};
 
@@ -182,7 +182,7 @@ impl Users {
     /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
     /// removed user ends.
     pub async fn audit(&self, node: usize) {
-        if !self.world.knobs().old_builds {
+        if self.world.knobs().all_know(ClusterVersion::RANGES) {
             self.audit_ranges(node).await;
         }
         self.guess(node).await;

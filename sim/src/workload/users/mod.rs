@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::front::hash_digits;
+use matrixkv::{front::hash_digits, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -60,7 +60,7 @@ impl Workload for Rights {
         name: "users",
         weight: 3,
         knobs: |knobs, _| {
-            knobs.has_users = !knobs.old_builds;
+            knobs.has_users = knobs.all_know(ClusterVersion::USERS);
             knobs.set(Rights { changes_users: knobs.has_users });
         },
         faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],

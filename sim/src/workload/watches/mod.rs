@@ -5,6 +5,7 @@ mod stream;
 mod subject;
 mod watcher;
 
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
@@ -29,7 +30,7 @@ impl Workload for Watches {
         knobs: |knobs, rng| {
             knobs.set(Watches { watches: 3 });
             // An older build does not know the key.
-            if !knobs.old_builds {
+            if knobs.all_know(ClusterVersion::RANGES) {
                 knobs.history_bytes = pick(rng, &[None, None, None, Some(1 << 10), Some(8 << 10)]);
             }
         },
