@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::config::parse_duration;
+use matrixkv::{config::parse_duration, etcd_layer::rows::is_reserved_key, types::Shard};
 use serde_json::Value;
 
 use crate::{
@@ -14,6 +14,9 @@ use crate::{
 
 /// No run waits for a longer `merge-after`.
 const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
+
+/// With a `split-load` up to this one, a single read between two heartbeats may make a shard busy.
+const TINY_SPLIT_LOAD: u64 = 100;
 
 /// Waits for that rest, in a run that has had merges or is to have them.
 pub(super) async fn demand_settled_borders(world: &World) {
@@ -45,13 +48,21 @@ fn merge_after(world: &World) -> Option<Duration> {
     soon.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
+/// Whether the keyspaces of etcd's API may stay busy without a client. A sequencer reads the end of its log each second.
+fn may_keyspaces_stay_busy(world: &World) -> bool {
+    let is_tiny = |load: &String| load.parse().is_ok_and(|load| (1..=TINY_SPLIT_LOAD).contains(&load));
+    world.truth().settings.register("split-load").is_some_and(|load| load.since(world.now()).any(is_tiny))
+}
+
 async fn judge(world: &World, merges: bool) -> Result<(), String> {
     let observer = &world.record().observer;
     if let Some(shard) = observer.merging().first().filter(|_| !world.has_stuck_merge()) {
         return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));
     }
-    // Only shards that have all their replicas are merged.
-    if let Some(shard) = observer.needless_shard().filter(|_| merges && !world.is_incomplete()) {
+    // Only shards that have all their replicas are merged, and no busy ones.
+    let may_stay_busy = may_keyspaces_stay_busy(world);
+    let is_idle = |shard: &Shard| !(may_stay_busy && is_reserved_key(&shard.range.start));
+    if let Some(shard) = observer.needless_shard(is_idle).filter(|_| merges && !world.is_incomplete()) {
         return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
     }
     let node = *world.nodes_up().last().ok_or("no node is up")?;

@@ -293,14 +293,14 @@ impl Observer {
         !self.lock().borders.may_be(key.as_bytes(), false)
     }
 
-    /// A shard without any row that has a left neighbour, and whose border no administrator has asked for.
-    pub fn needless_shard(&self) -> Option<Shard> {
+    /// An idle shard without any row that has a left neighbour, and whose border no administrator has asked for.
+    pub fn needless_shard(&self, is_idle: impl Fn(&Shard) -> bool) -> Option<Shard> {
         let inner = self.lock();
         let is_free = |start: &[u8]| !start.is_empty() && !inner.borders.may_be(start, true);
         inner
             .ranges
             .shards_now()
-            .find(|shard| is_free(&shard.range.start) && inner.keys.is_empty(&shard.range))
+            .find(|shard| is_idle(shard) && is_free(&shard.range.start) && inner.keys.is_empty(&shard.range))
             .cloned()
     }
 
