@@ -264,13 +264,15 @@ impl Values {
     pub fn write_again(&self, key: &[u8], value: &[u8], place: &Place) -> Result<(), EngineError> {
         let (offset, mut record) = (place.record_offset(key), Vec::new());
         put_record(&mut record, offset, Table::Data, key, value);
-        self.file
-            .write_at(offset, &record)
-            .and_then(|()| self.file.sync())
-            // A disk that takes the write may still be unable to read it.
-            .and_then(|()| self.file.read_at(offset, &mut record))
-            // The system reads a page before it changes a part of it, so a bad sector fails this write too.
-            .map_err(|error| self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
+        let written = self.file.write_at(offset, &record).and_then(|()| self.file.sync());
+        // A disk that takes the write may still be unable to read it. A bad sector may also fail the write, since the
+        // system reads a page before it changes a part of it. Only this read tells that from a full or failing disk.
+        match self.file.read_at(offset, &mut record) {
+            Err(error) if ReadFault::of(&error) == Some(ReadFault::Unreadable) => {
+                Err(self.fail(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
+            }
+            read => written.and(read).map_err(|error| self.fail(error)),
+        }
     }
 
     /// Whether the file has other bytes at `place` than the value of `key`. A read error leaves that open.

@@ -8,6 +8,7 @@
 //! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
 mod migration;
+mod repair;
 mod space;
 
 use std::{

@@ -1,0 +1,48 @@
+//! The disk fails inside the repair of a value. Only a place that cannot be read makes the file count as damaged, since
+//! a node gives such a file up in the end.
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Engine, EngineError, Table},
+    env::ReadFault,
+};
+use matrixkv_sim::env::{Among, SimDisk, Trace};
+
+use super::{path, powered};
+
+/// The error of a repair on a disk that `arm` has prepared.
+fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
+    let (disk, value) = (powered(1, Trace::new()), Bytes::from("a long value".repeat(100)));
+    let engine = Engine::open(&disk.mount(), &path()).unwrap();
+    engine.raise_format(&disk.mount(), &path()).unwrap();
+    let mut batch = Batch::new(engine.view());
+    batch.put(Table::Data, b"key".to_vec(), value.clone());
+    engine.commit(batch).unwrap();
+    engine.end_segment().unwrap();
+    while engine.flush().unwrap() {}
+    assert!(disk.flip_bit(".values", Some(disk.find(".values", &value).unwrap())));
+    assert!(matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::DamagedValue(_))));
+    arm(&disk);
+    engine.repair(&engine.damaged_values()[0], Some(value)).unwrap_err()
+}
+
+#[test]
+fn a_failed_write_or_sync_of_a_repair_is_no_damage() {
+    for among in [Among::All, Among::Syncs] {
+        let error = failed_repair(|disk| disk.arm_error_among(among, 1));
+        assert!(matches!(error, EngineError::Disk(_)), "{error:?}");
+    }
+}
+
+#[test]
+fn a_repair_meets_a_bad_sector() {
+    for fails_write in [false, true] {
+        let error = failed_repair(|disk| {
+            disk.arm_passing_read_errors(0, 1);
+            if fails_write {
+                disk.arm_error(1);
+            }
+        });
+        assert!(matches!(error, EngineError::BadFile(ReadFault::Unreadable, _)), "{error:?}");
+    }
+}
