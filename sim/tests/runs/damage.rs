@@ -1,15 +1,19 @@
 //! Damage and small disks that are never healed, and bits that flip under load.
 
+use std::{collections::BTreeSet, path::Path};
+
 use matrixkv_sim::{
     fault::{BitRot, Kill, ReadErrors},
     knobs::{Clients, Keeper, KeyShape, Knobs, LastingFault},
     plan::Plan,
     plan_file::PlanFile,
-    run::Report,
+    run::{Options, Report, Verdict, run},
     target::Target,
 };
 
-use crate::support::{at_least, busy, must_hold, secs};
+use crate::support::{at_least, busy, millis, must_hold, secs};
+
+const COLD_SEED: u64 = 1_798_744_755_153;
 
 fn endure(fault: LastingFault, seed: u64) -> Report {
     let report = must_hold(Knobs::draw_lasting(seed).enduring(fault), Plan::empty(secs(8)));
@@ -27,6 +31,36 @@ pub fn values_are_damaged_on_all_nodes() {
 #[test]
 pub fn files_are_damaged_on_two_nodes() {
     at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
+}
+
+/// A node that has met a damaged page may meet it again only in the turn of a shard, whose replica is a witness from
+/// then on. Any other read would end the node again and again. These seeds have disks whose cache misses.
+fn only_turns_meet_the_page_again(seed: u64) {
+    let knobs = Knobs::draw_lasting(COLD_SEED).enduring(LastingFault::DamagedFiles { nodes: 2 });
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("damage-{seed}-{}.log", std::process::id()));
+    let options = Options::of_plan(Knobs { seed, ..knobs }, Plan::empty(millis(7500)));
+    let report = run(Options { log: Some(path.clone()), ..options });
+    let log = std::fs::read_to_string(&path).unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    let mut damaged = BTreeSet::new();
+    for line in log.lines().filter(|line| line.contains("ERROR a file is damaged")) {
+        let is_first = damaged.insert(line.split_whitespace().nth(1));
+        assert!(is_first || line.contains("in a turn of shard-"), "{line}");
+    }
+    assert_eq!(damaged.len(), 2, "{report}");
+}
+
+/// Aims at recovery.
+#[test]
+fn a_witness_reads_no_rows_ahead_of_its_entries() {
+    only_turns_meet_the_page_again(COLD_SEED);
+}
+
+/// With an even seed the key is only read. Aims at recovery.
+#[test]
+fn a_witness_reads_no_rows_ahead_of_a_request() {
+    only_turns_meet_the_page_again(8);
 }
 
 /// No copy is left, and a committed write needs the value. The shard has a second such value, which keeps the followers

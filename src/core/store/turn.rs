@@ -247,7 +247,12 @@ impl Store {
         Ok(std::mem::take(&mut self.out))
     }
 
+    /// A read meets a damaged page as well as an entry does, so each error of the turn names the shard.
     fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+        self.run_group(shard, read_bytes_max, batch).map_err(|error| damage::blame(error, shard))
+    }
+
+    fn run_group(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
         group.ask_directly(|store, question| self.confirmations.outgoing.entry(store).or_default().push(question));
         if let Some(reads) = group.take_reads_alone() {
@@ -261,8 +266,7 @@ impl Store {
         group.set_has_observer(self.has_observer);
         // The changes of a group that fails are left out.
         batch.begin_part();
-        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose());
-        let ready = ready.map_err(|error| damage::blame(error, shard))?;
+        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
         batch.end_part(ready.is_ok());
         match ready {
             Ok(None) => {}

@@ -1,9 +1,13 @@
 //! Reads rows that are not in memory on other threads, before their input reaches the store. The store then finds them
 //! in a cache, so one read from the disk does not hold up all shards, and several can be under way at once.
 //!
-//! That costs time where the rows are in memory anyway. So it begins when a read has had to wait for the disk.
+//! That costs time where the rows are in memory anyway. So it begins when a read has had to wait for the disk. A node
+//! that has met a bad page reads nothing here: its witnesses stay clear of that page, and these reads would end it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::sync::Semaphore;
 
@@ -52,6 +56,9 @@ impl Cold {
     /// Gives a request to `deliver`, when its rows are in memory.
     pub fn pass<E: Env>(&mut self, parts: &Arc<Parts<E>>, request: Input, deliver: fn(&Parts<E>, Input)) {
         let Input::Request { arrived: now, .. } = request else { unreachable!("only a request can wait") };
+        if !parts.disk_state.may_read_ahead.load(Ordering::Acquire) {
+            return deliver(parts, request);
+        }
         self.count(parts, now);
         let is_wary = self.wary_for > 0;
         self.wary_for -= u32::from(is_wary);
@@ -65,7 +72,8 @@ impl Cold {
         if self.inputs.is_multiple_of(INPUTS_PER_COLD_PAGE) {
             self.count(parts, parts.env.now());
         }
-        if self.is_tree_cold && store::may_bring_writes(message) {
+        let may_read = || parts.disk_state.may_read_ahead.load(Ordering::Acquire);
+        if self.is_tree_cold && may_read() && store::may_bring_writes(message) {
             self.read(parts, Input::Raft(message.clone()), |_, _| {});
         }
     }

@@ -24,6 +24,8 @@ pub(super) struct DiskState {
     /// Begins a scrub at full speed.
     pub wake_scrub: Notify,
     pub must_verify: AtomicBool,
+    /// Set when the store has opened without a bad page to avoid.
+    pub may_read_ahead: AtomicBool,
     pub aside_values: AsideValues,
     /// The searches in the file of values that is in use, beside a damaged page.
     pub own_values: AsideValues,

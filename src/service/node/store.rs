@@ -1,6 +1,10 @@
 //! The task of the store.
 
-use std::{future::poll_fn, pin::pin, sync::Arc};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tokio::sync::mpsc;
 
@@ -39,11 +43,14 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let config = StoreConfig::new(&parts.config, parts.last_settings());
     let scans = Scans::new(parts.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
-    store.let_driver_read_ahead();
-    store.let_driver_scan();
     let mark = DamagedFiles::new(&parts.env, &parts.config).mark()?;
     if let Some(mark) = mark.as_ref().filter(|mark| mark.needs_witnesses()) {
         store.avoid_damaged_pages(mark.text());
+    } else {
+        // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
+        store.let_driver_read_ahead();
+        store.let_driver_scan();
+        parts.disk_state.may_read_ahead.store(true, Ordering::Release);
     }
     if !E::OBSERVES {
         store.omit_proofs();

@@ -150,14 +150,17 @@ pub(super) async fn spoil_page(load: &Load, node: usize, number: u64) {
 }
 
 /// Writes a key whose page is damaged on `node`, and reads it through that node. A node that the cluster needs must
-/// stay clear of that page.
+/// stay clear of that page. Even seeds leave the writes out, which would meet the page before any read does.
 async fn use_key(load: Load, node: usize, number: u64, is_over: Signal) {
+    let writes = !load.world.knobs().seed.is_multiple_of(2);
     for turn in 0.. {
         sleep(GRACE / 20).await;
         if is_over.is_raised() {
             return;
         }
-        load.send(load.put(number, VALUE_BYTES), turn).await;
+        if writes {
+            load.send(load.put(number, VALUE_BYTES), turn).await;
+        }
         load.get(number).to(&load.world, node).await;
     }
 }
