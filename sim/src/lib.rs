@@ -4,24 +4,31 @@
 //! [`testing`] runs your own program against such a cluster.
 //! [`linear`], [`transactions`] and [`history`] are those of the crate `matrixkv-checker`;
 //! `docs/reference/rust-client.md` lists the items that later releases keep. The hidden modules are public only for the
-//! binary and the tests, and change with any release.
+//! binary and the tests, and change with any release. The promised items do not need the default feature `tools`.
 
+#![cfg_attr(not(feature = "tools"), allow(dead_code, unused_imports, reason = "the tools use the rest"))]
+
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod chaos;
 #[doc(hidden)]
 pub mod check;
+#[cfg(feature = "tools")]
 mod client;
 #[doc(hidden)]
 pub mod cluster;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod explore;
 #[doc(hidden)]
 pub mod fault;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod foreign;
 #[doc(hidden)]
 pub mod knobs;
 mod listener;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod mutants;
 #[doc(hidden)]
@@ -31,6 +38,7 @@ mod orders;
 pub mod plan;
 #[doc(hidden)]
 pub mod plan_file;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod prophet;
 #[doc(hidden)]
@@ -39,22 +47,28 @@ pub mod record;
 pub mod replay;
 #[doc(hidden)]
 pub mod run;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod scale;
 #[doc(hidden)]
 pub mod script;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod seed;
 #[doc(hidden)]
 pub mod shrink;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod steer;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod sweep;
 #[doc(hidden)]
 pub mod target;
 pub mod testing;
+#[cfg(feature = "tools")]
 mod trial;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod workload;
 #[doc(hidden)]
@@ -66,5 +80,8 @@ pub use matrixkv_checker::{history, linear, transactions};
 #[doc(hidden)]
 pub use matrixkv_sim_env as env;
 use matrixkv_story::span;
+#[cfg(feature = "tools")]
 #[doc(hidden)]
-pub use matrixkv_story::{bugs, invariant, show, story};
+pub use matrixkv_story::story;
+#[doc(hidden)]
+pub use matrixkv_story::{bugs, invariant, show};

@@ -49,7 +49,7 @@ pub fn measure(nodes: usize) -> Result<Served, String> {
             end
         }) as _
     };
-    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Some(Box::new(course)));
+    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Box::new(course));
     result.try_recv().unwrap_or_else(|_| Err(report.to_string()))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use matrixkv::types::Rng;
 
-use super::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Observed, lifetime};
+use super::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Observed, fast_clocks};
 use crate::{
     cluster::Cluster,
     knobs::{Clients, seeded_rng},
@@ -34,7 +34,7 @@ pub fn jobs<G: Cluster>(
 ) -> Vec<Job> {
     let job = |(place, number)| {
         let mut client = Client::new(cluster.clone(), number);
-        client.clocks = lifetime::fast_clocks(plan);
+        client.clocks = fast_clocks(plan);
         (number, work(client, place, seeded_rng(cluster.knobs().seed, &format!("{group} {place}"))))
     };
     cluster.knobs().numbers_of(group).enumerate().map(job).collect()

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use super::{Ask, Client, Observed};
 use crate::{
-    check::{Invariant, model::FastClocks},
+    check::Invariant,
     cluster::Cluster,
-    fault::Fault,
     history::{Event, EventType, Function, Value},
-    plan::{Plan, Timed},
     show,
 };
 
@@ -20,9 +18,6 @@ pub const MILLIS_MAX: u64 = 1500;
 /// In a calm cluster a key may stay for so much longer than its lifetime, and a quarter of it, however many leaders
 /// change.
 const GRACE: Duration = Duration::from_secs(2);
-
-/// How much later than planned a fault may act.
-const TIMER: Duration = Duration::from_millis(5);
 
 /// `ask` is sent now. If it limits a lifetime, the value may be removed from the end of that on.
 pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
@@ -39,21 +34,6 @@ pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
         node: None,
     };
     client.cluster.record().event_later(event);
-}
-
-/// The clocks that the faults of `plan` make run ahead.
-pub fn fast_clocks(plan: &Plan) -> FastClocks {
-    let gain = |fault: &Fault| match fault {
-        Fault::ClockJump(jump) => Some(jump.by),
-        Fault::ClockDrift(drift) => Some(drift.lasts * u32::try_from(drift.millionths).ok()? / 1_000_000),
-        _ => None,
-    };
-    // The faults of a second phase begin when the cluster is ready for them.
-    let acts = |timed: &Timed| match &plan.liveness {
-        Some(liveness) if timed.at >= liveness.from => timed.at..Duration::MAX,
-        _ => timed.at..timed.at + timed.fault.lasts() + TIMER,
-    };
-    FastClocks(plan.faults.iter().filter_map(|timed| Some((acts(timed), gain(&timed.fault)?))).collect())
 }
 
 /// Notes the lifetime of a write, or judges the value of a read.
@@ -93,20 +73,5 @@ pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_
         let message =
             format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
         record.violation(Invariant::Converged, client.cluster.now(), message);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{fault::ClockJump, target::Target};
-
-    #[test]
-    fn a_jump_shortens_only_the_lifetimes_that_it_falls_into() {
-        let secs = Duration::from_secs;
-        let plan = Plan::empty(secs(60)).with(secs(10), ClockJump { node: Target::Node(1), by: secs(3) });
-        assert!(plan.has_wrong_clocks());
-        let gains = [(0, 9), (9, 11), (11, 60)].map(|(from, until)| fast_clocks(&plan).gain(secs(from), secs(until)));
-        assert_eq!(gains, [secs(0), secs(3), secs(0)]);
     }
 }

@@ -36,7 +36,8 @@ use crate::{
     record::{DONE, REFUSED, UNKNOWN},
 };
 
-pub use self::lifetime::{MILLIS_MAX, fast_clocks};
+pub use self::lifetime::MILLIS_MAX;
+pub use crate::plan::fast_clocks;
 
 /// How much longer than the request deadline a client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);

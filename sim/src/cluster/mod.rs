@@ -16,7 +16,6 @@ use matrixkv::{
 
 use crate::{
     env::SimEnv,
-    foreign::ForeignStore,
     knobs::{Knobs, redis_address},
     record::Record,
     show,
@@ -69,7 +68,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     }
 
     /// The store, if it is not MatrixKV.
-    fn foreign(&self) -> Option<Arc<ForeignStore>> {
+    #[cfg(feature = "tools")]
+    fn foreign(&self) -> Option<Arc<crate::foreign::ForeignStore>> {
         None
     }
 

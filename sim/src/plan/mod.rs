@@ -28,6 +28,7 @@
 //! - a disk that fills up keeps enough space for writes that cannot be refused (half of the nodes' reserve);
 //! - a fault on a node that is down has no effect, and is counted as skipped.
 
+mod clocks;
 mod draw;
 pub mod kinds;
 mod liveness;
@@ -41,6 +42,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{check::serving::Serving, fault::Fault, knobs::Knobs, script::Script, span};
 
+pub use clocks::fast_clocks;
 pub use liveness::{Failing, Liveness};
 pub use profile::Profile;
 pub use timed::Timed;

@@ -1,13 +1,10 @@
 //! A simulated run: the workloads go through the [course](super::course) of faults, and then through the phases in
 //! which the cluster has to [`settle`].
 
-use std::time::Duration;
-
-use madsim::task::spawn;
-
 use super::{
+    End, Options, Report, Until,
     course::{read_all, under_faults},
-    settle,
+    early, run_course, settle, start_nodes,
 };
 use crate::{
     check::Invariant,
@@ -24,15 +21,20 @@ use crate::{
 /// awake.
 const QUIET: f64 = 0.3;
 
-/// How the run ended.
-#[derive(Clone, Copy, Debug)]
-pub struct End {
-    /// When.
-    pub simulated: Duration,
+/// Runs it with the simulator's own clients, on a thread of its own.
+pub fn run(options: Options) -> Report {
+    let (plan, until) = (options.plan.clone(), options.until);
+    let course = move |world: World| async move {
+        match until {
+            Until::End => drive(&world, &plan).await,
+            Until::FirstViolation => early::until_violated(&world, &plan, drive(&world, &plan)).await,
+        }
+    };
+    run_course(options, Box::new(|world| Box::pin(course(world))))
 }
 
 /// Runs `plan`.
-pub async fn drive(world: &World, plan: &Plan) -> End {
+async fn drive(world: &World, plan: &Plan) -> End {
     if world.knobs().last_faults.iter().any(|fault| fault.passes()) {
         world.net().keep_old_envelopes();
     }
@@ -49,17 +51,6 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     drop(workloads);
     world.abandon().await;
     End { simulated: world.now() }
-}
-
-/// Starts each node at its time.
-pub fn start_nodes(world: &World) {
-    for (node, at) in world.knobs().starts.iter().copied().enumerate() {
-        let world = world.clone();
-        spawn(async move {
-            world.sleep_until(at).await;
-            world.start(node);
-        });
-    }
 }
 
 /// Whether the healed cluster comes to be whole. In a trial each request must be done from then on.

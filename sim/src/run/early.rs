@@ -8,12 +8,11 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 
-use super::drive::End;
+use super::End;
 use crate::{
     check::{Finding, Invariant, ledger::Ledger, linear, model::FastClocks},
-    client::fast_clocks,
     history::Event,
-    plan::Plan,
+    plan::{Plan, fast_clocks},
     world::World,
 };
 

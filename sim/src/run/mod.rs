@@ -5,14 +5,20 @@
 //! - a run ends with a report whatever happens in it, a panic of a node and an endless loop included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
+#[cfg(feature = "tools")]
 mod course;
+#[cfg(feature = "tools")]
 mod drive;
+#[cfg(feature = "tools")]
 mod early;
+#[cfg(feature = "tools")]
 mod liveness;
 mod log;
 mod report;
 mod results;
+#[cfg(feature = "tools")]
 mod settle;
+mod start;
 mod watchdog;
 
 use std::{
@@ -30,29 +36,33 @@ use matrixkv::{
 use matrixkv_story::panic;
 
 use self::watchdog::Watchdog;
+#[cfg(feature = "tools")]
+use crate::seed::Length;
 use crate::{
     check::{
         Invariant, Violation, linear,
         reads::{Read, Write},
         serving,
     },
-    client::fast_clocks,
     env::{Recording, Trace},
     fault::witness_keys,
     history::{Event, Function, Outcome, Value, operations},
     knobs::Knobs,
     linear::write_events,
-    plan::{Plan, Profile},
+    plan::{Plan, Profile, fast_clocks},
     record::{Activity, Record},
-    seed::Length,
     world::World,
 };
 
+#[cfg(feature = "tools")]
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
-pub(crate) use drive::{End, start_nodes};
+#[cfg(feature = "tools")]
+pub use drive::run;
+#[cfg(feature = "tools")]
 pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict, simulator};
 pub use results::{RunResult, json_lines, junit};
+pub(crate) use start::{End, start_nodes};
 
 /// The simulated time of the longest seeds by default.
 pub const LENGTH: Duration = Duration::from_secs(60);
@@ -103,11 +113,13 @@ pub struct Recorded {
 
 impl Options {
     /// All as `seed` decides, for `length`.
+    #[cfg(feature = "tools")]
     pub fn of_seed(seed: u64, length: impl Into<Length>) -> Self {
         Self::of_profile(seed, length, &Profile::all())
     }
 
     /// The same, with the faults of `profile`.
+    #[cfg(feature = "tools")]
     pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
         let (knobs, plan) = crate::seed::draw(seed, length, profile);
         Self::of_plan(knobs, plan)
@@ -119,16 +131,11 @@ impl Options {
     }
 }
 
-/// Runs it, on a thread of its own.
-pub fn run(options: Options) -> Report {
-    run_course(options, None)
-}
-
-/// Takes a run from its empty world to its end, in place of the simulator's own clients and checks.
+/// Takes a run from its empty world to its end: with the simulator's own clients and checks, or with a user's program.
 pub(crate) type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, End> + Send>;
 
-/// As [`run`], with another course if one is given.
-pub(crate) fn run_course(options: Options, course: Option<Course>) -> Report {
+/// Takes `course`, on a thread of its own.
+pub(crate) fn run_course(options: Options, course: Course) -> Report {
     panic::install();
     let began = Instant::now();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
@@ -167,7 +174,7 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     }
 }
 
-fn run_here(options: Options, course: Option<Course>, trace: Trace, watchdog: &Watchdog) -> Report {
+fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
     threshold::set(options.knobs.thresholds.clone());
@@ -223,19 +230,14 @@ fn run_here(options: Options, course: Option<Course>, trace: Trace, watchdog: &W
     }
 }
 
-fn simulate(options: &Options, other: Option<Course>, record: &Record, trace: &Trace) -> End {
+fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -> End {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
     // After a panic it is left as it is: dropping what is half broken would panic again, and end the process.
     let runtime = ManuallyDrop::new(runtime);
     let (world, end) = runtime.block_on(async {
         let world = World::new(options.knobs.clone(), trace.clone(), record.clone());
         let _logging = options.log.as_ref().and_then(|path| log::write(&world, path));
-        let course = || drive::drive(&world, &options.plan);
-        let end = match (other, options.until) {
-            (Some(other), _) => other(world.clone()).await,
-            (None, Until::End) => course().await,
-            (None, Until::FirstViolation) => early::until_violated(&world, &options.plan, course()).await,
-        };
+        let end = course(world.clone()).await;
         (world, end)
     });
     world.release();

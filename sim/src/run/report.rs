@@ -11,6 +11,8 @@ use std::{
 use matrixkv::planted::Bug;
 
 use super::Recorded;
+#[cfg(feature = "tools")]
+use crate::seed::{self, Length};
 use crate::{
     check::{Invariant, Line, Reached, Story, Violation},
     fault::Fault,
@@ -19,7 +21,6 @@ use crate::{
     plan_file::PlanFile,
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
-    seed::{self, Length},
     show::shell_word,
 };
 
@@ -132,6 +133,7 @@ impl Report {
     }
 
     /// The arguments with which one of our profiles draws just this run from its seed.
+    #[cfg(feature = "tools")]
     fn seed_arguments(&self) -> Option<String> {
         let (seed, is_real) = (self.knobs.seed, self.trace_hash.is_none());
         let draws = |(name, seconds): &(&str, Option<u64>)| {
@@ -150,6 +152,12 @@ impl Report {
         let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
         let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
         Some(format!("--seed {seed}{seconds}{profile}"))
+    }
+
+    /// No profile draws the run of a user's program.
+    #[cfg(not(feature = "tools"))]
+    fn seed_arguments(&self) -> Option<String> {
+        None
     }
 
     /// The command that does this run again, where `plan` is its plan as a file.

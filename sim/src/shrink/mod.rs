@@ -8,11 +8,12 @@
 //! - the result has failed as it is, and fails again: plan and knobs alone decide a run;
 //! - the same input and options give the same result, whatever the number of jobs.
 
+#[cfg(feature = "tools")]
 mod judge;
+#[cfg(feature = "tools")]
 mod passes;
 pub(crate) mod subsets;
 
-use judge::Judge;
 use matrixkv::planted::Bug;
 
 use crate::{check::Invariant, knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Report};
@@ -73,6 +74,7 @@ pub struct Progress {
 }
 
 /// Shrinks `case`. Fails if it passes.
+#[cfg(feature = "tools")]
 pub fn shrink(
     case: Case,
     bug: Option<Bug>,
@@ -84,7 +86,7 @@ pub fn shrink(
         return Err(format!("nothing to shrink: {}", first.summary()));
     };
     let breaks = violation.invariant;
-    let mut judge = Judge::new(bug, breaks, options, show_progress);
+    let mut judge = judge::Judge::new(bug, breaks, options, show_progress);
     let mut best = Failing { case, report: first };
     passes::all(&mut judge, &mut best);
     Ok(Shrunk { smallest: best, breaks, bug, runs: judge.runs(), gave_up: judge.gave_up() })

@@ -52,7 +52,7 @@ pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, reco
         })
     };
     let options = Options { recording, ..Options::of_plan(case.knobs.clone(), case.plan.clone()) };
-    let mut report = run_course(options, Some(Box::new(course)));
+    let mut report = run_course(options, Box::new(course));
     report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
     report.violations.iter_mut().for_each(explain);
     if let Some(recorded) = &mut report.recorded {

@@ -3,6 +3,8 @@
 //!
 //! Programs depend on the crate `matrixkv-sim`, which exports the items that later releases keep.
 
+#![cfg_attr(not(feature = "stories"), allow(dead_code, unused_imports, reason = "the stories use the rest"))]
+
 pub mod bugs;
 pub mod check;
 pub mod invariant;
@@ -10,6 +12,7 @@ pub mod panic;
 pub mod show;
 #[allow(missing_docs, reason = "serde prescribes its functions")]
 pub mod span;
+#[cfg(feature = "stories")]
 pub mod story;
 
 use matrixkv_checker::{history, linear};

@@ -256,7 +256,7 @@ mod tests {
             }) as _
         };
         let knobs = Knobs { shards: 1, ..Knobs::draw_lasting(1) };
-        let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Some(Box::new(course)));
+        let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Box::new(course));
         let (serving, stuck) = verdicts.try_recv().unwrap_or_else(|_| panic!("{report}"));
         assert_eq!(serving, Ok(false));
         assert!(stuck.unwrap_err().1.starts_with("the status names no shard that has stopped"));
