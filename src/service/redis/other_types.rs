@@ -1,9 +1,5 @@
 //! The commands of Redis's other types. MatrixKV does not have them, and their error says why.
 
-use bytes::Bytes;
-
-use super::parse::word_of;
-
 /// Each type with its commands.
 const TYPES: [(&str, &str); 8] = [
     (
@@ -38,8 +34,8 @@ const TYPES: [(&str, &str); 8] = [
 ];
 
 /// The reason why there is no `command`, if it belongs to another type.
-pub(super) fn why_missing(command: &Bytes) -> Option<String> {
-    let word = word_of(command);
-    let (name, _) = TYPES.iter().find(|(_, commands)| commands.split(' ').any(|known| known == word))?;
+pub(super) fn why_missing(command: &[u8]) -> Option<String> {
+    let is_command = |known: &str| known.as_bytes().eq_ignore_ascii_case(command);
+    let (name, _) = TYPES.iter().find(|(_, commands)| commands.split(' ').any(is_command))?;
     Some(format!("(MatrixKV has strings only, and no {name})"))
 }
