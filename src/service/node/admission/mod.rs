@@ -166,7 +166,8 @@ impl Admission {
             return true;
         }
         let is_known = self.last.hear(sender);
-        if planted(Bug::AdmitUnproven) {
+        // Admission also stops a copy that lacks addresses, so that reversal must take it out too.
+        if planted(Bug::AdmitUnproven) || planted(Bug::SaveAddressesLate) {
             return true;
         }
         let is_admitted = is_known || may_have_been_admitted(book, self.last.of(sender.identity.node), sender);
