@@ -32,7 +32,7 @@ pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
 const OLD_INCARNATION: Duration = Duration::from_secs(4);
 
 /// The time by which a node returns before all others: the shortest and the longest that a seed draws.
-const AHEAD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const AHEAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(8));
 
 /// The time for all nodes to save the new incarnation of another one.
 const SAVED_WITHIN: Duration = Duration::from_secs(8);
@@ -260,9 +260,11 @@ impl OldFolder {
         world.restart(node);
         world.sleep(self.ahead).await;
         for other in others {
+            world.truth().has_only_copy_and_witness = other == behind;
             world.restart(other);
             world.sleep(if other == behind { BESIDE_COPY } else { self.down }).await;
         }
+        world.truth().has_only_copy_and_witness = false;
         world.record().count("old copies that started first", 1);
         true
     }
@@ -274,7 +276,11 @@ impl FaultType for OldFolder {
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let node = draw_node(knobs, rng);
-        OldFolder { node, down, ahead: if rng.chance(0.6) { rng.duration(AHEAD.0, AHEAD.1) } else { Duration::ZERO } }
+        if rng.chance(0.25) {
+            return OldFolder { node, down, ahead: Duration::ZERO };
+        }
+        // With longer pauses the healing would mostly come before the outage ends.
+        OldFolder { node, down: down.min(Duration::from_millis(500)), ahead: rng.duration(AHEAD.0, AHEAD.1) }
     }
 
     fn lasts(&self) -> Duration {

@@ -77,7 +77,6 @@ impl World {
             return self.live_given_up(node, disk).await;
         }
         self.notice_files_given_up(node);
-        self.truth().folders.started(node);
         self.0.record.observer.started(node, self.now());
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
         self.recording(node, NodeState::Up);
@@ -260,6 +259,7 @@ impl World {
         let machine = slot.machine.expect("a node that is down was up");
         slot.revive();
         drop(nodes);
+        self.truth().folders.started(node);
         Handle::current().restart(machine);
     }
 
@@ -414,6 +414,7 @@ impl World {
 
     /// Ends every fault of processes and disks.
     pub fn heal_nodes(&self) {
+        self.truth().has_only_copy_and_witness = false;
         for node in 0..self.0.knobs.nodes {
             let is_old_copy = self.nodes()[node].is_old_copy;
             if is_old_copy {

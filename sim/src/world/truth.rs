@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
-use matrixkv::types::{DiskFact, Fact};
+use matrixkv::types::{DiskFact, Fact, ShardId};
 
 use super::{World, tap::Tapped};
 use crate::{
@@ -26,6 +26,8 @@ pub struct Truth {
     pub progress: Progress,
     /// What the nodes have saved about each other's folders.
     pub folders: Folders,
+    /// Whether an old copy and one node that knows better are all that runs. No shard can elect a leader then.
+    pub has_only_copy_and_witness: bool,
     /// Whether a bit has flipped in a long value.
     pub has_rot: bool,
     /// The settings of the cluster.
@@ -57,6 +59,7 @@ impl Truth {
             rivals: Rivals::default(),
             beginning: Beginning::default(),
             folders: Folders::default(),
+            has_only_copy_and_witness: false,
             has_rot: false,
             progress: Progress::default(),
             settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
@@ -115,6 +118,15 @@ impl World {
         }
         truth.progress.fact(node, fact);
         truth.folders.fact(node, fact);
+        // Prophet may have a single member.
+        if let Fact::BecameLeader { shard, .. } = fact
+            && truth.has_only_copy_and_witness
+            && *shard != ShardId::METADATA
+        {
+            let message =
+                format!("node{node} leads {shard}, and only the vote of an old copy can have made a majority");
+            self.record().violation(Invariant::Election, now, message);
+        }
         let Truth { beginning, settings, .. } = &mut *truth;
         let replicas = || settings.numbers("max-replicas", Duration::ZERO).min().map_or(1, |fewest| fewest as usize);
         if let Some((invariant, message)) = beginning.fact(self.knobs(), node, fact, replicas) {
