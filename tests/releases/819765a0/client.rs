@@ -18,8 +18,8 @@ pub async fn main(address: &str) {
     locks(&client).await.unwrap();
     election(&client).await.unwrap();
 
-    let text = "dir-data = 'data'\ndisown-incarnation = 3\n[etcd]\naddr = '127.0.0.1:2379'";
-    let (config, warnings) = Config::parse(text, "single.toml").unwrap();
+    let text = "host = 'b'\npeers = ['a', 'b', 'c']\ndisown-incarnation = 3\netcd.addr = 'b:2379'";
+    let (config, warnings) = Config::parse(text, "etcd.toml").unwrap();
     assert!(warnings.is_empty() && config.disown_incarnation == 3, "{warnings:?}");
 }
 
