@@ -10,10 +10,12 @@ use matrixkv::types::Rng;
 use crate::{
     knobs::{Knobs, pick, seeded_rng},
     plan::{Plan, Profile},
-    run::LENGTH,
     show,
     workload::{self, Family},
 };
+
+/// The simulated time of the longest seeds by default.
+pub const LENGTH: Duration = Duration::from_secs(60);
 
 /// The families of most seeds, and of the few in which many features meet.
 const FAMILIES: usize = 2;

@@ -64,8 +64,8 @@ pub use report::{Report, Verdict, simulator};
 pub use results::{RunResult, json_lines, junit};
 pub(crate) use start::{End, start_nodes};
 
-/// The simulated time of the longest seeds by default.
-pub const LENGTH: Duration = Duration::from_secs(60);
+#[cfg(feature = "tools")]
+pub use crate::seed::LENGTH;
 
 /// The options of a run.
 #[derive(Clone, Debug)]
