@@ -56,9 +56,9 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
 #[test]
 pub fn plain_writes_race_with_the_reservation() {
     let mut written = 0;
-    for seed in 1..=4 {
+    for seed in 1..=3 {
         let knobs = serving_etcd(seed, 2).with(Etcd { races_reservation: true });
-        let report = must_hold(knobs, Plan { heal_at: secs(5), ..Plan::empty(secs(6)) });
+        let report = must_hold(knobs, Plan { heal_at: secs(9), ..Plan::empty(secs(10)) });
         written += report.counters.get("plain keys before the reservation");
     }
     assert!(written > 0, "no plain write came before the reservation");

@@ -41,13 +41,12 @@ const SHARD_BYTES_MIN: u64 = 1024;
 const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
 const WATCHERS: usize = 3;
-const RACERS: usize = 2;
 
 /// The workload of etcd's API. Its knobs `etcd-clients` and `etcd-retention` are in the nodes' configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Etcd {
-    /// Whether clients of HTTP write keys in the range of etcd's API until its first calls have reserved it.
+    /// Whether a client of HTTP writes keys in the range of etcd's API until its first calls have reserved it.
     pub races_reservation: bool,
 }
 
@@ -135,7 +134,11 @@ fn may_be_torn(world: &World) -> bool {
 /// Runs all clients to the end of `plan`. To be run on the watcher's machine.
 async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
-    let racers = if world.knobs().get::<Etcd>().races_reservation { RACERS } else { 0 };
+    let mut open_write = None;
+    // Any other client would reserve the range before the race.
+    if world.knobs().get::<Etcd>().races_reservation {
+        open_write = racer::race(caller("racer", 0), plan.end_at).await;
+    }
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
     join5(
         join_all(
@@ -144,7 +147,7 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
         join_all((0..HOLDERS).map(|number| holder::hold_until(caller("holder", number), plan.end_at))),
         join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(plan.end_at))),
         faults::harm_keyspace(caller("nemesis", 0), &plan),
-        join_all((0..racers).map(|number| racer::race_until(world.clone(), number, plan.end_at))),
+        racer::delete_until_reserved(caller("racer", 1), open_write, plan.end_at),
     )
     .await;
     watchers

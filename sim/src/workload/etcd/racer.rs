@@ -1,48 +1,64 @@
-//! Clients of HTTP that write keys in the range of the etcd layer while the first calls try to reserve it.
+//! A client of HTTP that writes keys in the range of the etcd layer while the first calls try to reserve it.
 
 use std::time::Duration;
 
-use matrixkv::{client::key_path, etcd_layer::rows::RESERVED, types::Rng};
+use futures_util::future::join;
+use matrixkv::{
+    client::key_path,
+    etcd_layer::{
+        proto::{Empty, LeaseLeasesResponse},
+        rows::RESERVED,
+    },
+};
 
-use super::may_be_torn;
+use super::{caller::Caller, may_be_torn};
 use crate::{
     check::{Invariant, register::Fate},
     client::BACK_OFF,
     cluster::call::Call,
-    knobs::{millis, seeded_rng},
     world::World,
 };
 
-/// Keys that one client writes at most. Each keeps etcd's clients out until it is deleted.
-const KEYS_MAX: usize = 20;
-/// The longest time between the deletion of a key and the next write.
-const PAUSE_MAX: Duration = Duration::from_millis(40);
+/// The steps in which a call moves from the end of a write to its start.
+const STEPS: u32 = 24;
 
-/// Writes and deletes one key after the other, until the range is reserved. A key whose write was acknowledged must stay
-/// in reach until it is deleted.
-pub async fn race_until(world: World, number: usize, until: Duration) {
-    let mut rng = seeded_rng(world.knobs().seed, &format!("etcd racer{number}"));
-    let mut written = 0;
-    while written < KEYS_MAX && world.now() < until {
-        let path = key_path(&[RESERVED, format!("racer{number}/{written}").as_bytes()].concat());
-        let put = Call::new("PUT", &path, "plain").to_any(&world, rng.id()).await;
+/// Writes and deletes one key after the other, each beside a call that wants to reserve the range. A cluster reserves it
+/// only once, so the race is aimed: each call begins a little earlier than the last, until one just misses its key.
+/// A key whose write was acknowledged must stay in reach. Gives the path of a write with an unknown outcome.
+pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
+    let world = &caller.world.clone();
+    // The first write has no call beside it, and shows how long a write takes.
+    let (mut step, mut took) = (0, None::<Duration>);
+    while step <= STEPS && world.now() < until / 2 {
+        let path = key_path(&[RESERVED, format!("racer/{step}").as_bytes()].concat());
+        let (began, node) = (world.now(), caller.rng.id());
+        let write = async { (Call::new("PUT", &path, "plain").to_any(world, node).await, world.now() - began) };
+        let reserve = async {
+            let Some(took) = took else { return };
+            world.sleep_until(began + took * (STEPS - step) / STEPS).await;
+            // The next write shows whether it has reserved the range.
+            let _ = caller.call::<LeaseLeasesResponse>("Lease/LeaseLeases", &Empty {}).await;
+        };
+        let ((put, duration), ()) = join(write, reserve).await;
         match put.fate(world.now()) {
             Fate::Done(_) => {
-                written += 1;
                 world.record().count("plain keys before the reservation", 1);
-                delete_acknowledged(&world, &path, rng.id(), until).await;
+                delete_acknowledged(world, &path, node, until).await;
+                (step, took) = (step + 1, Some(duration));
             }
-            Fate::Open | Fate::Over(_) => return delete_until_reserved(&world, &path, &mut rng, until).await,
-            Fate::Refused if put.status() == Some(403) => return,
-            Fate::Refused => {}
+            Fate::Open | Fate::Over(_) => return Some(path),
+            Fate::Refused if put.status() == Some(403) => break,
+            Fate::Refused => world.sleep_until(world.now() + BACK_OFF.1).await,
         }
-        world.sleep_until(world.now() + rng.duration(millis(1), PAUSE_MAX)).await;
     }
+    None
 }
 
 /// A write with an unknown outcome may come after any deletion, and would then keep etcd's clients out for good.
-async fn delete_until_reserved(world: &World, path: &str, rng: &mut Rng, until: Duration) {
-    while world.now() < until && Call::new("DELETE", path, "").to_any(world, rng.id()).await.status() != Some(403) {
+pub async fn delete_until_reserved(mut caller: Caller, open_write: Option<String>, until: Duration) {
+    let (Some(path), world) = (open_write, &caller.world) else { return };
+    let deletion = Call::new("DELETE", path, "");
+    while world.now() < until && deletion.to_any(world, caller.rng.id()).await.status() != Some(403) {
         world.sleep_until(world.now() + BACK_OFF.1).await;
     }
 }
