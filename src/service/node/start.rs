@@ -194,7 +194,9 @@ impl<E: Env> Node<E> {
         let layer = etcd::layer(&front, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
         let disowned = parts.config.disown_incarnation;
-        let admission = Admission::new(parts.identity.get(), own_versions, disowned, parts.versions.clone());
+        let (own, last, allowed) = (parts.identity.get(), parts.versions.clone(), parts.network.allowed().clone());
+        let saved = parts.address_book.lock().expect("no holder panics").clone();
+        let admission = Admission::new(own, own_versions, disowned, last, &saved, allowed);
         let dispatcher = Dispatcher {
             parts: parts.clone(),
             contact,

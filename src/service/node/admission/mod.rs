@@ -11,7 +11,7 @@
 //!
 //! Builds before [`ClusterVersion::ADMISSION`] neither challenge nor prove. They only ask at their own start, see
 //! [`super::copies`]. So until the cluster has that version, two more rules apply, in [`Admission::awaits_verdict_of`]
-//! and [`may_have_been_admitted`].
+//! and [`Admission::may_have_been_admitted`].
 //!
 //! Invariant: the memory of a folder goes from one incarnation to the next only after that one was compared with it.
 
@@ -22,7 +22,7 @@ use std::{
 
 use super::versions::{Last, LastVersions, Refusal, holds};
 use crate::{
-    env::{Channel, Identity, Sender, Via},
+    env::{AllowList, Channel, Identity, Sender, Via},
     log,
     planted::{Bug, planted},
     probe::probe,
@@ -31,22 +31,28 @@ use crate::{
     wire::{Body, ProphetRequest, Request, Response, encoded_bytes},
 };
 
-/// The calls that a challenge and a proof name. A node numbers its real calls from 1.
+/// The calls that a challenge, a proof and the wish to be challenged name. A node numbers its real calls from 1.
 const CHALLENGE: CallId = CallId(0);
 const PROOF: CallId = CallId(u64::MAX);
+const CHALLENGE_ME: CallId = CallId(u64::MAX - 1);
 
 /// The shortest interval between two challenges of one node.
 const CHALLENGE_EVERY: Duration = Duration::from_millis(100);
 /// A node that is not admitted after this time is logged.
 const WARN_AFTER: Duration = Duration::from_secs(10);
+/// A node that has sent nothing for this time was away, and could answer nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Limits of the held messages. A proof takes a round trip; older messages count as lost.
 const HELD_MAX: usize = 1024;
 const HELD_BYTES_MAX: usize = 4 << 20;
 const HELD_FOR: Duration = Duration::from_secs(1);
 
-/// The time for a node that calls this one to answer at its client address: more than the longest backoff of a
-/// connection. After that the address is wrong or cut off, and the node is heard without its verdict.
+/// The time for which a node of a cluster that has moved waits for the verdict of an older build.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for a proof, after which the sender counts as an older build.
+const PROOF_TIMEOUT: Duration = Duration::from_millis(500);
+/// An older build that still has to ask this node does so within this time: its longest backoff, with jitter.
+const OLD_BUILD_ASKS_WITHIN: Duration = Duration::from_secs(100);
 /// The versions that an older build lists. It takes any version that it has forgotten for its own.
 const OLD_LIST_LENGTH: u32 = 256;
 /// The starts of another node between two saves of the address book, at most.
@@ -99,6 +105,12 @@ pub(super) struct Admission {
     is_refused: bool,
     /// The stores that have found nothing wrong with this node's folder.
     accepted_by: BTreeSet<NodeToken>,
+    /// The addresses that this node calls. There is a list after its cluster has moved.
+    allowed: AllowList,
+    /// Whether this node's last run was one of an older build.
+    follows_older_build: bool,
+    /// The incarnations that pass without a proof, see [`Self::may_have_been_admitted`].
+    tolerated: BTreeMap<NodeToken, Incarnation>,
     /// Only nodes of the address book or of `last` have one, which limits their number.
     contacts: BTreeMap<NodeToken, Contact>,
     /// In the order of their arrival.
@@ -107,7 +119,14 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub fn new(own: Identity, own_versions: Vec<FolderVersion>, disowned: u64, last: LastVersions) -> Admission {
+    pub fn new(
+        own: Identity,
+        own_versions: Vec<FolderVersion>,
+        disowned: u64,
+        last: LastVersions,
+        book: &AddressBook,
+        allowed: AllowList,
+    ) -> Admission {
         assert_eq!(own_versions.last().map(|version| version.incarnation), Some(own.incarnation));
         Admission {
             own,
@@ -115,6 +134,12 @@ impl Admission {
             disowned,
             last,
             is_refused: false,
+            allowed,
+            follows_older_build: book
+                .stores
+                .get(&own.store)
+                .is_some_and(|store| store.true_build() < ClusterVersion::ADMISSION),
+            tolerated: BTreeMap::new(),
             accepted_by: BTreeSet::new(),
             contacts: BTreeMap::new(),
             held: VecDeque::new(),
@@ -136,7 +161,7 @@ impl Admission {
 
     /// Judges a message that does not simply pass.
     pub fn step(&mut self, now: Instant, book: &AddressBook, message: Message) -> Vec<Action> {
-        let sender = message.sender;
+        let (sender, channel) = (message.sender, message.channel);
         if self.is_refused {
             return Vec::new();
         }
@@ -148,15 +173,20 @@ impl Admission {
         if self.is_refused {
             return actions;
         }
-        self.stop_waiting_for_verdict(now, book, &sender);
+        self.end_waits(now, book, &sender);
         if self.admits(book, &sender) {
             self.contacts.remove(&sender.identity.node);
             actions.extend(self.release(now, &sender).into_iter().chain(ordinary).map(Action::Deliver));
             return actions;
         }
-        self.challenge(now, book, &sender, &mut actions);
-        if let Some(message) = ordinary {
-            self.hold(now, message);
+        self.challenge(now, book, channel, &sender, &mut actions);
+        match ordinary {
+            // The question for the sender's verdict may need its new address.
+            Some(message @ Message { body: Body::Addresses(_), .. }) if self.last.hear(&sender) => {
+                actions.push(Action::Deliver(message));
+            }
+            Some(message) => self.hold(now, message),
+            None => {}
         }
         actions
     }
@@ -170,7 +200,7 @@ impl Admission {
         if planted(Bug::AdmitUnproven) || planted(Bug::SaveAddressesLate) {
             return true;
         }
-        let is_admitted = is_known || may_have_been_admitted(book, self.last.of(sender.identity.node), sender);
+        let is_admitted = is_known || self.tolerated.get(&sender.identity.node) == Some(&sender.identity.incarnation);
         is_admitted && self.awaits_verdict_of(book, sender).is_none()
     }
 
@@ -187,13 +217,31 @@ impl Admission {
         Some(&store.client_address)
     }
 
-    /// Nodes that have all moved learn each other's client addresses only by talking.
-    fn stop_waiting_for_verdict(&mut self, now: Instant, book: &AddressBook, sender: &Sender) {
-        if self.awaits_verdict_of(book, sender).is_some()
-            && now.since(self.contact(now, sender).since) > VERDICT_TIMEOUT
-        {
+    /// Ends the two waits that an older build may never end.
+    fn end_waits(&mut self, now: Instant, book: &AddressBook, sender: &Sender) {
+        if book.version >= ClusterVersion::ADMISSION || self.admits(book, sender) {
+            return;
+        }
+        let waited = now.since(self.contact(now, sender).since);
+        // Nodes that have all moved learn each other's client addresses only by talking.
+        if self.allowed.is_set() && waited > VERDICT_TIMEOUT {
             self.accepted_by.insert(sender.identity.node);
         }
+        if self.may_have_been_admitted(sender, waited) {
+            self.tolerated.insert(sender.identity.node, sender.identity.incarnation);
+        }
+    }
+
+    /// Whether an earlier run of this node may have admitted the sender, and ended before it saved that. An older build
+    /// never asks again, so it passes if its numbers fit and it has not asked in the time `waited`. The memory stays, so
+    /// that a copy which asks later is still refused.
+    fn may_have_been_admitted(&self, sender: &Sender, waited: Duration) -> bool {
+        let Some(Last { version, is_from_disk: true }) = self.last.of(sender.identity.node) else { return false };
+        let numbers_fit =
+            (1..=UNSAVED_STARTS).contains(&starts_since(version, sender)) && sender.durable >= version.batch;
+        // A rolling upgrade must not stall. A moment ago this node ran a build that listened to the sender anyway.
+        let patience = if self.follows_older_build { PROOF_TIMEOUT } else { OLD_BUILD_ASKS_WITHIN };
+        numbers_fit && waited > patience
     }
 
     /// The answer to a store that is gone.
@@ -224,6 +272,9 @@ impl Admission {
                     self.last.admit(&sender);
                 }
                 actions.push(reply(call, None));
+            }
+            Body::Response { call: CHALLENGE_ME, response: Response::LastVersion(_) } => {
+                actions.push(reply(CHALLENGE, last))
             }
             Body::Response { call: PROOF, response: Response::LastVersion(proven) } => {
                 // A late message of the last incarnation may have told of more batches since the challenge.
@@ -271,7 +322,14 @@ impl Admission {
     }
 
     /// Asks for what keeps the sender's messages from passing. Each further message repeats a question that is lost.
-    fn challenge(&mut self, now: Instant, book: &AddressBook, sender: &Sender, actions: &mut Vec<Action>) {
+    fn challenge(
+        &mut self,
+        now: Instant,
+        book: &AddressBook,
+        channel: Channel,
+        sender: &Sender,
+        actions: &mut Vec<Action>,
+    ) {
         if !self.is_challenge_due(now, sender) {
             return;
         }
@@ -281,6 +339,11 @@ impl Admission {
         }
         if let Some(address) = self.awaits_verdict_of(book, sender) {
             probe!("a restarted node asks one that calls it, and may run an older build, about its own folder");
+            // This build answers over the same connection, and an older one only at its client address.
+            actions.push(Action::Reply(Body::Response { call: CHALLENGE_ME, response: Response::LastVersion(None) }));
+            if channel == Channel::Raft && book.version >= ClusterVersion::SESSIONS {
+                actions.push(Action::Reply(Body::AskAddresses));
+            }
             actions.push(Action::Ask(
                 address.to_owned(),
                 Body::Request { call: CHALLENGE, request: Request::LastVersion },
@@ -290,8 +353,8 @@ impl Admission {
         if now.since(contact.since) > WARN_AFTER && !std::mem::replace(&mut contact.is_logged, true) {
             log::warn!(
                 store = book.name_of(sender.identity.store),
-                "the messages of this store are ignored until it shows that its data folder is no old copy. An older \
-                 build does that within a minute, or at its next start; see docs/upgrades.md"
+                "the messages of this store are ignored until both nodes have compared their data folders. With an older \
+                 build that takes up to two minutes, and needs both client addresses; see docs/upgrades.md"
             );
         }
     }
@@ -310,7 +373,7 @@ impl Admission {
         let incarnation = sender.identity.incarnation;
         let new = || Contact { incarnation, since: now, challenged_at: None, is_logged: false };
         let contact = self.contacts.entry(sender.identity.node).or_insert_with(new);
-        let was_silent = contact.challenged_at.is_some_and(|at| now.since(at) > WARN_AFTER);
+        let was_silent = contact.challenged_at.is_some_and(|at| now.since(at) > SILENCE_MAX);
         if contact.incarnation != incarnation || was_silent {
             *contact = new();
         }
@@ -360,17 +423,6 @@ fn is_gone(book: &AddressBook, sender: &Sender) -> bool {
 
 fn starts_since(last: FolderVersion, sender: &Sender) -> u32 {
     sender.identity.incarnation.number().saturating_sub(last.incarnation.number())
-}
-
-/// Whether an earlier run of this node may have admitted the sender, and ended before it saved that. An older build
-/// would never ask again, so its messages pass if its numbers fit. The memory stays, so that a copy which has not asked
-/// yet is still refused when it does.
-fn may_have_been_admitted(book: &AddressBook, last: Option<Last>, sender: &Sender) -> bool {
-    let Some(Last { version, is_from_disk: true }) = last else { return false };
-    let may_be_older_build = book.version < ClusterVersion::ADMISSION;
-    may_be_older_build
-        && (1..=UNSAVED_STARTS).contains(&starts_since(version, sender))
-        && sender.durable >= version.batch
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ fn store(id: u64) -> StoreInfo {
         name: format!("node{id}"),
         raft_address: format!("node{id}:1"),
         client_address: format!("node{id}:2"),
-        build: OLD,
+        build: NEW,
         folder: OLD,
         labels: Vec::new(),
         capacity: 0,
@@ -50,9 +50,10 @@ impl Node {
             Identity { cluster: ClusterId(1), node: NodeToken(id), store: StoreId(id), incarnation: own.incarnation };
         let last = LastVersions::new(saved.map(|it| (NodeToken(3 - id), it)).into_iter().collect(), Issuers::default());
         let stores = [1, 2].map(|id| (StoreId(id), store(id))).into();
+        let book = AddressBook { stores, version: cluster, ..AddressBook::default() };
         Node {
-            admission: Admission::new(identity, versions.to_vec(), 0, last),
-            book: AddressBook { stores, version: cluster, ..AddressBook::default() },
+            admission: Admission::new(identity, versions.to_vec(), 0, last, &book, AllowList::default()),
+            book,
             sender: Sender { identity, seq: 1, durable: own.batch },
             now: Instant::default(),
         }
@@ -68,6 +69,15 @@ impl Node {
 
     fn takes(&mut self, sender: Sender) -> bool {
         self.receive(sender, alive()).iter().any(|action| matches!(action, Action::Deliver(_)))
+    }
+
+    /// The sender calls all the time, and no message passes until just after `lasts`.
+    fn ignores(&mut self, sender: Sender, lasts: Duration) {
+        let until = self.now + lasts;
+        while self.now <= until {
+            assert!(!self.takes(sender));
+            self.now = self.now + CHALLENGE_EVERY;
+        }
     }
 }
 
@@ -93,7 +103,9 @@ fn meet(from: &mut Node, to: &mut Node) -> Met {
         for action in actions {
             match action {
                 Action::Deliver(message) => met.is_taken |= message.body == alive(),
-                Action::Reply(body) | Action::Ask(_, body) => queue.push_back((!is_forth, body)),
+                Action::Reply(body) => queue.push_back((!is_forth, body)),
+                // Two nodes of this build need no client address.
+                Action::Ask(..) => {}
                 Action::Exit(refusal) => met.exits = Some(refusal),
             }
         }
@@ -111,7 +123,9 @@ fn a_restart_loses_no_message_and_an_old_copy_exits() {
         assert_eq!(meet(&mut returning(512), &mut knower()), TAKEN);
         assert_eq!(meet(&mut knower(), &mut returning(512)), TAKEN);
         let refused = Met { is_taken: false, exits: Some(Refusal::OldCopy(Incarnation(1))) };
-        assert_eq!(meet(&mut returning(511), &mut knower()), refused);
+        let mut copy = returning(511);
+        copy.sender.durable = 600;
+        assert_eq!(meet(&mut copy, &mut knower()), refused);
     }
 }
 
@@ -176,24 +190,34 @@ fn an_older_build_is_admitted_when_it_has_asked() {
 }
 
 #[test]
-fn an_older_build_that_will_not_ask_again_passes_if_its_numbers_fit() {
+fn an_older_build_that_does_not_ask_again_passes_if_its_numbers_fit() {
     let sender = |incarnation, batch| Node::new(2, OLD, &[version(incarnation, batch)], None).sender;
-    let mut knower = Node::new(1, OLD, &[version(1, 0)], Some(version(1, 512)));
-    assert!(!knower.takes(sender(2, 511)) && !knower.takes(sender(200, 600)));
-    assert!(knower.takes(sender(2, 600)));
-    assert_eq!(knower.admission.last.of(NodeToken(2)).unwrap().version, version(1, 512));
+    for (follows_older_build, patience) in [(true, PROOF_TIMEOUT), (false, OLD_BUILD_ASKS_WITHIN)] {
+        for (sender, passes) in [(sender(2, 600), true), (sender(2, 511), false), (sender(200, 600), false)] {
+            let mut knower = Node::new(1, OLD, &[version(1, 0)], Some(version(1, 512)));
+            knower.admission.follows_older_build = follows_older_build;
+            knower.ignores(sender, patience);
+            assert_eq!(knower.takes(sender), passes);
+            assert_eq!(knower.admission.last.of(NodeToken(2)).unwrap().version, version(1, 512));
+        }
+    }
 }
 
 #[test]
 fn a_node_asks_an_older_build_before_it_listens_to_it() {
     let older = Node::new(1, OLD, &[version(1, 0)], None).sender;
-    let mut node = Node::new(2, OLD, &[version(1, 0), version(2, 100)], Some(version(1, 0)));
+    let restarted = || Node::new(2, OLD, &[version(1, 0), version(2, 100)], Some(version(1, 0)));
+    let mut node = restarted();
     let actions = node.receive(older, alive());
-    assert!(matches!(&actions[..], [Action::Ask(address, _)] if address == "node1:2"), "{actions:?}");
-    node.now = node.now + VERDICT_TIMEOUT;
-    assert!(!node.takes(older));
-    node.now = node.now + CHALLENGE_EVERY;
-    assert!(node.takes(older), "it has moved, and only talking brings its address");
+    assert!(matches!(actions.last(), Some(Action::Ask(address, _)) if address == "node1:2"), "{actions:?}");
+    node.ignores(older, 2 * OLD_BUILD_ASKS_WITHIN);
+    node.receive(older, Body::Response { call: CHALLENGE, response: Response::LastVersion(Some(version(1, 100))) });
+    assert!(node.takes(older));
+
+    let mut moved = restarted();
+    moved.admission.allowed.set(Some(BTreeSet::new()));
+    moved.ignores(older, VERDICT_TIMEOUT);
+    assert!(moved.takes(older), "only talking brings the new addresses");
 }
 
 #[test]
