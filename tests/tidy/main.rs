@@ -92,6 +92,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "transactions",
             "show",
             "span",
+            "listener",
             "foreign",
             "invariant",
             "knobs",
