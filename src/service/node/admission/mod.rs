@@ -31,8 +31,9 @@ use crate::{
     wire::{Body, ProphetRequest, Request, Response, encoded_bytes},
 };
 
-/// The calls that a challenge, a proof and the wish to be challenged name. A node numbers its real calls from 1.
-const CHALLENGE: CallId = CallId(0);
+/// Marks the call of a challenge, see [`challenge_of`]. A node numbers its real calls from 1.
+const CHALLENGE_BIT: u64 = 1 << 63;
+/// The calls that a proof and the wish to be challenged name.
 const PROOF: CallId = CallId(u64::MAX);
 const CHALLENGE_ME: CallId = CallId(u64::MAX - 1);
 
@@ -255,7 +256,9 @@ impl Admission {
                 request: Request::Prophet(ProphetRequest::StoreHeartbeat(_) | ProphetRequest::Register(_)),
                 ..
             } => Some(Action::Deliver(message)),
-            _ => self.is_challenge_due(now, &message.sender).then(|| given_up(CHALLENGE)),
+            _ => self
+                .is_challenge_due(now, &message.sender)
+                .then(|| given_up(challenge_of(message.sender.identity.node))),
         }
     }
 
@@ -274,7 +277,7 @@ impl Admission {
                 actions.push(reply(call, None));
             }
             Body::Response { call: CHALLENGE_ME, response: Response::LastVersion(_) } => {
-                actions.push(reply(CHALLENGE, last))
+                actions.push(reply(challenge_of(sender.identity.node), last))
             }
             Body::Response { call: PROOF, response: Response::LastVersion(proven) } => {
                 // A late message of the last incarnation may have told of more batches since the challenge.
@@ -283,6 +286,7 @@ impl Admission {
                     self.last.admit(&sender);
                 }
             }
+            Body::Response { call, .. } if call.0 >= CHALLENGE_BIT && call != challenge_of(self.own.node) => {}
             Body::Response { response: Response::GivenUp, .. } => self.refuse(&sender, Refusal::GivenUp, actions),
             Body::Response { response: Response::LastVersion(Some(heard)), .. } if self.lacks(heard) => {
                 probe!("a node finds that its data folder is an old copy");
@@ -293,7 +297,7 @@ impl Admission {
                     self.accepted_by.insert(sender.identity.node);
                 }
                 // The answer to a real call cannot wait for its sender's admission, or two nodes would wait for each other.
-                actions.push(if call == CHALLENGE { reply(PROOF, heard) } else { Action::Deliver(message) });
+                actions.push(if call.0 >= CHALLENGE_BIT { reply(PROOF, heard) } else { Action::Deliver(message) });
             }
             _ => return Some(message),
         }
@@ -335,7 +339,10 @@ impl Admission {
         }
         let last = self.last.of(sender.identity.node).map(|last| last.version);
         if last.is_some_and(|last| last.incarnation != sender.identity.incarnation) {
-            actions.push(Action::Reply(Body::Response { call: CHALLENGE, response: Response::LastVersion(last) }));
+            actions.push(Action::Reply(Body::Response {
+                call: challenge_of(sender.identity.node),
+                response: Response::LastVersion(last),
+            }));
         }
         if let Some(address) = self.awaits_verdict_of(book, sender) {
             probe!("a restarted node asks one that calls it, and may run an older build, about its own folder");
@@ -346,7 +353,7 @@ impl Admission {
             }
             actions.push(Action::Ask(
                 address.to_owned(),
-                Body::Request { call: CHALLENGE, request: Request::LastVersion },
+                Body::Request { call: challenge_of(self.own.node), request: Request::LastVersion },
             ));
         }
         let contact = self.contact(now, sender);
@@ -408,6 +415,13 @@ impl Admission {
         }
         released
     }
+}
+
+/// The call of a challenge names the folder that is meant. A reply over a dialled connection goes to whoever has that
+/// address by now, which may be a new folder of the same node.
+fn challenge_of(node: NodeToken) -> CallId {
+    // Without its two highest bits a token never gives one of the other two calls.
+    CallId(CHALLENGE_BIT | (node.0 & (u64::MAX >> 2)))
 }
 
 fn is_gone(book: &AddressBook, sender: &Sender) -> bool {

@@ -161,7 +161,7 @@ fn a_store_that_is_gone_is_told_so_and_ends_no_other() {
     let (mut survivor, mut lost) =
         (Node::new(1, NEW, &[version(1, 0)], None), Node::new(2, NEW, &[version(1, 0)], None));
     survivor.book.stores.get_mut(&StoreId(2)).unwrap().state = StoreState::Lost;
-    let actions = survivor.receive(lost.sender, Body::Response { call: CHALLENGE, response: Response::GivenUp });
+    let actions = survivor.receive(lost.sender, Body::Response { call: CallId(1), response: Response::GivenUp });
     assert!(actions.iter().all(|action| matches!(action, Action::Reply(_))), "{actions:?}");
     survivor.now = survivor.now + CHALLENGE_EVERY;
     assert_eq!(meet(&mut lost, &mut survivor), Met { is_taken: false, exits: Some(Refusal::GivenUp) });
@@ -173,7 +173,16 @@ fn a_node_without_a_cluster_ends_no_other() {
     let mut stranger = Node::new(2, NEW, &[version(1, 0)], None).sender;
     stranger.identity.cluster = ClusterId::NONE;
     for response in [Response::GivenUp, Response::LastVersion(Some(version(9, 9)))] {
-        assert!(node.receive(stranger, Body::Response { call: CHALLENGE, response }).is_empty());
+        assert!(node.receive(stranger, Body::Response { call: CallId(1), response }).is_empty());
+    }
+}
+
+#[test]
+fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
+    let mut successor = Node::new(1, NEW, &[version(1, 0)], None);
+    let peer = Node::new(2, NEW, &[version(1, 0)], None).sender;
+    for response in [Response::GivenUp, Response::LastVersion(Some(version(9, 9)))] {
+        assert!(successor.receive(peer, Body::Response { call: challenge_of(NodeToken(77)), response }).is_empty());
     }
 }
 
@@ -211,7 +220,10 @@ fn a_node_asks_an_older_build_before_it_listens_to_it() {
     let actions = node.receive(older, alive());
     assert!(matches!(actions.last(), Some(Action::Ask(address, _)) if address == "node1:2"), "{actions:?}");
     node.ignores(older, 2 * OLD_BUILD_ASKS_WITHIN);
-    node.receive(older, Body::Response { call: CHALLENGE, response: Response::LastVersion(Some(version(1, 100))) });
+    node.receive(
+        older,
+        Body::Response { call: challenge_of(NodeToken(2)), response: Response::LastVersion(Some(version(1, 100))) },
+    );
     assert!(node.takes(older));
 
     let mut moved = restarted();
