@@ -47,6 +47,7 @@ fn settings_belong_to_the_cluster_whatever_a_file_says() {
     first.stop();
     let mut first = ready(&with_replicas(founder, 1));
     first.wait_for_log("max-replicas = 1 in this node's configuration has no effect: the cluster has 2");
+    within("the other node has connected again", || second.request("GET", "/config", b"").status == 200);
     assert_eq!((replicas(&first), value(&second, "max-replicas")), (2, "2".to_owned()));
 
     done(&second, &["config", "set", "max-replicas", "1"]);
