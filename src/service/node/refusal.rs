@@ -31,8 +31,8 @@ pub(super) fn error(config: &Config, refusal: Refusal, witness: &str) -> NodeErr
         )),
         Refusal::GivenUp => NodeError::Dismissed(format!(
             "dir-data = {folder:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
-             Its shards went on without it, so it must not take part. Move the folder away and start again: the node \
-             returns as a new store and gets its data from the others"
+             Its shards went on without it since it was removed from the cluster, so it must not take part. \
+             Move the folder away and start again: the node returns as a new store and gets its data from the others"
         )),
     }
 }
