@@ -69,7 +69,7 @@ pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
         lasts: millis(1200),
         is_further: false,
     };
-    let plan = Plan { heal_at: secs(21), end_at: secs(24), ..repeated(secs(5), secs(2), 8, again) };
+    let plan = Plan { heal_at: secs(29), end_at: secs(32), ..repeated(secs(5), secs(2), 12, again) };
     at_least(&must_hold(knobs, plan), "shards split where they were merged", 4);
 }
 
