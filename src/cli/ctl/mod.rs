@@ -127,7 +127,9 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
         }
-        run(&env, &nodes, args.command).await
+        // The runtime polls a future from several places, and each would get its own copy of all commands.
+        let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
+        command.await
     }))
 }
 
