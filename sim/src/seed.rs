@@ -91,7 +91,7 @@ pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, 
     workload::Etcd::add_to_some(&mut knobs);
     let knobs = knobs.with_enough_time();
     let kinds: Vec<_> = families.iter().flat_map(|family| family.faults).copied().collect();
-    let sources = families.iter().flat_map(|family| family.sources).copied().collect();
+    let areas = families.iter().flat_map(|family| family.areas).copied().collect();
     if rng.chance(profile.trial()) && !knobs.old_builds {
         let kinds = if rng.chance(0.3) { &OF_CONNECTIONS[..] } else { &kinds };
         return draw_trial(knobs.for_trial(), length.part(SHORT), profile, pick(&mut rng, kinds));
@@ -101,7 +101,7 @@ pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, 
     let plan = if rng.chance(profile.aimed()) {
         // Nothing is demanded of the requests after the healing, so little time is left for them.
         let plan = Plan { heal_at: length * 9 / 10, ..Plan::empty(length) };
-        plan.with_drawn_faults(&knobs, &profile.aimed_at(&kinds, sources, density))
+        plan.with_drawn_faults(&knobs, &profile.aimed_at(&kinds, areas, density))
     } else {
         Plan::draw(&knobs, length, profile)
     };
@@ -138,13 +138,13 @@ mod tests {
     #[test]
     fn each_family_names_faults_and_probes_that_exist() {
         let (kinds, probes) = (Fault::kinds(), matrixkv::probe::declared());
-        for Family { name, faults, sources, .. } in workload::families() {
+        for Family { name, faults, areas, .. } in workload::families() {
             assert!(!faults.is_empty(), "{name}");
             for fault in *faults {
                 assert!(kinds.iter().any(|kind| kind.name == *fault), "{name}: {fault}");
             }
-            for source in *sources {
-                assert!(probes.iter().any(|probe| probe.file.contains(source)), "{name}: {source}");
+            for area in areas {
+                assert!(probes.iter().any(|probe| probe.area == *area), "{name}: {area:?}");
             }
         }
     }

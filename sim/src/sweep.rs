@@ -155,8 +155,9 @@ impl Sums {
         }
         let is_ordinary = *profile == Profile::all() && length >= LENGTH;
         if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
-            let never =
-                |Probe { situation, file, line }| format!("no seed reached this probe: {situation} ({file}:{line})");
+            let never = |Probe { situation, file, line, .. }| {
+                format!("no seed reached this probe: {situation} ({file}:{line})")
+            };
             complaints.extend(
                 self.unreached()
                     .into_iter()
@@ -182,7 +183,7 @@ impl Sums {
             probe::declared().into_iter().map(|probe| (self.counters.reaches(probe.situation), probe)).collect();
         probes.sort_by_key(|(reaches, _)| std::cmp::Reverse(reaches.runs));
         let mut text = format!("  {:>6} {:>10}  probe\n", "seeds", "times");
-        for (Reaches { runs, times }, Probe { situation, file, line }) in &probes {
+        for (Reaches { runs, times }, Probe { situation, file, line, .. }) in &probes {
             text += &format!("  {runs:>6} {times:>10}  {situation} ({file}:{line})\n");
         }
         let rare = probes.iter().filter(|(reaches, _)| reaches.runs * 100 < self.seeds).count();

@@ -5,6 +5,9 @@
 //! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
 //! evaluated.
 //!
+//! A probe is known by its situation and its [`Area`]. No seed depends on the file or the line, so code can move while
+//! the trace hashes stay.
+//!
 //! Routes and commands are declared by the tables and enums that requests are dispatched on ([`probe_each`]), so a new
 //! one is a probe from its first day.
 
@@ -18,14 +21,20 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// Declares a situation that seeds must reach: `probe!("a read waits")`, or `probe!(is_late, "a read waits")`.
+/// Declares a situation that seeds must reach, in an [`Area`]: `probe!(Reads, "a read waits")`, or with a condition,
+/// `probe!(Reads, is_late, "a read waits")`.
 #[macro_export]
 macro_rules! declare_probe {
-    ($situation:literal) => {
-        $crate::probe::probe!(true, $situation)
+    ($area:ident, $situation:literal) => {
+        $crate::probe::probe!($area, true, $situation)
     };
-    ($condition:expr, $situation:expr) => {{
-        $crate::probe::submit!($crate::probe::Probe { situation: $situation, file: file!(), line: line!() });
+    ($area:ident, $condition:expr, $situation:expr) => {{
+        $crate::probe::submit!($crate::probe::Probe {
+            situation: $situation,
+            area: $crate::probe::Area::$area,
+            file: file!(),
+            line: line!(),
+        });
         if $crate::probe::is_listening() && $condition {
             $crate::probe::reach($situation);
         }
@@ -54,12 +63,79 @@ pub use declare_probes as probe_each;
 /// A declared situation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probe {
-    /// The file that declares it.
+    /// The situation in words, which are its name too. Probes are sorted by it.
+    pub situation: &'static str,
+    /// The part of the product that it belongs to.
+    pub area: Area,
+    /// The file that declares it, for reports only.
     pub file: &'static str,
     /// The line in that file.
     pub line: u32,
-    /// The situation in words, which are its name too.
-    pub situation: &'static str,
+}
+
+/// A part of the product. A family of seeds names the areas at whose probes it aims its faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Area {
+    /// Which nodes and data folders a cluster takes.
+    Admission,
+    /// Backups, exports and restores.
+    Backups,
+    /// The Rust client.
+    Client,
+    /// The turns and syncs of a store.
+    Commits,
+    /// Consistent snapshots of several shards.
+    Cuts,
+    /// Values and entries that cannot be read.
+    Damage,
+    /// Requests that go around a broken link.
+    Detours,
+    /// Full disks, and files that shrink.
+    DiskSpace,
+    /// The journal, the flushes and the files of the storage engine.
+    Engine,
+    /// The layer for etcd's API.
+    Etcd,
+    /// How a cluster forms, and who succeeds a member of Prophet.
+    Founding,
+    /// Replicas that are added, removed and destroyed.
+    Membership,
+    /// Throttling, and work that is taken off the driver.
+    Overload,
+    /// Prophet's requests and scheduling.
+    Prophet,
+    /// The routes of HTTP and the commands of Redis.
+    Protocols,
+    /// Elections, replication and the log.
+    Raft,
+    /// Deletions of key ranges.
+    RangeDeletions,
+    /// Reads and scans.
+    Reads,
+    /// Recovery from a lost majority.
+    Recovery,
+    /// Damaged files that a node sets aside and replaces.
+    Refills,
+    /// Client sessions, and writes that arrive twice.
+    Retries,
+    /// A request's way to its leader.
+    Routing,
+    /// Raft snapshots.
+    Snapshots,
+    /// Splits and merges of shards.
+    SplitsAndMerges,
+    /// Locks and commits.
+    Transactions,
+    /// Keys that expire.
+    Ttls,
+    /// Cluster versions and rolling upgrades.
+    Upgrades,
+    /// Users and their rights.
+    Users,
+    /// Watches of plain keys.
+    Watches,
+    /// How a shard applies a write.
+    Writes,
 }
 
 inventory::collect!(Probe);
@@ -78,7 +154,8 @@ inventory::collect!(Family);
 impl Family {
     fn probes(&self) -> impl Iterator<Item = Probe> {
         let Family { file, line, title, members } = *self;
-        members().into_iter().map(move |member| Probe { file, line, situation: situation_of(title, &member) })
+        let area = Area::Protocols;
+        members().into_iter().map(move |member| Probe { situation: situation_of(title, &member), area, file, line })
     }
 }
 
@@ -106,7 +183,7 @@ thread_local! {
     static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// All probes of this build, reached or not, in the order of the sources.
+/// All probes of this build, reached or not, in the order of their names.
 pub fn declared() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
     probes.extend(requests());
@@ -162,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_probe_counts_only_while_its_thread_listens_and_its_condition_holds() {
-        let pass = |number: u32| probe!(number > 1, "a test passes a probe");
+        let pass = |number: u32| probe!(Reads, number > 1, "a test passes a probe");
         pass(2);
         listen();
         [1, 2, 3].into_iter().for_each(pass);

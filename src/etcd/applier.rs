@@ -226,7 +226,7 @@ impl<'a> Applier<'a> {
         let ran = self.keyspace.host().transact(program).await?;
         let next_row = number_value(step + 1);
         let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);
-        probe!(was_late, "a transaction of an etcd applier has happened after its timeout");
+        probe!(Etcd, was_late, "a transaction of an etcd applier has happened after its timeout");
         self.step += u64::from(ran.is_then || was_late);
         if ran.is_then { Ok(()) } else { Err(deposed()) }
     }
@@ -271,7 +271,7 @@ impl<'a> Applier<'a> {
         let page = self.keyspace.host().scan(range, ScanDetail::Keys, KEYS.get(), self.progress.part_bytes);
         let (rows, next) = page.await?;
         if !rows.is_empty() {
-            probe!("an etcd applier removes history");
+            probe!(Etcd, "an etcd applier removes history");
             self.keyspace.write_as(self.name, rows.into_iter().map(|(key, _)| (key, Edit::Remove)).collect()).await?;
         }
         Ok(next.is_some())

@@ -186,7 +186,7 @@ impl<'a> Draft<'a> {
 
     /// Writes the events in memory as a part. No reader looks at it before a log row names it.
     async fn stage(&mut self) -> Result<(), Status> {
-        probe!("a large etcd revision is staged in parts");
+        probe!(Etcd, "a large etcd revision is staged in parts");
         let (keyspace, head) = (self.view.keyspace, self.view.head().await?);
         let key = keyspace.rows.part(head.revision, head.commits, self.parts.len());
         self.parts.push(PartBounds::of(&self.events));

@@ -211,7 +211,7 @@ impl Keyspace {
         if let Some(batches) = self.cached_log(revision, head) {
             return Ok(batches);
         }
-        probe!("an etcd reader gets rows of the log that its node does not keep");
+        probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let _reading = self.shared.log_readers.acquire().await;
         let range =
             KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };

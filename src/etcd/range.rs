@@ -130,7 +130,7 @@ async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -
     let keys = match counts.nearest(at, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),
         Some(earlier) => {
-            probe!("a page of an etcd list takes its count from an earlier page");
+            probe!(Etcd, "a page of an etcd list takes its count from an earlier page");
             earlier.keys - count(draft, KeyRange { end: range.start.clone(), ..earlier.range }, revision).await?
         }
         None => count(draft, range.clone(), revision).await?,

@@ -57,7 +57,7 @@ impl Search {
             None => Err(Status::NO_LEADER),
             Some(node) if node == host.identity().1 => execute(keyspace, command.clone(), timeout).await,
             Some(node) => {
-                probe!(!command.may_repeat(), "an etcd write goes to the sequencer on another node");
+                probe!(Etcd, !command.may_repeat(), "an etcd write goes to the sequencer on another node");
                 let (keyspace, command) = (keyspace.name.clone(), Some(command.clone()));
                 let call = Call { keyspace, timeout: timeout.as_millis() as u64, command };
                 host.call(node, call.encode_to_vec().into(), timeout).await.and_then(Reply::decode_outcome)

@@ -92,7 +92,7 @@ impl<'a> Sequencer<'a> {
         keyspace.sync().await?;
         let head_row = keyspace.host().get(keyspace.rows.head()).await?;
         let head = demand_open(Head::read(head_row.as_ref())?)?;
-        probe!(head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
+        probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let (name, progress) = (keyspace.host().random(), Arc::new(Progress::new(keyspace, &head)));
         let committed_at = keyspace.host().now();
         let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases: Leases::default(), progress };
@@ -113,7 +113,7 @@ impl<'a> Sequencer<'a> {
             // The time comes first: a keep-alive that has arrived by then is among the jobs.
             let now = host.now();
             if now.since(last_round) > OUTAGE {
-                probe!(self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
+                probe!(Etcd, self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
                 self.leases.survive_outage(now.since(last_round) - OUTAGE, now);
             }
             last_round = now;
@@ -207,7 +207,7 @@ impl<'a> Sequencer<'a> {
         let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
         let retention = self.keyspace.limits().retention;
         if !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention {
-            probe!(next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
+            probe!(Etcd, next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.checkpoint);
             (next.checkpoint, next.checkpoint_age) = (next.revision, 0);
         }
@@ -270,12 +270,12 @@ impl<'a> Sequencer<'a> {
             match self.keyspace.host().transact(program.clone()).await {
                 Ok(ran) if ran.is_then => return Ok(()),
                 Ok(_) if !may_be_done => {
-                    probe!("an etcd sequencer finds that another one has taken over");
+                    probe!(Etcd, "an etcd sequencer finds that another one has taken over");
                     return Err(deposed());
                 }
                 Ok(ran) => {
                     let is_own = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);
-                    probe!(is_own, "an etcd sequencer finds its commit whose answer was lost");
+                    probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
                     return if is_own { Ok(()) } else { Err(Status::TIMED_OUT) };
                 }
                 Err(status) if status == Status::TIMED_OUT => may_be_done = true,
@@ -297,7 +297,7 @@ fn take_batch(jobs: &mut VecDeque<Job>, is_behind: bool, now: Instant) -> VecDeq
         if (job.deadline <= now || job.reply.is_closed()) && !matches!(job.command, Command::KeepAlive(_)) {
             job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
         } else if is_behind && job.command.may_log() {
-            probe!("an etcd write waits for the applier");
+            probe!(Etcd, "an etcd write waits for the applier");
             held.push(job);
         } else {
             batch.push_back(job);
@@ -341,7 +341,7 @@ async fn expire(proposal: &mut Proposal<'_>, time: Instant) -> Result<(), Status
         if proposal.draft.is_full() {
             break;
         }
-        probe!("an etcd lease expires");
+        probe!(Etcd, "an etcd lease expires");
         Box::pin(proposal.revoke(id)).await?;
     }
     Ok(())

@@ -146,7 +146,7 @@ impl<'a> View<'a> {
         let mut overlay = Overlay { revision, bytes_max: self.keyspace.limits().part_bytes, ..Overlay::default() };
         self.keyspace.visit_log(&window, mark.min(revision), head, |event| overlay.add(event)).await?;
         if let Some(end) = overlay.end {
-            probe!("the log ends a page of an etcd read early");
+            probe!(Etcd, "the log ends a page of an etcd read early");
             page.kvs.retain(|kv| kv.key < end);
             page.next = Some(end.into());
         }
@@ -188,7 +188,7 @@ impl Overlay {
         if self.end.as_ref().is_some_and(|end| key >= end) || is_later && self.changes.contains_key(key) {
             return;
         }
-        probe!(is_later, "an etcd read takes back a later change");
+        probe!(Etcd, is_later, "an etcd read takes back a later change");
         let contents = if is_later { event.prev_kv.as_ref() } else { event.after() };
         // Slices would keep whole rows of the log in memory.
         let key = Bytes::copy_from_slice(key);

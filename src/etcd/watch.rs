@@ -194,7 +194,7 @@ impl Stream<'_> {
 
     /// That makes a client read the keys again. `compact_revision` is the first revision at which a watch can begin.
     fn cancel_as_compacted(&mut self, id: i64, head: &Head, compact_revision: i64, cancel_reason: String) {
-        probe!("an etcd watcher is told that its revision is compacted");
+        probe!(Etcd, "an etcd watcher is told that its revision is compacted");
         self.cancel(id, head.revision, WatchResponse { compact_revision, cancel_reason, ..WatchResponse::default() });
     }
 
@@ -283,7 +283,7 @@ impl Stream<'_> {
         if self.progress_wanted.take_if(|wanted| has_all && *wanted <= head.revision).is_some()
             && !self.watchers.is_empty()
         {
-            probe!("an etcd watch stream reports its progress");
+            probe!(Etcd, "an etcd watch stream reports its progress");
             self.respond(NO_WATCHER, head.revision, WatchResponse::default());
         }
     }

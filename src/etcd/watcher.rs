@@ -81,7 +81,7 @@ impl Watcher {
             if !is_same && responses.open.len() + bytes > RESPONSE_BYTES {
                 self.end(responses, header, false);
             } else if self.request.fragment && responses.open.len() + bytes > keyspace.limits().request_bytes {
-                probe!("the events of an etcd revision come in fragments");
+                probe!(Etcd, "the events of an etcd revision come in fragments");
                 self.end(responses, header, true);
             }
             responses.revision_bytes = if is_same { responses.revision_bytes + bytes } else { bytes };

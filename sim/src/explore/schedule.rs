@@ -17,7 +17,9 @@ use crate::{
 
 /// Stories use engines again, so these probes depend on the schedules that other jobs have run.
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
-    let probes = probe::declared().into_iter().filter(|probe| probe.file.contains("/engine/"));
+    let probes = probe::declared()
+        .into_iter()
+        .filter(|probe| matches!(probe.area, probe::Area::Engine | probe::Area::DiskSpace));
     probes.map(|probe| probe.situation).collect()
 });
 

@@ -67,7 +67,7 @@ impl Plan {
             }
         }
         plan.faults.sort_by_key(|timed| timed.at);
-        plan.aim_at_probes(knobs, profile.sources());
+        plan.aim_at_probes(knobs, profile.areas());
         if let Some((node, failing)) = faulty {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
@@ -134,9 +134,9 @@ impl Plan {
     }
 
     /// Most probes of a run's faults are to be those that its families exist to reach.
-    fn aim_at_probes(&mut self, knobs: &Knobs, sources: &[&str]) {
+    fn aim_at_probes(&mut self, knobs: &Knobs, areas: &[probe::Area]) {
         let (mut rng, mut probes) = (seeded_rng(knobs.seed, "aimed probes"), probe::declared());
-        probes.retain(|probe| sources.iter().any(|source| probe.file.contains(source)));
+        probes.retain(|probe| areas.contains(&probe.area));
         for timed in &mut self.faults {
             if let Fault::AtProbe(fault) = &mut timed.fault
                 && !probes.is_empty()

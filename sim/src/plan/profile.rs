@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
+use matrixkv::probe::Area;
 use serde::Deserialize;
 
 use crate::{
@@ -49,9 +50,9 @@ pub struct Profile {
     #[serde(default)]
     aimed: f64,
     faults: BTreeMap<String, Frequency>,
-    /// Parts of the names of the files whose probes `at-probe` prefers.
+    /// The areas whose probes `at-probe` prefers.
     #[serde(skip)]
-    sources: Vec<&'static str>,
+    areas: Vec<Area>,
 }
 
 /// How likely a kind of fault is.
@@ -156,9 +157,9 @@ impl Profile {
     }
 
     /// This profile with each of its kinds that is among `kinds`, fewer of the others, and with `at-probe` aimed at the
-    /// probes of these `sources`. The other kinds are thinned by `density` too.
-    pub fn aimed_at(&self, kinds: &[&str], sources: Vec<&'static str>, density: f64) -> Profile {
-        let mut aimed = Profile { sparse: 0.0, sources, ..self.clone() };
+    /// probes of these `areas`. The other kinds are thinned by `density` too.
+    pub fn aimed_at(&self, kinds: &[&str], areas: Vec<Area>, density: f64) -> Profile {
+        let mut aimed = Profile { sparse: 0.0, areas, ..self.clone() };
         for Kind { name, takes_a_voter, .. } in Fault::kinds() {
             let Some(frequency) = aimed.faults.get_mut(name).filter(|frequency| frequency.chance > 0.0) else {
                 continue;
@@ -183,8 +184,8 @@ impl Profile {
     }
 
     /// See [`Self::aimed_at`].
-    pub(super) fn sources(&self) -> &[&'static str] {
-        &self.sources
+    pub(super) fn areas(&self) -> &[Area] {
+        &self.areas
     }
 
     /// The kinds that it draws for the simulator's own clients.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::phases::Phases;
@@ -59,6 +59,6 @@ pub struct Family {
     pub knobs: fn(&mut Knobs, &mut Rng),
     /// The kinds of faults that each of its seeds has.
     pub faults: &'static [&'static str],
-    /// Parts of the names of the product's files whose probes it exists to reach. `at-probe` waits for those.
-    pub sources: &'static [&'static str],
+    /// The areas whose probes it exists to reach. `at-probe` waits for those.
+    pub areas: &'static [Area],
 }

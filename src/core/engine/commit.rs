@@ -121,8 +121,8 @@ impl Engine {
             let may_switch = if planted(Bug::ReuseSegment) { true } else { may_switch };
             let is_too_long = record::length(&changes) > journal.limit();
             if !may_switch || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
-                probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
-                probe!(is_too_long, "a batch is longer than a segment of the journal");
+                probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
+                probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
                 self.checkpoint(journal, [&changes], Occasion::Commit)?;
                 self.0.writes_through.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
@@ -135,7 +135,7 @@ impl Engine {
         let quotes = self.memory().quotes(hints, &changes);
         journal.append(&changes, &quotes);
         journal.write(must_sync).map_err(EngineError::disk)?;
-        probe!(self.must_flush(), "a batch is committed beside a flush");
+        probe!(Engine, self.must_flush(), "a batch is committed beside a flush");
         self.memory().add(changes);
         Ok(must_sync)
     }

@@ -112,7 +112,7 @@ impl Engine {
         let Some(values) = self.memory().tables().values.clone().filter(|_| is_listed) else { return Ok(false) };
         let value = copy.or_else(|| values.read(Table::Data, key, place).ok());
         let Some(value) = value.filter(|value| place.is_of(key, value)) else { return Ok(false) };
-        probe!("a damaged value is repaired");
+        probe!(Engine, "a damaged value is repaired");
         values.write_again(key, &value, place)?;
         self.forget_damage(damaged);
         Ok(true)

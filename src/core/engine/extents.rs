@@ -89,7 +89,7 @@ impl Extents {
         let mut end = 0;
         for (offset, length) in taken {
             if offset >= end + bytes {
-                probe!("long values are written where others were");
+                probe!(DiskSpace, "long values are written where others were");
                 break;
             }
             end = offset + blocks(length);
@@ -161,7 +161,7 @@ impl Extents {
 
     /// Gives the space of a free extent back to the disk.
     pub fn release(&mut self, offset: u64, values: &Values) -> std::io::Result<()> {
-        probe!("the space of long values returns to the disk");
+        probe!(DiskSpace, "the space of long values returns to the disk");
         let bytes = self.free.remove(&offset).expect("it is free");
         let last_free = self.free.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
         values.release(offset..offset + blocks(bytes), self.end().max(last_free))

@@ -149,7 +149,7 @@ impl Engine {
     pub(super) fn flush_part(&self, tree: &mut Tree) -> Result<bool, EngineError> {
         let Some(mut flush) = self.under_way().take() else { return Ok(false) };
         let Some(tables) = flush.part(tree, true)? else {
-            probe!("a flush takes several parts");
+            probe!(Engine, "a flush takes several parts");
             if flush.mark.is_some() {
                 self.memory().set_share_flushed(flush.share_done());
             }
@@ -254,7 +254,7 @@ impl Flush {
             let place = self.before.place(table, &key)?;
             let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };
             if !place.is_of(&key, record.value) {
-                probe!("a collection passes over a damaged value");
+                probe!(Engine, "a collection passes over a damaged value");
                 // It keeps its extent until it is repaired or replaced.
                 values.damaged(table, &key, &place);
                 return Ok(());
@@ -266,7 +266,7 @@ impl Flush {
             }
             Ok(())
         })?;
-        probe!(!live.is_empty(), "a flush writes long values again, out of an extent that is mostly garbage");
+        probe!(Engine, !live.is_empty(), "a flush writes long values again, out of an extent that is mostly garbage");
         self.rows.append(&mut live);
         self.rows.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
         Ok(())
@@ -316,7 +316,7 @@ impl Flush {
         let share = by_rows.min(1.0 / RUNS_MIN).max(run.bytes() as f64 / self.segment_bytes as f64);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
         let (left, slice, spans) = self.before.deferred.exchange(flush, &run, share, (self.slice_min, slice_max));
-        probe!(left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
+        probe!(Engine, left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
         let slice =
             slice.into_iter().map(|row| (Table::Data, Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
         self.rows.splice(keys, slice);

@@ -203,7 +203,7 @@ impl Journal {
         let found = if planted(Bug::TrustPageCache) { &[] } else { found };
         for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
         {
-            probe!("a start writes unsynced records of the journal again");
+            probe!(Engine, "a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
         }
         self.append(first, &[]);
@@ -278,7 +278,7 @@ impl Journal {
 
     /// Goes on in the other segment, whose batches redb holds. All records of this one are durable afterwards.
     pub fn switch_segment(&mut self) -> io::Result<()> {
-        probe!(!self.is_synced, "a segment ends with batches that are not synced");
+        probe!(Engine, !self.is_synced, "a segment ends with batches that are not synced");
         let must_sync = !self.is_synced;
         let must_sync = if planted(Bug::FlushTooSoon) { false } else { must_sync };
         self.write(must_sync)?;

@@ -40,7 +40,7 @@ pub(super) fn find<'a>(
     });
     hints.sort_by_key(|(place, _)| *place);
     hints.dedup_by_key(|(place, _)| *place);
-    probe!(!hints.is_empty(), "a row in the journal quotes its entry");
+    probe!(Engine, !hints.is_empty(), "a row in the journal quotes its entry");
     hints
 }
 

@@ -92,7 +92,7 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
         let runs = places.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
             let [(first, _), .., (last, _)] = run else { continue };
-            probe!("a scan reads several long values at once");
+            probe!(Engine, "a scan reads several long values at once");
             let length = (end(last) - first.offset) as usize;
             self.buffer.resize(self.buffer.len().max(length), 0);
             if !self.tables.long_values().read_at(first.offset, &mut self.buffer[..length])? {

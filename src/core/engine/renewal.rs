@@ -68,7 +68,7 @@ impl Engine {
         let Blocks { next, fault } = self.read_blocks(disk, path, offset, bytes)?;
         // A power cut leaves such blocks too, where a flush was writing.
         if let Some(error) = fault {
-            probe!("a scrub finds a wrong block, and has the file rewritten");
+            probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             log::warn!(path = %path.display(), %error, "a block is wrong: the file is rewritten");
             self.ask_for(Renewal::Rewrite);
             return Ok(None);

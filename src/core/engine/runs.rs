@@ -58,7 +58,7 @@ pub(super) fn waiting(
     rows.sort_by_key(|row| (row.key, std::cmp::Reverse(row.flush)));
     rows.dedup_by_key(|row| row.key);
     let (are_moved, round) = moved(transaction, &rows, sliced)?;
-    probe!(are_moved.contains(&true), "a start goes on with the round of the slices");
+    probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");
     let mut deferred = Deferred::default();
     deferred.round = round;
     deferred.extend(rows.into_iter().zip(are_moved).filter_map(|(row, is_moved)| (!is_moved).then_some(row)));

@@ -145,7 +145,7 @@ impl Engine {
         if !is_waiting && !live_share.is_some_and(|share| flush.collect_sparse(tree, share, began + 1)) {
             return Ok(if with.collects() { Step::Rewrite } else { Step::Done });
         }
-        probe!("a flush runs without a full segment, to give space back");
+        probe!(DiskSpace, "a flush runs without a full segment, to give space back");
         *self.under_way() = Some(flush);
         Ok(Step::Collect(began, if is_waiting { awaited } else { tree.last_flush }))
     }
@@ -190,7 +190,7 @@ impl Engine {
             tree.rewrite = Some(rewrite);
             return Ok(Step::Rewrite);
         }
-        probe!("a running node rewrites a file that is mostly free");
+        probe!(DiskSpace, "a running node rewrites a file that is mostly free");
         close(disk, &aside(path), rewrite.finish(&tree.database)?, &self.0.failure)?;
         replace(disk, path)?;
         // redb cannot enlarge the cache of an open file.

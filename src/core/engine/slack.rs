@@ -144,7 +144,7 @@ impl Reclaimer {
             return Ok((slack, shrinking(LIVE_SHARE)));
         }
         let is_due = is_idle && engine.removals_waiting() >= REMOVALS_MIN.get() || engine.take_are_scans_slow();
-        probe!(is_due, "removed rows are flushed early, since scans pass over them");
+        probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(Shrinking::flush_only)))
     }
 

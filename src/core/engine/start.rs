@@ -44,7 +44,7 @@ impl Engine {
         while let Some(Found { rows, mark, .. }) = segments.next() {
             memory.add(rows);
             if segments.peek().is_some() {
-                probe!("a start goes on with an interrupted flush");
+                probe!(Engine, "a start goes on with an interrupted flush");
                 let mark = if planted(Bug::ResumeWithLastMark) { journal.mark() } else { mark };
                 memory.freeze(mark);
             }

@@ -60,7 +60,7 @@ impl Prophet {
             (current != known).then_some(current)
         });
         if let Some(member) = moved {
-            probe!("a member of Prophet has moved to other addresses");
+            probe!(Admission, "a member of Prophet has moved to other addresses");
             self.propose(Waiting::NoRequest, &Command::MoveMember(member));
         }
     }

@@ -296,10 +296,10 @@ impl Prophet {
             }
         });
         for (store, state, silence) in judged.collect::<Vec<_>>() {
-            probe!(state == StoreState::Up, "a store that was down is back");
+            probe!(Prophet, state == StoreState::Up, "a store that was down is back");
             if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
-                    probe!("Prophet holds a store for down");
+                    probe!(Prophet, "Prophet holds a store for down");
                     self.patrol_soon();
                     let led_for = self.now.since(self.view.since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });

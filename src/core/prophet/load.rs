@@ -54,7 +54,7 @@ impl Prophet {
         let leader = |shard| self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
         let is_led = |order: &mut BorderOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
         for order in self.view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
-            probe!("Prophet orders a split by load");
+            probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self.view.traffic.busy.get(&order.shard).copied().unwrap_or_default();
             self.decide(format!("{} is split: it takes {rate:.0} requests a second, which is most", order.shard));
             self.view.traffic.hot.remove(&order.shard);
@@ -99,7 +99,7 @@ impl Prophet {
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
         if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_heard_enough()) {
-            probe!("Prophet moves the leader of a busy shard");
+            probe!(SplitsAndMerges, "Prophet moves the leader of a busy shard");
             let _ = self.start(shard, draft);
         }
     }

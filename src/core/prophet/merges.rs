@@ -105,7 +105,7 @@ impl Prophet {
         let heard = is_outdated.then(|| self.view.shards.keys()).into_iter().flatten();
         let candidates = self.view.merges.dropping.keys().chain(heard).copied();
         for shard in candidates.filter(|shard| meta.dropped(*shard).is_some()).collect::<Vec<_>>() {
-            probe!("Prophet drops a shard that was merged");
+            probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
             self.view.forget_shard(shard, self.now);
             self.view.merges.dropping.remove(&shard);
             self.view.merges.ordered.retain(|_, (right, _)| *right != shard);

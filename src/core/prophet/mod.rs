@@ -245,7 +245,11 @@ impl Prophet {
         }
         self.led = self.group.leads();
         log::info!("this node {} Prophet", if self.led { "leads" } else { "no longer leads" });
-        probe!(self.view.operators.running().next().is_some(), "Prophet's leader steps down while operators run");
+        probe!(
+            Prophet,
+            self.view.operators.running().next().is_some(),
+            "Prophet's leader steps down while operators run"
+        );
         self.view = ClusterView::new(self.now);
         self.unsent.clear();
         self.patrolled = None;

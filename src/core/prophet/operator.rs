@@ -244,7 +244,7 @@ impl Operators {
         let Some(operator) = self.running.remove(&shard) else { return };
         self.by_store.remove(shard, operator.stores());
         *self.counts.entry(operator.kind).or_default() -= 1;
-        probe!(outcome != DONE && operator.done > 0, "an operator is cancelled between two of its steps");
+        probe!(Membership, outcome != DONE && operator.done > 0, "an operator is cancelled between two of its steps");
         self.ended.push(Fact::OperatorEnded { kind: operator.kind.name(), is_done: outcome == DONE });
         self.recent.push_front((shard, operator, outcome.into(), now));
         self.recent.truncate(RECENT_MAX);

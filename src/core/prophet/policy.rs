@@ -37,6 +37,7 @@ impl Prophet {
             _ => Question::Settings,
         };
         probe!(
+            Prophet,
             !self.group.has_applied_own_term(),
             "a new leader of Prophet is asked for the users before it has applied its log"
         );

@@ -36,7 +36,7 @@ impl Prophet {
             return Some(if is_acquainted { ProphetReply::Refused(why) } else { ProphetReply::Later(why) });
         }
         if id == self.group.replica() {
-            probe!("Prophet's leader is to be removed and hands over first");
+            probe!(Membership, "Prophet's leader is to be removed and hands over first");
             self.group.hand_over();
             return Some(ProphetReply::Later(format!(
                 "{} leads Prophet, and hands its leadership over first",
@@ -59,7 +59,7 @@ impl Prophet {
             ));
         }
         let reason = format!("{} is to leave Prophet: it comes back with a new data folder", known.name);
-        probe!("a new data folder takes the place of a member of Prophet");
+        probe!(Membership, "a new data folder takes the place of a member of Prophet");
         let removed = self.propose_removal(None, known.clone(), reason);
         JoinReply::Later(removed.err().unwrap_or_else(|| "the lost replica is removed first".into()))
     }
@@ -84,7 +84,7 @@ impl Prophet {
     pub(super) fn member_removed(&mut self, member: MemberInfo, outcome: Outcome<Reply>) -> ProphetReply {
         match outcome {
             Outcome::Applied(Reply::Member { changed: true }) => {
-                probe!(self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
+                probe!(Membership, self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
                 self.next_ready.send_before_commit.push(Send::Removed { address: member.peer_address, id: member.id });
                 ProphetReply::Accepted
             }

@@ -107,7 +107,7 @@ impl Prophet {
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
-            probe!("a new store registers at the address of an old one");
+            probe!(Prophet, "a new store registers at the address of an old one");
             // This is no error: the folder at this address was lost, and the node returns as a new store.
             log::warn!(old = known.full_name(), address = known.raft_address, "a new data folder at a known address");
         }
@@ -232,7 +232,7 @@ impl Prophet {
             // yet; then it hears of the shard again.
             let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
             if is_wrong || !self.view.hear_shard(heartbeat) {
-                probe!("Prophet gets an outdated heartbeat of a shard");
+                probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
             self.view.shards_heard.insert(id, self.now);
@@ -290,7 +290,7 @@ impl Prophet {
             let dropped = self.meta()?.dropped(shard);
             let dropped = if planted(Bug::ForgetDropped) { None } else { dropped };
             if let Some(start) = dropped {
-                probe!("a replica of a merged shard asks Prophet");
+                probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
                 return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
             }
@@ -305,7 +305,7 @@ impl Prophet {
             };
             let is_removed =
                 known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);
-            probe!(is_removed, "a replica learns of its removal from Prophet");
+            probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
             is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
         };
         asks.iter().filter_map(judge).collect()

@@ -45,7 +45,7 @@ impl Prophet {
             stores.push((info.id, placement));
         }
         for (store, verdict) in self.view.conditions.judge(&stores, self.now) {
-            probe!(verdict.is_some(), "Prophet finds a slow store");
+            probe!(Prophet, verdict.is_some(), "Prophet finds a slow store");
             let name = self.name_of(store);
             self.decide(match verdict {
                 Some(slow) => format!("leaders leave {name}, which has a {slow}"),
@@ -69,7 +69,7 @@ impl Prophet {
         let (voters, fit) = (self.group.voters(), self.group.status().caught_up);
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
-            probe!("Prophet's leader leaves a node that should not lead");
+            probe!(Prophet, "Prophet's leader leaves a node that should not lead");
             self.view.conditions.next_hand_over = self.now + HAND_OVER_EVERY;
             self.group.transfer(successor);
         }

@@ -65,7 +65,11 @@ impl Prophet {
             _ => return,
         };
         if self.propose(Waiting::NoRequest, &Command::SetStoreState { store: old, state }) {
-            probe!(state == StoreState::Removed, "a store is removed whose node came back with an empty folder");
+            probe!(
+                Founding,
+                state == StoreState::Removed,
+                "a store is removed whose node came back with an empty folder"
+            );
             self.patrol_soon();
             self.decide(format!("{} is {}: {new} runs in its place", self.name_of(old), state.name()));
         }

@@ -134,7 +134,7 @@ impl Prophet {
             machine.catch_up(*knowledge, batch)?;
         }
         machine.lose_all_but(&own, batch)?;
-        probe!("a member of Prophet goes on alone after the majority is lost");
+        probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");
         self.group.erase(batch);
         self.group.write_successor(ShardId::METADATA, super::meta::peer_of(&own), &machine, batch);
         self.survivor = Some(Survivor::IsWritten(ticket));

@@ -18,7 +18,7 @@ impl Prophet {
         if let Some(version) = next
             && self.propose(Waiting::NoRequest, &Command::RaiseVersion)
         {
-            probe!("the version of the cluster rises");
+            probe!(Upgrades, "the version of the cluster rises");
             self.decide(format!("all nodes know {version}, and the cluster uses it from now on"));
         }
     }

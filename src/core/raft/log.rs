@@ -126,7 +126,7 @@ impl Log {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
             None => HardState::default(),
         };
-        probe!(before.term > 0, "a split meets a replica of the new shard that exists without data");
+        probe!(Raft, before.term > 0, "a split meets a replica of the new shard that exists without data");
         let first = HardState { term: super::FIRST_INDEX, ..Default::default() };
         let mut hard = if before.term > first.term { before } else { first };
         hard.commit = super::FIRST_INDEX;
@@ -197,7 +197,7 @@ impl Log {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(first > self.truncated && first <= self.last() + 1, "{}: a gap in the log", self.shard);
         assert!(first > self.hard.commit || self.same_terms(&entries), "{}: a committed entry changes", self.shard);
-        probe!(first <= self.last(), "a new leader overwrites uncommitted entries");
+        probe!(Raft, first <= self.last(), "a new leader overwrites uncommitted entries");
         for index in first..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
@@ -232,7 +232,7 @@ impl Log {
 
     /// Reads entries of about `bytes_max` into memory, in place of those that were read before.
     pub fn read(&mut self, wanted: &Wanted, bytes_max: u64, view: &View) -> Result<(), EngineError> {
-        probe!("a leader reads old entries from disk for a follower");
+        probe!(Raft, "a leader reads old entries from disk for a follower");
         self.read.clear();
         let mut bytes = 0;
         // If they were removed meanwhile, raft-rs finds out when it asks again.

@@ -201,7 +201,7 @@ impl Reads {
     }
 
     pub fn confirm(&mut self, context: &[u8], index: u64) {
-        probe!(!self.asked.contains_key(context), "a read index arrives for a round that is over");
+        probe!(Raft, !self.asked.contains_key(context), "a read index arrives for a round that is over");
         if let Some((at, tokens)) = self.asked.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
             self.confirmed.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }

@@ -57,7 +57,7 @@ impl KvMachine {
         if self.deleted_up_to(key).is_none() {
             return Ok(());
         }
-        probe!("a command meets a key of a deleted range that is not swept yet");
+        probe!(RangeDeletions, "a command meets a key of a deleted range that is not swept yet");
         let row = batch.glimpse(Table::Data, key)?;
         row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), row, batch))
     }
@@ -102,7 +102,7 @@ impl KvMachine {
 
     /// Sweeps a slice of the deleted rows.
     pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
-        probe!(self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
+        probe!(RangeDeletions, self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
         self.sweep_last(SLICE, batch).map(|()| Reply::Done)
     }
 

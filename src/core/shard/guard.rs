@@ -108,7 +108,7 @@ impl<'a> ShardView<'a> {
         let owned = if planted(Bug::DropRangeCheck) { true } else { owned };
         let owned = if planted(Bug::ReadAcrossSplit) { true } else { owned };
         if !owned {
-            probe!("a split takes a key away while its read waits");
+            probe!(Ttls, "a split takes a key away while its read waits");
             return Ok(Err(NotOwned));
         }
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
@@ -180,7 +180,7 @@ impl<'a> ShardView<'a> {
             if !is_private && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
                 return Ok(Ok((Some(key), shard_end)));
             }
-            probe!(is_deleted, "a scan passes a deleted key that remembers write ids");
+            probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
             (last, bytes) = (Some(key), bytes + length);
         }
         let is_over = ends_here || own.end.is_empty();
@@ -272,7 +272,7 @@ impl Guarded {
         let may_write = if planted(Bug::ReadPastHold) { false } else { may_write };
         // The write of a lock that was there when the read began may be acknowledged already.
         let is_later = since.waited.is_some_and(|id| id != hold.holder.id);
-        probe!(is_later && may_write, "a read passes a hold that began during it");
+        probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // No lock lets its key be removed, not even one that only reads.
         if may_write && !is_later || expired.is_some() {
             Current::Locked(hold.holder)

@@ -38,7 +38,7 @@ impl Head {
                     return Ok(Head { row, sums, bytes });
                 }
                 Err(_) => {
-                    probe!("a long value is read for the rest of its head");
+                    probe!(Writes, "a long value is read for the rest of its head");
                     whole()?.expect("the same state has shown the row")
                 }
             },

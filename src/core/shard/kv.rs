@@ -355,8 +355,8 @@ impl KvMachine {
         let Some(preparation) = &mut self.preparation else { return };
         let is_left = key < &preparation.key[..];
         let is_left = if planted(Bug::CountSplitKey) { key <= &preparation.key[..] } else { is_left };
-        probe!(is_left, "a key left of a prepared split is written");
-        probe!(key == &preparation.key[..], "the key of a prepared split is written");
+        probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
+        probe!(SplitsAndMerges, key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {
             preparation.changed = change(preparation.changed);
         }

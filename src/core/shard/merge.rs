@@ -72,7 +72,7 @@ impl KvMachine {
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
         }
-        probe!(right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
+        probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
         let time = if planted(Bug::AbsorbWithoutTime) { 0 } else { time };
         self.learn_time(time);
         let (own, other) = (self.shard.epoch, right.shard.epoch);
@@ -99,7 +99,7 @@ impl KvMachine {
         let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { to };
         for (key, bytes) in frozen.rows {
             let row = Row::decode(&bytes)?;
-            probe!(row.hold.is_some(), "a merge carries a hold");
+            probe!(SplitsAndMerges, row.hold.is_some(), "a merge carries a hold");
             let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
             let row = row.with_times(|time| time.saturating_add(to).saturating_sub(right.time));
             self.replace(key, before, &row, Cause::Merge, batch);

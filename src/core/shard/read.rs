@@ -153,7 +153,11 @@ fn current_page<T>(
                 content
             }
             current @ (Current::Locked(_) | Current::Expired(_)) => {
-                probe!(!is_first() && matches!(current, Current::Locked(_)), "a page of a scan ends before a held key");
+                probe!(
+                    Reads,
+                    !is_first() && matches!(current, Current::Locked(_)),
+                    "a page of a scan ends before a held key"
+                );
                 obstacle = is_first().then_some(current);
                 return false;
             }

@@ -160,7 +160,7 @@ impl Replays {
         if table.is_empty() {
             return Ok(());
         }
-        probe!("a merge carries the results of transactions");
+        probe!(Retries, "a merge carries the results of transactions");
         let own = self.load(shard, batch)?;
         for (name, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
             let entry = Entry { time: entry.time.saturating_add(time).saturating_sub(from), ..entry };
@@ -191,7 +191,7 @@ impl Replays {
     /// Makes `table` the rows of a replica that begins with this summary.
     pub fn install(&self, shard: ShardId, table: ReplayTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
-        probe!(!table.is_empty(), "a split or a snapshot carries the results of transactions");
+        probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
         erase(shard, batch)?;
         for (name, entry) in table.0 {
             batch.write(Table::Meta, &key(shard, &name), Some(encode(&entry).into()));
@@ -209,7 +209,7 @@ impl Replays {
     /// Leaves a quarter of the budget free, which spreads the cost of this over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let bytes_kept = if self.bytes > BYTES_MAX.get() { BYTES_MAX.get() / 4 * 3 } else { self.bytes };
-        probe!(bytes_kept < self.bytes, "a shard drops results to stay within its budget");
+        probe!(Retries, bytes_kept < self.bytes, "a shard drops results to stay within its budget");
         let mut entries = Vec::from_iter(self.load(shard, batch)?.0);
         // Long results go sooner than short ones, so that a few of them displace no counter or fencing token.
         let cost = |entry: &Entry| entry.bytes().saturating_mul(time.saturating_sub(entry.time) + 1);

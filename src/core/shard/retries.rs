@@ -39,7 +39,7 @@ impl KvMachine {
     ) -> Result<Option<Replay>, EngineError> {
         let id = writes.remembered_id(id, self.time).unwrap_or(id);
         let replay = self.replays.find(self.shard.id, id, self.time, batch)?;
-        probe!(replay.is_some(), "the retry of a transaction gets its results");
+        probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)
     }
 

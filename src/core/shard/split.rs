@@ -23,7 +23,7 @@ impl KvMachine {
         {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        probe!(self.preparation.is_some(), "a split is prepared over one that was abandoned");
+        probe!(SplitsAndMerges, self.preparation.is_some(), "a split is prepared over one that was abandoned");
         self.preparation = Some(Preparation { key, shard, changed: Sums::default() });
         Reply::Prepared
     }
@@ -51,7 +51,7 @@ impl KvMachine {
             let (part, all) = (left.bytes, self.sums.bytes);
             return Err(EngineError::Damaged(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
-        probe!(self.time > 0, "a shard with lifetimes is split");
+        probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
         let revision = self.revision;
         let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
         let fence = self.fence;

@@ -60,7 +60,7 @@ struct Applying<'a> {
 impl KvMachine {
     pub(super) fn transact(&mut self, op: TxnOp, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
         if !self.is_current(proposal.epoch_version, op.key()) {
-            probe!("a command of a transaction is applied after a split that overtook it");
+            probe!(Transactions, "a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         if self.entry_bytes >= ROW_BYTES_MAX.get() {
@@ -116,7 +116,7 @@ impl Applying<'_> {
     fn remove_if_expired(&mut self, open: &mut Open) {
         let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
         if expiry.is_some_and(|expiry| expiry < self.machine.time) {
-            probe!("a transaction removes a value that has expired");
+            probe!(Transactions, "a transaction removes a value that has expired");
             self.machine.revision += 1;
             self.change(open, Cause::Expiry, |row| row.content = None);
         }
@@ -146,7 +146,7 @@ impl Applying<'_> {
         let mut rows = Few::with_capacity(keys.len());
         for &(key, key_use) in &keys {
             if !self.may_take(key) {
-                probe!("a program does not fit the shard of its first key");
+                probe!(Transactions, "a program does not fit the shard of its first key");
                 return Ok(Ok(TxnAnswer::Spans));
             }
             let open =
@@ -236,7 +236,7 @@ impl Applying<'_> {
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fence;
         let is_fenced = if planted(Bug::IgnoreFence) { false } else { is_fenced };
-        probe!(is_fenced, "an anchor is refused by the fence of its shard");
+        probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
     }
 
@@ -251,7 +251,7 @@ impl Applying<'_> {
             }
             let open = self.open(key, true)?;
             if open.is_held_by(holder.id) {
-                probe!("a copy of a hold meets the first one");
+                probe!(Transactions, "a copy of a hold meets the first one");
             } else if let Some(held) = open.held() {
                 if waits && !rows.is_empty() {
                     break;
@@ -302,11 +302,11 @@ impl Applying<'_> {
         let is_held = anchor.is_held_by(holder.id);
         let is_held = if planted(Bug::DecideWithoutAnchor) { true } else { is_held };
         if !is_held {
-            probe!("a decision finds no anchor");
+            probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnAnswer::NoAnchor);
         }
         if anchor.row.hold.as_ref().is_some_and(|hold| hold.effects.is_some()) {
-            probe!("a copy of a decision meets the first one");
+            probe!(Transactions, "a copy of a decision meets the first one");
             return Ok(TxnAnswer::Decided { settled: 0..0, has_anchor: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
@@ -368,10 +368,10 @@ impl Applying<'_> {
         let anchor = self.open(&holder.anchor, true)?;
         if anchor.is_held_by(holder.id) {
             if let Some(effects) = anchor.row.hold.as_ref().and_then(|hold| hold.effects.clone()) {
-                probe!("a resolver finds a committed transaction");
+                probe!(Transactions, "a resolver finds a committed transaction");
                 return Ok(TxnAnswer::Committed(effects));
             }
-            probe!("a resolver aborts a transaction");
+            probe!(Transactions, "a resolver aborts a transaction");
             self.release(anchor, None);
         }
         self.machine.fence = self.machine.fence.max(holder.id.number);
@@ -392,7 +392,7 @@ impl Applying<'_> {
         let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id.bytes());
         let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
-            probe!("a key comes and goes within one transaction");
+            probe!(Transactions, "a key comes and goes within one transaction");
             self.machine.removals.add(open.key, self.machine.revision);
         }
         let cause = match change {

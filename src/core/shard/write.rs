@@ -18,7 +18,7 @@ impl KvMachine {
         let Write { key, when, edit, lifetime, id, detail } = write;
         let Proposal { epoch_version, value_bytes_max, time } = proposal;
         if !self.is_current(epoch_version, &key) {
-            probe!("a write is applied after a split that overtook it");
+            probe!(Writes, "a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.learn_time(time);
@@ -26,20 +26,25 @@ impl KvMachine {
         let conflict = hold.as_ref();
         let conflict = if planted(Bug::WriteOverHold) { None } else { conflict };
         if let Some(hold) = conflict {
-            probe!("a write is applied to a held key");
+            probe!(Writes, "a write is applied to a held key");
             return Ok(Reply::Held(key, hold.holder.clone()));
         }
         writes.forget(self.time);
         match self.earlier_try(id, &writes, batch)? {
             Ok(None) => {}
             Ok(Some(judged)) => {
-                probe!("a retry meets the result of its first try");
-                probe!(old.map(|old| old.version) != judged.version, "a retry arrives after its key has changed again");
+                probe!(Writes, "a retry meets the result of its first try");
+                probe!(
+                    Writes,
+                    old.map(|old| old.version) != judged.version,
+                    "a retry arrives after its key has changed again"
+                );
                 return Ok(Reply::Written(written(detail, judged, 0, None), None));
             }
             Err(refusal) => return Ok(refusal),
         }
         probe!(
+            Writes,
             old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < self.time)),
             "a write meets a value that has expired and is not removed yet"
         );
@@ -55,7 +60,7 @@ impl KvMachine {
             Some(id) => self.record_try(id, judged, None, batch)?,
             None => {}
         }
-        probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
+        probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row =
             Row { content, writes, hold, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
         if is_done || id.is_some_and(WriteId::is_kept_in_row) {
@@ -106,7 +111,7 @@ impl KvMachine {
             let is_held = if planted(Bug::ExpireHeld) { false } else { is_held };
             // The release of the key tells the leader again when it is due.
             if is_held {
-                probe!("the removal of an expired key meets a hold");
+                probe!(Writes, "the removal of an expired key meets a hold");
                 continue;
             }
             let mut row = before.clone();
@@ -115,8 +120,9 @@ impl KvMachine {
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
             let is_over = if planted(Bug::ExpireNewer) { true } else { is_over };
-            probe!(is_over, "a key expires");
+            probe!(Writes, is_over, "a key expires");
             probe!(
+                Writes,
                 !is_over && row.content.is_some() && row == before,
                 "the removal of an expired key meets a newer value"
             );

@@ -68,7 +68,7 @@ impl Damage {
         match self.values.get(key).filter(|damaged| damaged.fate >= Fate::Lost) {
             None => Refusal::Unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
             Some(Damaged { can_overwrite, .. }) => {
-                probe!("a request needs a value that no replica can read");
+                probe!(Damage, "a request needs a value that no replica can read");
                 let remedy = if *can_overwrite {
                     "overwrite or delete it in a request of its own"
                 } else {

@@ -125,7 +125,7 @@ impl Store {
             return Err(Refusal::disk_full(self.id, self.disk_space.available, self.config.disk_reserve));
         }
         if let Some(store) = self.full_peers.obstacle(shard, refused_from, &self.peers.lost) {
-            probe!("a leader refuses a write since the disks of its followers are full");
+            probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Store {
 
     /// Ends all cuts, exports and outgoing snapshots. Their owners begin again.
     fn end_views(&mut self) {
-        probe!("a store ends its pinned views, since they keep space that writes need");
+        probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
         let pinned = self.disk_space.slack - self.disk_space.slack_without_views;
         log::warn!(pinned, "backups and snapshots under way are ended: the old rows that they keep fill the disk");
         self.disk_space.slack_without_views = self.disk_space.slack;
@@ -243,7 +243,7 @@ impl Store {
         let kept = if planted(Bug::SnapshotLeavesOneFlush) { kept.min(reserve / 4) } else { kept };
         let kept = if planted(Bug::OverrateFlush) { reserve / 4 } else { kept };
         let frees = new < own && self.disk_space.available >= kept + needed;
-        probe!(frees, "a follower on a full disk takes a snapshot that frees space");
+        probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");
         frees
     }
 
@@ -261,7 +261,7 @@ impl Store {
         self.due.store_heartbeat = self.now;
         let (available, free) = (self.disk_space.available, self.disk_space.free(reserve));
         if is_full {
-            probe!("a store refuses writes since its disk is full");
+            probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");
         } else {
             log::info!(available, free, "the disk has space again: writes are taken");

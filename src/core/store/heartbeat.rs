@@ -120,7 +120,7 @@ impl Store {
         if self.config.settings == settings {
             return;
         }
-        probe!(self.config.settings.shard_capacity != u64::MAX, "a store learns that a setting has changed");
+        probe!(Prophet, self.config.settings.shard_capacity != u64::MAX, "a store learns that a setting has changed");
         self.config.settings = settings;
         self.due.store_heartbeat = self.due.store_heartbeat.min(self.now + self.store_heartbeat_interval());
         self.due.shard_heartbeat = self.due.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());

@@ -138,7 +138,7 @@ impl Histories {
 
     fn trim(&mut self, bytes_max: usize) {
         while let Some((shard, revision, bytes)) = self.ages.pop_front_if(|_| self.bytes > bytes_max) {
-            probe!("a store forgets its oldest changes");
+            probe!(Watches, "a store forgets its oldest changes");
             self.bytes -= bytes;
             self.by_shard.get_mut(shard).into_iter().for_each(|history| history.forget_up_to(revision));
         }

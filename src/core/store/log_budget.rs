@@ -19,7 +19,7 @@ impl Store {
         let budget = LOG_BYTES_MAX.get().min(self.disk_space.available().map_or(u64::MAX, |free| free / FREE_PART));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
-            probe!("the raft logs of a store are over their budget");
+            probe!(Overload, "the raft logs of a store are over their budget");
             let share = share(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
             self.with_each_active_group(|group| {
                 let is_over = group.log_bytes() > share;

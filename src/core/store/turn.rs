@@ -123,7 +123,7 @@ impl Store {
         }
         // The leader sends it again.
         if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
-            probe!("a follower on a full disk drops entries");
+            probe!(Commits, "a follower on a full disk drops entries");
             self.note_dropped_entry(shard);
             return;
         }

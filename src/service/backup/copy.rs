@@ -122,7 +122,7 @@ pub async fn back_up_since<E: Env>(
         ));
     }
     backup.since = since;
-    probe!(backup.shards() > 0, "a backup goes on where it has stopped");
+    probe!(Backups, backup.shards() > 0, "a backup goes on where it has stopped");
     let source = match moments {
         Moments::One => backup.cut.clone().map_or(Source::NextCut, Source::Cut),
         Moments::PerShard => Source::Shards,

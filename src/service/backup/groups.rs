@@ -55,7 +55,7 @@ impl Group {
         let body = self.transaction();
         let request = Request { method: "POST", path: "/txn", headers: &[], body: &body, key: Some(&self.0[0].0) };
         let is_written = tool.write(request).await?.status == 200;
-        probe!(is_written, "a load writes many rows in one command");
+        probe!(Backups, is_written, "a load writes many rows in one command");
         Ok(is_written)
     }
 

@@ -77,7 +77,7 @@ impl Layout {
         if self.made.is_empty() {
             return;
         }
-        probe!("a load splits shards beforehand");
+        probe!(Backups, "a load splits shards beforehand");
         let stores = ask::<_, Stores>(tool, "/stores").await.map_or(0, |known| known.stores.len());
         // With a replica on each store only leaderships move, and that is as cheap during the load.
         if stores > settings.max_replicas {

@@ -142,7 +142,7 @@ impl<E: Env> Client<E> {
                 }
                 continue;
             };
-            probe!("a waiter for a lock follows its key");
+            probe!(Client, "a waiter for a lock follows its key");
             while matches!(changes.event().await?, Event::Put { .. } | Event::Position | Event::Interrupted(_)) {}
         }
     }
@@ -201,7 +201,7 @@ impl<E: Env> Claim<E> {
             Either::Left((released, _)) => released,
             // The program may need the rest of the TTL to end its work, so only it releases the key.
             Either::Right(((), is_released)) => {
-                probe!("a holder learns that its lock is lost");
+                probe!(Client, "a holder learns that its lock is lost");
                 lost.raise();
                 is_released.await
             }
@@ -230,7 +230,7 @@ impl<E: Env> Claim<E> {
         };
         self.count_from(sent);
         if token.is_some() && self.now().since(sent) > self.ttl / RENEWAL_PART {
-            probe!("a lock is granted so late that it is renewed first");
+            probe!(Client, "a lock is granted so late that it is renewed first");
             return Ok(if self.renew().await? { token } else { None });
         }
         Ok(token)

@@ -227,7 +227,7 @@ impl Node {
         if has_more {
             self.clone().start_sender(env, connect_timeout);
         }
-        probe!(batch.len() > 1, "the Rust client gathers calls into a batch");
+        probe!(Client, batch.len() > 1, "the Rust client gathers calls into a batch");
         if batch.len() > 0 {
             let exchanged = within(env, batch.timeout, self.exchange(env, &mut connection, &mut batch)).await;
             if let Err(error) = exchanged.unwrap_or_else(|| Err(self.timed_out(batch.timeout, true))) {

@@ -70,13 +70,13 @@ impl<E: Env> Nodes<E> {
         let headers = key.map(|_| [request.headers, &[(WANT_ROUTE_HINT, "1")]].concat());
         let request = Request { headers: headers.as_deref().unwrap_or(request.headers), ..request };
         if let Some(place) = key.and_then(|key| self.place_of_leader(key, &nodes)) {
-            probe!(place > 0, "the Rust client follows a hint");
+            probe!(Client, place > 0, "the Rust client follows a hint");
             nodes[..=place].rotate_right(1);
         }
         let may_gather = self.gathers && Part::fits(&request);
         for node in nodes {
             let has_left = matches!(last, RequestError::Lost(_));
-            probe!(has_left, "the Rust client repeats a read on another node");
+            probe!(Client, has_left, "the Rust client repeats a read on another node");
             let answer = match may_gather {
                 true => node.ask_for_key(&self.env, self.timeout, request).await,
                 false => node.ask(&self.env, self.timeout, request).await,
@@ -140,7 +140,7 @@ impl<E: Env> Nodes<E> {
             let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
             let was_serving = node.rank(env.now()) == Rank::Serving;
             let is_ready = node.ask(&env, timeout, request).await.is_ok_and(|(answer, _)| answer.status == 200);
-            probe!(is_ready && !was_serving, "the Rust client finds a node ready again");
+            probe!(Client, is_ready && !was_serving, "the Rust client finds a node ready again");
         });
     }
 }

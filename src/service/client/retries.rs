@@ -155,7 +155,7 @@ impl Retries {
         let mut backoff = Backoff::new(*self.pauses.start(), *self.pauses.end());
         let mut result = try_once().await;
         loop {
-            probe!(may_be_done && result.is_ok(), "the Rust client learns the outcome of a write from a copy");
+            probe!(Client, may_be_done && result.is_ok(), "the Rust client learns the outcome of a write from a copy");
             let Err(failure) = result else { return result };
             let is_unknown = matches!(failure, Failure::Unknown(_));
             let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));

@@ -55,7 +55,7 @@ impl<T: Clone + Send + 'static> Names<T> {
         let looked_up = self.begin(env, host, look_up);
         if self.answer(host).is_some() {
             let is_late = within(env, PATIENCE, looked_up.raised()).await.is_none();
-            probe!(is_late, "the last answer for a name is used while a name server is slow");
+            probe!(Routing, is_late, "the last answer for a name is used while a name server is slow");
         } else {
             looked_up.raised().await;
         }

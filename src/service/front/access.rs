@@ -239,7 +239,7 @@ impl Caller {
     fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.user()? {
             Some(user) if !allows(user) => {
-                probe!("a user is denied a request");
+                probe!(Users, "a user is denied a request");
                 Err(Failure::Denied(format!("{}, by the user {:?}", why(), user.name)))
             }
             _ => Ok(()),

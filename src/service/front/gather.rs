@@ -129,12 +129,12 @@ impl<E: Env> Front<E> {
                     return Ok(Err(Earlier { is_then: judged.is_done, replay: None }));
                 }
                 Err(Stop::Answer(TxnAnswer::Replayed(is_then, replay))) => {
-                    probe!("the retry of a transaction meets the result of its first try");
+                    probe!(Transactions, "the retry of a transaction meets the result of its first try");
                     return Ok(Err(Earlier { is_then, replay: Some(replay) }));
                 }
                 Err(Stop::Answer(TxnAnswer::Fenced(fence))) => self.transactions.pass_fence(fence),
                 Err(Stop::Answer(TxnAnswer::Conflict)) => {
-                    probe!("a transaction meets another one and takes its keys in order");
+                    probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
                     waits = true;
                     if planted(Bug::SecondTryNoWait) {

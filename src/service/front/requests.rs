@@ -248,6 +248,7 @@ impl<E: Env> Front<E> {
     ) -> Result<Answer, Failure> {
         let mut parts = parts.into_iter();
         probe!(
+            Protocols,
             matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
             "a scan is limited to the prefixes of its user"
         );
@@ -368,7 +369,7 @@ impl<E: Env> Front<E> {
         if planted(Bug::CountRefused) {
             std::mem::forget(in_flight);
         }
-        probe!("a node has too many requests in flight");
+        probe!(Protocols, "a node has too many requests in flight");
         Err(overloaded)
     }
 

@@ -218,12 +218,16 @@ impl<E: Env> Front<E> {
                 self.metrics.transaction("conflict");
                 Box::pin(self.wait_for_holders(wanted)).await;
                 tried = self.commit_in_first_shard(program, wanted, first).await?;
-                probe!(matches!(tried, Short::Done(_)), "a transaction commits after the holders of its keys");
+                probe!(
+                    Transactions,
+                    matches!(tried, Short::Done(_)),
+                    "a transaction commits after the holders of its keys"
+                );
             }
             if let Short::Done(ran) = tried {
                 return Ok(ran);
             }
-            probe!("a transaction that the shard of its first key cannot commit holds all its keys");
+            probe!(Transactions, "a transaction that the shard of its first key cannot commit holds all its keys");
             // Its own holds may be in the way, too.
             wanted.waits = true;
             if planted(Bug::SecondTryNoWait) {
@@ -303,7 +307,7 @@ impl<E: Env> Front<E> {
                 Decision::Committed => return Ok(ran),
                 Decision::Lost if wanted.id.is_none() => return Err(lost()),
                 Decision::Lost => *may_be_done = true,
-                Decision::Aborted => probe!("a transaction that was aborted begins again"),
+                Decision::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
         }
     }
@@ -327,7 +331,7 @@ impl<E: Env> Front<E> {
         if let Some(seen) = self.read_unchanged(keys, deadline).await? {
             return Ok(seen);
         }
-        probe!("a transaction that only reads takes holds");
+        probe!(Transactions, "a transaction that only reads takes holds");
         let read =
             |(key, needs_value): &(Bytes, bool)| (key.clone(), KeyUse { may_write: false, needs_value: *needs_value });
         let uses: Vec<_> = keys.iter().map(read).collect();

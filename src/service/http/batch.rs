@@ -69,7 +69,7 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
     front.env.spawn("batch", run(front.clone(), parts, body, lines, sender));
     let lost = || Failure::Unknown("the outcome is unknown: the node stops".into());
     let (first, is_all) = chunks.recv().await.ok_or_else(lost)?;
-    probe!(!is_all, "a batch answers some parts before the others");
+    probe!(Protocols, !is_all, "a batch answers some parts before the others");
     let body = if is_all {
         Body::from(held(first, line_memory))
     } else {

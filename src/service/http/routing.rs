@@ -35,7 +35,7 @@ macro_rules! routes {
             method: Method::$method,
             handler: |request, state| Box::pin(Handler::call($handler, request, state)),
             probe: |answer| {
-                $crate::probe::probe!(is_served(answer), concat!($title, " ", stringify!($method), " ", $path))
+                $crate::probe::probe!(Protocols, is_served(answer), concat!($title, " ", stringify!($method), " ", $path))
             },
         }),+])),+])
     }};

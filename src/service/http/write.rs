@@ -91,7 +91,7 @@ impl Write {
             if tries == TRIES_MAX || front.env.now() >= deadline {
                 break;
             }
-            probe!("a write with a list of tags is tried again with the version that it has found");
+            probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
             let again = Box::pin(front.write(self.of_try(&key, &edit, when, tries)));
             let late = || Err(Failure::Unknown("the outcome is unknown (limits.request-deadline)".into()));
             result = within(&front.env, deadline.since(front.env.now()), again).await.unwrap_or_else(late);

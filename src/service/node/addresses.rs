@@ -52,7 +52,7 @@ impl SavedStores {
         if !orders.iter().any(|order| self.lacks_store_of(order)) {
             return Ok(orders);
         }
-        probe!("a replica is ordered for a store whose address may not be saved");
+        probe!(Admission, "a replica is ordered for a store whose address may not be saved");
         if save_all(parts).await? {
             *self = SavedStores::new(parts);
         }
@@ -99,7 +99,7 @@ pub(super) fn learn<E: Env>(parts: &Parts<E>, sender: Identity, store: StoreInfo
     // Of an incarnation that is known already, Prophet's own word on state and load may be the newer one.
     let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
     if is_news && (store.id, store.node) == (sender.store, sender.node) {
-        probe!(known.is_none(), "a node learns of a new store from that store");
+        probe!(Admission, known.is_none(), "a node learns of a new store from that store");
         address_book.learn(vec![store], Vec::new());
     }
 }

@@ -63,7 +63,7 @@ pub(super) async fn remove_when_replaced<E: Env>(parts: Arc<Parts<E>>) -> Result
 async fn remove_own<E: Env>(parts: &Parts<E>, files: &DamagedFiles<E::Disk>) -> Result<(), NodeError> {
     for number in files.numbers_aside()? {
         if files.contacts_aside(number).is_some_and(|contacts| contacts.cluster == parts.identity.get().cluster) {
-            probe!("a node removes its damaged files after it is refilled");
+            probe!(Refills, "a node removes its damaged files after it is refilled");
             log::info!("all data are verified: the damaged files that were set aside are removed");
             files.remove_aside(number).await?;
         }

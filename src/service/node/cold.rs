@@ -93,7 +93,7 @@ impl Cold {
     fn read<E: Env>(&self, parts: &Arc<Parts<E>>, input: Input, deliver: fn(&Parts<E>, Input)) {
         let place = self.waiting.clone().try_acquire_owned().ok();
         let Some(place) = place.filter(|_| input.bytes() <= INPUT_BYTES_MAX) else { return deliver(parts, input) };
-        probe!("rows are read from the disk before their input reaches the store");
+        probe!(Overload, "rows are read from the disk before their input reaches the store");
         let (own, threads) = (parts.clone(), self.threads.clone());
         parts.env.spawn("read cold rows", async move {
             let (_place, _thread, engine) = (place, threads.acquire().await, own.engine.clone());

@@ -187,7 +187,7 @@ impl<D: Disk> DamagedFiles<D> {
                 files.rename(name, &format!("{ASIDE}{number}.{name}"))?;
             }
             files.disk.sync_dir(&files.folder)?;
-            probe!("a node sets its damaged files aside");
+            probe!(Refills, "a node sets its damaged files aside");
             log::warn!("the damaged files are renamed to {ASIDE}{number}.*: this node returns as a new store");
             files.rename(GIVEN_UP, &format!("{ASIDE}{number}.txt"))
         })

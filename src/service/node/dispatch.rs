@@ -279,7 +279,7 @@ impl<E: Env> Dispatcher<E> {
                 if self.is_new(&sender) {
                     return self.queue_in_store(reply_to, request);
                 }
-                probe!(!request.op.is_read(), "the network delivers a write twice");
+                probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
                 // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
                 self.parts.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
             }

@@ -166,8 +166,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let (clock, is_flush_behind) = (self.env.now(), self.engine.is_flush_behind());
         let pause = self.pace.pauses_until(clock, is_flush_behind);
         let waits = self.machine.pause_copying(pause.is_some());
-        probe!(waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
-        probe!(waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
+        probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
+        probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
         let released = self.machine.throttle_writes(self.steady.at(clock), self.engine.is_flush_late());
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
@@ -205,7 +205,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     async fn work(&mut self) -> Result<(), EngineError> {
         let is_tick = self.env.now() >= self.next_tick;
         if is_tick && self.syncs.began().is_some_and(|began| self.env.now().since(began) >= self.setup.tick_interval) {
-            probe!("a store waits for a sync that has taken a whole tick");
+            probe!(Commits, "a store waits for a sync that has taken a whole tick");
             let _underway = self.setup.watch.begin();
             self.syncs.ended().await;
         }
@@ -283,7 +283,11 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let unsynced: Vec<_> = facts.extract_if(.., |fact| !is_synced && is_new(fact)).collect();
         facts.iter().for_each(|fact| self.report(fact));
         staged.into_iter().for_each(|number| self.syncs.need(number));
-        probe!(staged.is_some() && self.syncs.began().is_some(), "a store stages entries while it syncs earlier ones");
+        probe!(
+            Commits,
+            staged.is_some() && self.syncs.began().is_some(),
+            "a store stages entries while it syncs earlier ones"
+        );
         self.syncs.hold(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
         self.send_held();
         let released = match staged {

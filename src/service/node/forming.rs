@@ -29,7 +29,7 @@ pub(super) async fn wait<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> 
     tokio::select! {
         biased;
         () = is_replicated(&parts) => {}
-        () = has_been_replicated(&parts) => probe!("a new node hears from a peer that its cluster takes writes"),
+        () = has_been_replicated(&parts) => probe!(Founding, "a new node hears from a peer that its cluster takes writes"),
     }
     end_forming(&parts.env, &parts.engine).await?;
     parts.router.gate().open();

@@ -48,7 +48,7 @@ impl<E: Env> ProphetTask<E> {
         }
         match self.listen(inbox).await? {
             Some(member) => {
-                probe!("a founder with an empty folder returns to the cluster that calls it");
+                probe!(Founding, "a founder with an empty folder returns to the cluster that calls it");
                 log::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
                 self.join(engine, inbox, vec![member]).await
             }

@@ -65,7 +65,7 @@ impl<E: Env> Outbox<E> {
     }
 
     fn send_shared(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
-        probe!(messages.len() > 1, "raft messages share an envelope");
+        probe!(Raft, messages.len() > 1, "raft messages share an envelope");
         match messages.len() {
             0 => {}
             1 => self.send_to_store(Channel::Raft, to, Body::Raft(messages.remove(0))),

@@ -64,7 +64,11 @@ impl Peers {
                     PeerVerdict::Wrong(_) => JUDGE_EVERY,
                 };
                 if env.now().since(since) >= grace {
-                    probe!(matches!(verdict, PeerVerdict::Wrong(_)), "a connection to the wrong node is closed");
+                    probe!(
+                        Admission,
+                        matches!(verdict, PeerVerdict::Wrong(_)),
+                        "a connection to the wrong node is closed"
+                    );
                     network.judge_peer(channel, &address, node, verdict);
                 }
             }

@@ -66,7 +66,7 @@ pub(super) async fn judge<E: Env>(parts: &Arc<Parts<E>>, error: NodeError) -> No
         }
         parts.env.sleep(parts.env.rng().jitter(LOOK_EVERY)).await;
     }
-    probe!("a node starts again with its damaged files, since the cluster needs it");
+    probe!(Refills, "a node starts again with its damaged files, since the cluster needs it");
     NodeError::Damaged { why, is_given_up: false }
 }
 

@@ -69,7 +69,7 @@ async fn run<E: Env>(
     let mut request = { scan }.request;
     parts.env.compute(Work { rows_scanned, ..Work::default() }).await;
     if parts.engine.take_has_new_damage() {
-        probe!("a scan beside the turns meets a damaged value");
+        probe!(Overload, "a scan beside the turns meets a damaged value");
         parts.disk_state.wake_repair.notify_one();
     }
     let Some(page) = page else {

@@ -106,7 +106,7 @@ impl<E: Env> Scrubber<E> {
             if scrub.is_done() {
                 self.check_blocks(engine, REST_FACTOR).await?;
                 let Some(prophet) = next.take() else {
-                    probe!("a slow scrub has read all data of a node");
+                    probe!(Damage, "a slow scrub has read all data of a node");
                     return Ok(Position { from: Vec::new(), due });
                 };
                 (engine, scrub) = (prophet, Scrub::of_tables());
@@ -134,7 +134,7 @@ impl<E: Env> Scrubber<E> {
             self.check_blocks(engine, 0).await?;
         }
         self.wait_for_renewals().await?;
-        probe!("a node has verified all its data");
+        probe!(Damage, "a node has verified all its data");
         self.report(&Verification { is_done: true, ..progress });
         Ok(())
     }

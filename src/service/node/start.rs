@@ -250,7 +250,7 @@ impl<E: Env> Node<E> {
     /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
     async fn wind_down(&mut self) {
         log::info!("stopping");
-        probe!(self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
+        probe!(Upgrades, self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
             // A node that leads nothing gets the order too, so that it accepts no leadership. The order is repeated: a
             // leader may find no follower that has answered lately, and a transfer may fail.

@@ -86,7 +86,7 @@ pub(super) async fn learn<E: Env>(parts: &Parts<E>, version: ClusterVersion) -> 
     };
     let hash = User::hash_all(&users);
     if known != Some(hash) {
-        probe!(known.is_some(), "a node learns that the users have changed");
+        probe!(Users, known.is_some(), "a node learns that the users have changed");
         parts.env.observe(&Fact::UsersKnown { hash });
         parts.access.learn(users);
     }

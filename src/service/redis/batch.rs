@@ -201,7 +201,7 @@ impl<E: Env> Batch<E> {
     {
         let left = self.until - self.front.env.now();
         if left.is_zero() || self.is_late.load(Ordering::Relaxed) {
-            probe!("the rest of a pipeline is not begun after a late command");
+            probe!(Protocols, "the rest of a pipeline is not begun after a late command");
             return Err(Halt::Failed(Failure::NotNow("the commands before it took too long".into())));
         }
         let late = || {

@@ -132,6 +132,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
             break;
         }
         probe!(
+            Protocols,
             session.has_token() && matches!(front.caller, Caller::Stranger(_)),
             "the user of an open Redis connection is removed"
         );
@@ -139,7 +140,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         let taken = arrived.take(&front, socket);
         let requests = std::mem::take(&mut arrived.requests);
         if requests.is_empty() && taken.is_ok() {
-            probe!(arrived.reader.is_waiting(), "a Redis request arrives in parts");
+            probe!(Protocols, arrived.reader.is_waiting(), "a Redis request arrives in parts");
             let is_open = match arrived.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,

@@ -122,7 +122,7 @@ impl<E: Env> Batch<E> {
             return Ok(results.into_iter().flatten().collect());
         };
         let (failed, all) = (failures().count(), keys.len());
-        probe!(failed < all, "a Redis command on several keys fails for some of them");
+        probe!(Protocols, failed < all, "a Redis command on several keys fails for some of them");
         Err(if failed < all && !is_unknown(worst) {
             Failure::Unknown(format!("it happened for {} of {all} keys: {worst}", all - failed))
         } else {

@@ -71,7 +71,7 @@ impl Together {
             let open = self.commands[next..].iter().zip(&replies[next..]).take_while(|(_, reply)| reply.is_none());
             let end = next + count_at_once(open.map(|((_, command), _)| command), batch.keys_max);
             let (some, their_replies) = (&self.commands[next..end], &mut replies[next..end]);
-            probe!(some.len() > 1, "commands of a pipeline run at once");
+            probe!(Transactions, some.len() > 1, "commands of a pipeline run at once");
             let mut writer = Writer { socket, protocol, longest: 1 };
             if let [(_, command)] = some {
                 let result = batch.with_memory(|| batch.on_keys(command)).await;
@@ -134,7 +134,7 @@ async fn run_in_waves<E: Env>(
             break;
         }
         if wave > 0 && batch.is_flush_due() {
-            probe!("a slow pipeline gets its first replies between two waves");
+            probe!(Transactions, "a slow pipeline gets its first replies between two waves");
             share_replies(&starts, replies, batch);
             written += writer.put(&commands[written..], &mut replies[written..], batch);
             writer.socket.go_on(batch).await?;
@@ -189,7 +189,7 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
         let keys = || command.0.iter().map(|(key, _)| key);
         let latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
         let follows_write = latest.is_some_and(|(before, _)| !is_read(&commands[before].1));
-        probe!(follows_write, "a pipeline has two commands on one key, and the second waits");
+        probe!(Transactions, follows_write, "a pipeline has two commands on one key, and the second waits");
         let latest = if planted(Bug::OvertakeInPipeline) { latest.filter(|_| !follows_write) } else { latest };
         let start = match latest {
             Some((before, _)) if !follows_write && commands[before].1 == *command => Start::Like(before),

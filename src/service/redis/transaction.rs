@@ -120,7 +120,7 @@ impl<E: Env> Batch<E> {
         } else {
             self.change(transaction, keys, &mut memory).await?
         };
-        probe!(replies.is_none(), "EXEC finds that its watched key has changed");
+        probe!(Transactions, replies.is_none(), "EXEC finds that its watched key has changed");
         Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
@@ -169,7 +169,7 @@ impl<E: Env> Batch<E> {
                 if is_done {
                     return Ok(outcome.replies);
                 }
-                probe!("a Redis command that reads and then writes loses a race and begins again");
+                probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
                 may_race = !can_hold;
             } else {
                 let holding = Box::pin(self.in_time(true, self.front.hold(keys.clone())));

@@ -147,7 +147,7 @@ impl<E: Env> Router<E> {
         if let Ok(pass) = pass.try_recv() {
             return Ok(pass);
         }
-        probe!("a costly request waits for its turn");
+        probe!(Overload, "a costly request waits for its turn");
         let kinds = if lane.1 { "scans" } else { "long writes" };
         let refusal = || format!("overloaded: too many {kinds} wait for {}", lane.0);
         within(&self.env, WAIT_MAX.min(left / 2), pass).await.and_then(Result::ok).ok_or_else(refusal)

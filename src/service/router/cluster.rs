@@ -91,7 +91,7 @@ impl<E: Env> Router<E> {
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.learn(&known);
                 if self.learn(&others) {
-                    probe!("a router learns routes from a peer while Prophet is silent");
+                    probe!(Routing, "a router learns routes from a peer while Prophet is silent");
                     return;
                 }
             }

@@ -104,8 +104,12 @@ impl<E: Env> Detours<E> {
         if self.has_only_gone_stores(address) {
             return Err(CallError::NotSent);
         }
-        probe!(matches!(&request, Forwarded::Data(data) if !data.op.is_read()), "a write goes through a third node");
-        probe!(matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
+        probe!(
+            Detours,
+            matches!(&request, Forwarded::Data(data) if !data.op.is_read()),
+            "a write goes through a third node"
+        );
+        probe!(Detours, matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
         // The third node gives up first, so that there is time for its report that the request never left.
         let forward = Forward { address: address.to_owned(), patience: patience - patience / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), end).await? {

@@ -57,7 +57,7 @@ impl<E: Env> Router<E> {
                     self.env.sleep(until.since(self.env.now())).await;
                     return None;
                 }
-                probe!("a read is tried again beside a try that is late");
+                probe!(Routing, "a read is tried again beside a try that is late");
                 // Other requests must not lose the route to a leader that is only slow.
                 let why = if self.has_answered(store, tries.last_try + SEARCH_AFTER) {
                     format!("{store} answers late")
@@ -80,7 +80,7 @@ impl<E: Env> Router<E> {
                     self.env.sleep(INTERVAL).await;
                 }
                 self.await_successor(op.key(), store).await;
-                probe!(!successor::can_answer(op), "a request leaves a silent leader that was replaced");
+                probe!(Routing, !successor::can_answer(op), "a request leaves a silent leader that was replaced");
             };
             // The pages of an export are only on the store with its view.
             if op.holder().is_some() {

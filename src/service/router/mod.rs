@@ -355,8 +355,13 @@ impl<E: Env> Router<E> {
             }
             tries.last_try = now;
             let next = self.attempt(op, tries, now, deadline - now).await;
-            probe!(matches!(next, Next::Unsure(_)), "a router repeats a write with an id whose outcome is unknown");
             probe!(
+                Routing,
+                matches!(next, Next::Unsure(_)),
+                "a router repeats a write with an id whose outcome is unknown"
+            );
+            probe!(
+                Routing,
                 tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
                 "a retry is refused after a try that may have happened"
             );
@@ -422,13 +427,18 @@ impl<E: Env> Router<E> {
         }
         let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
         probe!(
+            Routing,
             is_refused && op.may_follower_answer() && route.leader.is_some_and(|leader| leader != peer),
             "a read goes to the leader after a follower refused it"
         );
         if is_refused && op.may_follower_answer() && route.leader != Some(peer) {
             self.pass_over_follower(route.shard.id, peer);
         }
-        probe!(!route.shard.range.contains(op.key()), "a router knows no shard for a key and asks the one before it");
+        probe!(
+            Routing,
+            !route.shard.range.contains(op.key()),
+            "a router knows no shard for a key and asks the one before it"
+        );
         let all_tried = (tries.count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = matches!(next, Next::Later(_) | Next::Unsure(_) | Next::Failed(Failure::Unknown(_)));

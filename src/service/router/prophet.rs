@@ -129,7 +129,7 @@ impl<E: Env> ProphetClient<E> {
                     let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
                     let is_unknown = if planted(Bug::RepeatUnknownCommand) { false } else { is_unknown };
                     if is_unknown {
-                        probe!("an administrator's command gets no answer from Prophet");
+                        probe!(Prophet, "an administrator's command gets no answer from Prophet");
                         return Ok(ProphetReply::Unknown(why));
                     }
                 }

@@ -85,7 +85,7 @@ impl<E: Env> Waiting<'_, E> {
     fn give_up(&self) -> CallError {
         let was_waiting = self.rpc.lock().calls.remove(&self.call).is_some();
         if was_waiting && self.rpc.network.withdraw(self.channel, self.address, self.call) {
-            probe!("a request is withdrawn before it has left its node");
+            probe!(Routing, "a request is withdrawn before it has left its node");
             return CallError::NotSent;
         }
         CallError::Lost

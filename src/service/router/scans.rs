@@ -69,8 +69,8 @@ impl<E: Env> Router<E> {
         detail: ScanDetail,
     ) -> Result<Answer, Failure> {
         if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
-            probe!(detail == ScanDetail::Keys, "a scan reads keys without their values");
-            probe!(detail == ScanDetail::Count, "a scan counts keys without reading their values");
+            probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
+            probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
             return self.execute_for(origin, Op::Scan { range, rows_max, bytes_max, detail }).await;
         }
         // The stores of an older cluster always send values.

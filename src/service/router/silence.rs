@@ -65,7 +65,7 @@ impl<E: Env> Router<E> {
         let (until, patience) = (self.env.now() + left, self.rpc.patience(self.read_timeout(left / 2)).min(left / 2));
         let is_possible = self.knows(ClusterVersion::REPORTS) && !self.rpc.is_own(address);
         let answers = !is_possible || self.detours.call(address, Forwarded::Ping, patience).await.is_ok();
-        probe!(!answers, "a write is kept from a store that answers no ping");
+        probe!(Routing, !answers, "a write is kept from a store that answers no ping");
         answers.then(|| until.since(self.env.now()))
     }
 

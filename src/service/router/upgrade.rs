@@ -77,7 +77,7 @@ impl Upgrade {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES) == Some(state.build);
         if state.phase == Phase::Holding && stores.iter().any(|store| !store.state.is_gone() && finishes(store)) {
-            probe!("a node ends its hold of an upgrade");
+            probe!(Upgrades, "a node ends its hold of an upgrade");
             log::info!("an administrator finishes the upgrade: this node holds it no longer");
             state.phase = Phase::Open;
         }

@@ -5,7 +5,7 @@ mod inspector;
 mod mistakes;
 mod views;
 
-use matrixkv::types::Rng;
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -35,42 +35,42 @@ impl Workload for Administration {
             weight: 2,
             knobs: |knobs, _| knobs.set(Administration { is_inspected: true }),
             faults: &["configure", "cut-leader", "drain", "slow-disk", "cut-link", "bad-frames"],
-            sources: &["prophet/policy", "prophet/decide", "prophet/slow", "router/detours", "router/prophet"],
+            areas: &[Area::Prophet, Area::Detours],
         },
         Family {
             name: "removals",
             weight: 3,
             knobs: make_space_for_moves,
             faults: &["remove-store", "remove-member", "drain", "remove-replica", "kill", "isolate"],
-            sources: &["prophet/removal", "prophet/operator", "prophet/checker", "change/membership", "change/orders"],
+            areas: &[Area::Membership],
         },
         Family {
             name: "rash removals",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["remove-voter", "remove-store"],
-            sources: &["prophet/operator", "change/membership", "change/orders"],
+            areas: &[Area::Membership],
         },
         Family {
             name: "maintenance",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["replace-disks", "rolling-restart", "drain"],
-            sources: &["prophet/successors", "node/founding", "node/forming", "prophet/requests"],
+            areas: &[Area::Founding, Area::Prophet],
         },
         Family {
             name: "lost folders",
             weight: 2,
             knobs: make_space_for_moves,
             faults: &["empty-folder", "drain"],
-            sources: &["prophet/successors", "node/founding"],
+            areas: &[Area::Founding],
         },
         Family {
             name: "old folders",
             weight: 1,
             knobs: make_space_for_moves,
             faults: &["old-folder"],
-            sources: &["node/admission"],
+            areas: &[Area::Admission],
         },
         Family {
             name: "disasters",
@@ -79,7 +79,7 @@ impl Workload for Administration {
                 knobs.replicas = if knobs.nodes == 5 && rng.chance(0.4) { 5 } else { knobs.replicas.max(3) };
             },
             faults: &["lose-majority", "split-at", "configure"],
-            sources: &["survivor", "recover"],
+            areas: &[Area::Recovery],
         },
     ];
 

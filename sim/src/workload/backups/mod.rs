@@ -5,7 +5,10 @@ mod copy;
 mod restore;
 mod undo;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -36,7 +39,7 @@ impl Workload for Backups {
         weight: 4,
         knobs: back_up,
         faults: &["split-at", "merge-at", "merge-and-split", "kill-leader", "add-replica", "configure"],
-        sources: &["backup/", "requests/exports", "requests/cuts", "coordinator/cut"],
+        areas: &[Area::Backups, Area::Cuts],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

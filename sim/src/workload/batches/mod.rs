@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
+    probe::Area,
     types::{ClusterVersion, Rng},
 };
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ impl Workload for Batches {
         weight: 3,
         knobs: |knobs, _| knobs.set(Batches { gathers_calls: knobs.all_know(ClusterVersion::BULK) }),
         faults: &["kill-leader", "isolate", "pause", "reset"],
-        sources: &["client/node", "http/batch", "shard/sessions"],
+        areas: &[Area::Client, Area::Retries],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

@@ -2,7 +2,10 @@
 
 mod bursts;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -31,7 +34,7 @@ impl Workload for Bulk {
         weight: 2,
         knobs: make_bulky,
         faults: &["kill", "power-loss", "add-replica", "checkpoint-crash", "slow-disk"],
-        sources: &["engine/", "shard/deletion", "shard/split", "redis/batch", "throttle", "node/scans", "node/cold"],
+        areas: &[Area::Engine, Area::DiskSpace, Area::RangeDeletions, Area::Overload, Area::Reads],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

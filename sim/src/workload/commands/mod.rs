@@ -11,7 +11,7 @@ mod request;
 mod turn;
 mod wrong;
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -42,7 +42,7 @@ impl Workload for Commands {
             }
         },
         faults: &["kill-leader", "cut-leader", "reset", "delay", "pause", "split-at", "rude-clients"],
-        sources: &["redis/", "http/", "front/requests", "front/gather", "shard/write"],
+        areas: &[Area::Protocols, Area::Writes],
     }];
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {

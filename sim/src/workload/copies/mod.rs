@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use madsim::{runtime::Handle, task::NodeId};
-use matrixkv::{env::Raise, node::NodeOptions, types::ClusterVersion};
+use matrixkv::{env::Raise, node::NodeOptions, probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -47,7 +47,7 @@ impl Workload for Copies {
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
-        sources: &["node/addresses", "node/admission", "node/peers", "prophet/addresses"],
+        areas: &[Area::Admission],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

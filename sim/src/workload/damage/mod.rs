@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -36,35 +39,35 @@ impl Workload for Damage {
             weight: 4,
             knobs: flush_values,
             faults: &["bit-rot", "kill", "isolate", "add-replica", "split-at", "transfer-leader"],
-            sources: &["damage", "node/scrub", "group/stall", "engine/renewal", "last_copies"],
+            areas: &[Area::Damage],
         },
         Family {
             name: "damaged files",
             weight: 3,
             knobs: flush_values,
             faults: &["bit-flip", "drain"],
-            sources: &["node/refill", "node/aside", "node/damaged_files", "prophet/successors"],
+            areas: &[Area::Refills, Area::Founding],
         },
         Family {
             name: "quarantine",
             weight: 1,
             knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
             faults: &["damage"],
-            sources: &["store/lifecycle", "last_copies"],
+            areas: &[Area::Membership, Area::Damage],
         },
         Family {
             name: "read errors",
             weight: 2,
             knobs: grow_tree,
             faults: &["read-errors", "disk-error"],
-            sources: &["damage", "node/refill", "engine/start"],
+            areas: &[Area::Damage, Area::Refills],
         },
         Family {
             name: "full disks",
             weight: 3,
             knobs: fill_disks,
             faults: &["disk-full", "full-start", "disk-stall", "add-replica", "isolate", "kill"],
-            sources: &["disk_space", "engine/shrink", "engine/slack", "engine/extents", "engine/flush"],
+            areas: &[Area::DiskSpace],
         },
     ];
 

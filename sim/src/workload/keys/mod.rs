@@ -10,7 +10,7 @@ mod set;
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::{probe::Area, types::Rng};
 use serde::{Deserialize, Serialize};
 
 pub use self::registers::serve_all;
@@ -62,14 +62,14 @@ impl Workload for Keys {
             weight: 3,
             knobs: contend,
             faults: &["cut-leader", "kill-leader", "old-messages", "held-messages", "at-vote", "at-transfer", "pause"],
-            sources: &["raft/group/", "raft/log", "raft/pending", "router/"],
+            areas: &[Area::Raft, Area::Routing, Area::Commits, Area::Detours],
         },
         Family {
             name: "deleted ranges",
             weight: 2,
             knobs: sweep_slowly,
             faults: &["split-at", "merge-at", "add-replica", "kill-leader", "cut-leader", "slow-disk", "rush", "reset"],
-            sources: &["shard/deletion", "requests/ranges"],
+            areas: &[Area::RangeDeletions],
         },
         Family {
             name: "detours",
@@ -79,14 +79,14 @@ impl Workload for Keys {
                 knobs.think_max = millis(pick(rng, &[20, 40, 60])) * knobs.clients as u32;
             },
             faults: &["cut-link", "cut-pair", "loss", "reset", "bad-link"],
-            sources: &["router/detours"],
+            areas: &[Area::Detours],
         },
         Family {
             name: "long values",
             weight: 2,
             knobs: lengthen,
             faults: &["checkpoint-crash", "armed-crash", "slow-disk", "add-replica", "overload"],
-            sources: &["engine/", "store/log_budget", "throttle"],
+            areas: &[Area::Engine, Area::DiskSpace, Area::Overload],
         },
         Family {
             name: "snapshots",
@@ -97,7 +97,7 @@ impl Workload for Keys {
                 knobs.set(Keys { repeats_writes: true, ..knobs.get() });
             },
             faults: &["at-chunk", "at-moment", "isolate", "kill", "add-replica", "remove-replica", "split-at"],
-            sources: &["snapshot", "store/lifecycle", "store/change/"],
+            areas: &[Area::Snapshots, Area::Membership, Area::SplitsAndMerges],
         },
         Family {
             name: "retries",
@@ -107,7 +107,7 @@ impl Workload for Keys {
                 knobs.set(Keys { repeats_writes: true, bursts: true, ..knobs.get() });
             },
             faults: &["split-at", "merge-at", "merge-and-split", "add-replica", "kill-leader", "clock-jump", "rush"],
-            sources: &["shard/sessions", "shard/write", "client/"],
+            areas: &[Area::Retries, Area::Writes, Area::Client],
         },
     ];
 

@@ -4,7 +4,7 @@ mod counter;
 mod holders;
 
 use futures_util::future::join;
-use matrixkv::types::ClusterVersion;
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -27,7 +27,7 @@ impl Workload for Locks {
         weight: 4,
         knobs: |knobs, _| knobs.set(Locks { takes_locks: knobs.all_know(ClusterVersion::REPLAYS) }),
         faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
-        sources: &["client/lock", "shard/replays", "shard/retries", "store/lifetimes"],
+        areas: &[Area::Client, Area::Retries, Area::Ttls],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

@@ -5,7 +5,10 @@ mod tide;
 
 use std::time::Duration;
 
-use matrixkv::types::{ClusterVersion, Rng};
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -36,7 +39,7 @@ impl Workload for Merges {
         weight: 5,
         knobs: come_and_go,
         faults: &["merge-at", "merge-and-split", "split-at", "at-moment", "rush", "pause"],
-        sources: &["merge", "split", "shard/deletion", "prophet/load", "requests/ranges"],
+        areas: &[Area::SplitsAndMerges, Area::RangeDeletions],
     }];
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {

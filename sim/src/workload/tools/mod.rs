@@ -8,6 +8,7 @@ use futures_util::future::join;
 use matrixkv::{
     backup::{Entry, Pairs, Sums, Tries, load},
     env::Raise,
+    probe::Area,
     types::{ClusterVersion, Rng},
 };
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ impl Workload for Tools {
             knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
         },
         faults: &["split-at", "merge-at", "kill-leader", "reset"],
-        sources: &["shard/sessions", "client/"],
+        areas: &[Area::Retries, Area::Client],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

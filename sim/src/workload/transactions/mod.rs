@@ -13,7 +13,7 @@ mod teller;
 
 use std::time::Duration;
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -71,7 +71,7 @@ impl Workload for Transactions {
             }
         },
         faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
-        sources: &["txn", "requests/holds", "requests/cuts", "coordinator/cut", "redis/transaction", "redis/together"],
+        areas: &[Area::Transactions, Area::Cuts],
     }];
 
     fn check(&self, _: &Knobs) -> Result<(), String> {

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use matrixkv::probe::Area;
+
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
@@ -59,7 +61,7 @@ impl Workload for Ttls {
             "clock-jump",
             "clock-freeze",
         ],
-        sources: &["store/lifetimes", "shard/write", "shard/guard"],
+        areas: &[Area::Ttls, Area::Writes],
     }];
 
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {

@@ -3,7 +3,7 @@
 mod held;
 mod migration;
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -30,7 +30,7 @@ impl Workload for Upgrades {
             knobs.set(Upgrades { migrates: rng.chance(0.2) });
         },
         faults: &["rolling-restart", "restart", "kill", "kill-loop", "power-loss-all"],
-        sources: &["prophet/version", "router/upgrade", "node/start"],
+        areas: &[Area::Upgrades],
     }];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {

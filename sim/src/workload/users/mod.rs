@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{front::hash_digits, types::ClusterVersion};
+use matrixkv::{front::hash_digits, probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -64,7 +64,7 @@ impl Workload for Rights {
             knobs.set(Rights { changes_users: knobs.has_users });
         },
         faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],
-        sources: &["node/users", "front/access", "prophet/requests"],
+        areas: &[Area::Users],
     }];
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

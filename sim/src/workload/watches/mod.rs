@@ -5,7 +5,7 @@ mod stream;
 mod subject;
 mod watcher;
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
@@ -45,7 +45,7 @@ impl Workload for Watches {
             "restart",
             "bad-link",
         ],
-        sources: &["watch", "store/history", "requests/polls"],
+        areas: &[Area::Etcd, Area::Watches],
     }];
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {

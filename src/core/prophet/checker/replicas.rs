@@ -34,7 +34,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
         return left_over(cluster, heartbeat, learner, voters < wanted);
     }
     if voters > wanted {
-        probe!("Prophet finds a shard with a voter too many");
+        probe!(Membership, "Prophet finds a shard with a voter too many");
         return remove_surplus(cluster, heartbeat, format!("{voters} voters, {wanted} are wanted"));
     }
     if voters < wanted {
@@ -95,7 +95,7 @@ fn remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String)
 
 fn left_over(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> Verdict {
     let (replica, store) = (learner.replica, learner.store);
-    probe!("Prophet finds a learner without an operator");
+    probe!(Membership, "Prophet finds a learner without an operator");
     let unheard = || format!("the learner {replica} is on {store}, which is silent");
     let lost = cluster.trouble(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
     match (lost, is_wanted) {

@@ -61,7 +61,7 @@ impl MetaMachine {
     /// Takes over all that the nodes know and this member has missed.
     pub(in crate::prophet) fn catch_up(&mut self, heard: Knowledge, batch: &mut Batch) -> Result<(), EngineError> {
         let mut known = self.knowledge();
-        probe!(heard.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
+        probe!(Recovery, heard.stamp() > known.stamp(), "a member of Prophet that goes on alone gets a newer policy");
         known.merge(heard);
         let Knowledge { stores, mut shards, version, policy, .. } = known;
         self.head.version = version;
@@ -70,7 +70,11 @@ impl MetaMachine {
             None => store.state == StoreState::Draining,
         };
         for store in stores {
-            probe!(!self.stores.contains_key(&store.id), "a member of Prophet that goes on alone hears of a new store");
+            probe!(
+                Recovery,
+                !self.stores.contains_key(&store.id),
+                "a member of Prophet that goes on alone hears of a new store"
+            );
             let state = match store.state {
                 StoreState::Lost | StoreState::Removed => store.state,
                 _ if is_draining(&store) => StoreState::Draining,
@@ -83,7 +87,7 @@ impl MetaMachine {
         let mut current: Vec<_> = Layout::new(&shards).shards.into_iter().map(|shard| shard.id).collect();
         current.sort_unstable();
         shards.retain(|shard| current.binary_search(&shard.id).is_ok());
-        probe!(shards.len() > self.shards.len(), "a member of Prophet that goes on alone hears of a split");
+        probe!(Recovery, shards.len() > self.shards.len(), "a member of Prophet that goes on alone hears of a split");
         self.put_shards(shards, batch)?;
         if let Some(Policy { stamp, users, settings, .. }) = policy {
             self.set_users(users, batch)?;

@@ -215,7 +215,7 @@ fn longest<'a>(reports: impl Iterator<Item = (StoreId, &'a Leaderless)>) -> Opti
 
 /// `shard` goes on with its rows in `source`, a replica of the shard that it was split off.
 fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard: Shard) {
-    probe!("a shard goes on with the rows of a replica that has missed its split");
+    probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {
         Some(draft) => draft.shards.push(shard),
         None => drafts.push(Draft { store, source: source.clone(), shards: vec![shard] }),

@@ -50,7 +50,7 @@ impl<M: Machine> Group<M> {
             self.quorum.rounds.extend(followers().map(|(id, _)| (*id, now.since(began))));
             self.quorum.round_at = self.quorum.round_at.max(began);
         }
-        probe!(!raft.msgs.is_empty(), "appends stand for the heartbeats of a leader");
+        probe!(Raft, !raft.msgs.is_empty(), "appends stand for the heartbeats of a leader");
         raft.msgs.retain(|message| message.get_msg_type() != MessageType::MsgHeartbeat);
     }
 }

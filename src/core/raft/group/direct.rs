@@ -89,7 +89,7 @@ impl<M: Machine> Group<M> {
             _ if self.leads() => ConfirmStep::Refuse,
             _ => ConfirmStep::Agree,
         };
-        probe!(!has_term, "a question for a read meets a replica of another term");
+        probe!(Raft, !has_term, "a question for a read meets a replica of another term");
         Confirmation { from: question.to, to: question.from, step, ..*question }
     }
 
@@ -107,7 +107,7 @@ impl<M: Machine> Group<M> {
                 self.confirm_directly(number, index);
             }
             _ => {
-                probe!("a read takes raft's way, since its question is refused");
+                probe!(Raft, "a read takes raft's way, since its question is refused");
                 self.reads.fall_back(|other| other.number == number);
                 self.wake();
             }
@@ -130,7 +130,7 @@ impl<M: Machine> Group<M> {
     }
 
     fn confirm_directly(&mut self, number: u64, index: u64) {
-        probe!(self.is_quiet(), "a read is confirmed in a quiet group");
+        probe!(Raft, self.is_quiet(), "a read is confirmed in a quiet group");
         if index > self.raft.raft.raft_log.committed {
             // Ticks end the wait if the entries do not come.
             self.tick_again();
@@ -142,7 +142,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn end_late_rounds(&mut self) {
         let ticks = self.ticks;
         if self.reads.fall_back(|round| ticks >= round.tick + PATIENCE_TICKS) {
-            probe!("a read takes raft's way, since its question has no answer");
+            probe!(Raft, "a read takes raft's way, since its question has no answer");
             self.wake();
         }
     }

@@ -41,7 +41,7 @@ impl<M: Machine> Group<M> {
         if answer.index <= self.raft.raft.raft_log.committed {
             return Some(answer);
         }
-        probe!("a follower's read waits for the removal of expired keys");
+        probe!(Raft, "a follower's read waits for the removal of expired keys");
         self.fence.held.push(answer);
         None
     }

@@ -71,7 +71,7 @@ impl<M: Machine> Group<M> {
         let (bytes, matched) = (append.entries.iter().map(entry_bytes).sum::<u64>(), progress.matched);
         if progress.state != ProgressState::Replicate {
             if bytes > PROBE_BYTES_MAX.get() {
-                probe!("a probe leaves without its long entries");
+                probe!(Raft, "a probe leaves without its long entries");
                 append.entries.clear();
             }
             self.flows.entry(append.to).or_default().bulk_until = 0;
@@ -82,7 +82,7 @@ impl<M: Machine> Group<M> {
             return None;
         }
         if bytes > 0 && append.index > matched && self.credit(append.to, progress, append.index).is_none() {
-            probe!("an append waits for the window of its follower");
+            probe!(Raft, "an append waits for the window of its follower");
             let progress = self.raft.raft.mut_prs().get_mut(append.to).expect("found just now");
             progress.next_idx = append.index + 1;
             progress.ins.reset();

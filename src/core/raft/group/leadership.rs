@@ -41,7 +41,7 @@ impl<M: Machine> Group<M> {
         self.wake();
         let term = self.raft.raft.term;
         self.raft.raft.become_follower(term, raft::INVALID_ID);
-        probe!("fast failover: a voter campaigns since its leader's process is gone");
+        probe!(Raft, "fast failover: a voter campaigns since its leader's process is gone");
         if self.is_witness {
             return false;
         }
@@ -75,7 +75,7 @@ impl<M: Machine> Group<M> {
         // The votes of the first election may still be on their way.
         let may_ask = self.raft.raft.state != StateRole::Candidate || waited as usize > voters.len();
         if voters[waited as usize % voters.len()] == self.replica() && may_ask {
-            probe!("fast failover: the first election fails, and a voter asks again in its turn");
+            probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
             self.campaign();
         }
     }
@@ -100,7 +100,7 @@ impl<M: Machine> Group<M> {
         if !is_first || !is_voter || raft.state != StateRole::Follower {
             return self.campaign();
         }
-        probe!("the proposer of a split leads the new shard without an election");
+        probe!(Raft, "the proposer of a split leads the new shard without an election");
         raft.state = StateRole::Candidate;
         raft.become_leader();
         raft.bcast_append();
@@ -138,7 +138,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         if self.proposals.len() > 0 {
-            probe!("a transfer of leadership waits for undecided proposals");
+            probe!(Raft, "a transfer of leadership waits for undecided proposals");
             return;
         }
         self.successor = None;
@@ -156,7 +156,7 @@ impl<M: Machine> Group<M> {
         let raft = &mut self.raft.raft;
         let has_all = |to: &u64| raft.prs().get(*to).is_some_and(|to| to.matched == raft.raft_log.last_index());
         if let Some(to) = raft.lead_transferee.filter(has_all) {
-            probe!("a leader repeats its order to the successor");
+            probe!(Raft, "a leader repeats its order to the successor");
             raft.send_append(to);
             raft.send_timeout_now(to);
         }
@@ -227,9 +227,9 @@ impl<M: Machine> Group<M> {
         self.quorum.rounds.clear();
         self.flows.clear();
         (self.fence, self.growth) = Default::default();
-        probe!(self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
+        probe!(Raft, self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.give_up(&mut self.next_ready.outcomes);
-        probe!(self.reads.len() > 0, "role or term change while reads wait");
+        probe!(Raft, self.reads.len() > 0, "role or term change while reads wait");
         self.next_ready.refused_reads.extend(self.reads.give_up());
         if self.leads() {
             let (shard, replica) = (self.shard, self.row.replica);

@@ -27,10 +27,12 @@ impl<M: Machine> Group<M> {
             _ => self.wake(),
         }
         probe!(
+            Raft,
             inner.term != 0 && inner.term < self.raft.raft.term && self.leads(),
             "a leader gets a message of an earlier term"
         );
         probe!(
+            Raft,
             kind == MessageType::MsgAppend && inner.term > self.raft.raft.term && self.leads(),
             "a leader learns of its successor from an append"
         );
@@ -45,10 +47,12 @@ impl<M: Machine> Group<M> {
         let needs_own_round = if planted(Bug::ReuseReadContext) { false } else { needs_own_round };
         if needs_own_round {
             probe!(
+                Raft,
                 self.is_asked_already(&inner.entries[0].data),
                 "a follower's ReadIndex arrives again while its first round runs"
             );
             probe!(
+                Raft,
                 !self.raft.raft.commit_to_current_term(),
                 "a follower's ReadIndex reaches a leader before its first commit"
             );
@@ -57,7 +61,7 @@ impl<M: Machine> Group<M> {
         let log = &self.raft.raft.raft_log;
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
-                probe!("the order to take over waits until committed entries are applied");
+                probe!(Raft, "the order to take over waits until committed entries are applied");
                 self.delayed_timeout_now = Some(inner);
                 return;
             }
@@ -125,7 +129,7 @@ impl<M: Machine> Group<M> {
             MessageType::MsgAppendResponse => {
                 let progress = raft.prs().get(message.from);
                 let is_late = message.reject && progress.is_some_and(|progress| message.reject_hint < progress.matched);
-                probe!(is_late, "a late rejection of an append arrives");
+                probe!(Raft, is_late, "a late rejection of an append arrives");
                 is_late || message.index.max(message.reject_hint) > raft.raft_log.last_index()
             }
             other => raft::raw_node::is_local_msg(other),

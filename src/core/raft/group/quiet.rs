@@ -80,7 +80,7 @@ impl<M: Machine> Group<M> {
     /// The leader's store has been silent for an election time-out. The replica campaigns as if it had counted that
     /// time itself.
     pub fn wake_to_campaign(&mut self) {
-        probe!(self.quiescence.is_quiet && !self.leads(), "a quiet follower wakes to campaign");
+        probe!(Raft, self.quiescence.is_quiet && !self.leads(), "a quiet follower wakes to campaign");
         self.wake();
         if !self.leads() {
             let elapsed = &mut self.raft.raft.election_elapsed;
@@ -97,7 +97,7 @@ impl<M: Machine> Group<M> {
         let absent = self.replicas_on(lost);
         let absent = if planted(Bug::StayAbsent) { &absent | &self.quiescence.absent } else { absent };
         self.quiescence.absent = absent;
-        probe!(!self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
+        probe!(Raft, !self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);
         self.next_ready.facts.push(Fact::WentQuiet { shard: self.shard, replica: self.row.replica });
         self.raft.ping();

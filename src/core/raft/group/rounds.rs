@@ -88,7 +88,7 @@ impl<M: Machine> Group<M> {
         let is_witness = if planted(Bug::WitnessServesReads) { false } else { is_witness };
         let may_ask_leader = may_ask_leader && !is_witness;
         if !self.may_ask_directly() || !self.leads() && !may_ask_leader {
-            probe!(self.is_quiet(), "a read wakes a quiet group");
+            probe!(Raft, self.is_quiet(), "a read wakes a quiet group");
             self.wake_for_request();
         }
         let raft = &self.raft.raft;
@@ -101,14 +101,16 @@ impl<M: Machine> Group<M> {
             return Err(Refused::Overloaded);
         }
         probe!(
+            Raft,
             self.leads() && !self.raft.raft.commit_to_current_term(),
             "a read reaches a leader before its first commit"
         );
         probe!(
+            Raft,
             !self.leads() && self.reads.oldest().is_some(),
             "a read reaches a follower whose earlier ReadIndex is under way"
         );
-        probe!(self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
+        probe!(Raft, self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
         if planted(Bug::JoinReadIndex) {
             let follows = !self.leads();
@@ -194,7 +196,7 @@ impl<M: Machine> Group<M> {
         if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
             let (shard, replica, term) = (self.shard, self.row.replica, self.raft.raft.term);
             self.next_ready.facts.push(Fact::GaveUp { shard, replica, term });
-            probe!("a leader gives up since its rounds are answered too late");
+            probe!(Raft, "a leader gives up since its rounds are answered too late");
             self.quorum.gave_up = true;
             return self.raft.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -208,7 +210,7 @@ impl<M: Machine> Group<M> {
     fn refuse_late_reads(&mut self) {
         let patience = self.time_out() / FOLLOWER_READS;
         if self.reads.oldest_unanswered().is_some_and(|asked| self.now().since(asked) > patience) {
-            probe!("a follower refuses reads that have waited too long");
+            probe!(Raft, "a follower refuses reads that have waited too long");
             self.next_ready.refused_reads.extend(self.reads.give_up());
         }
     }

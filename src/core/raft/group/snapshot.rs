@@ -101,7 +101,7 @@ impl<M: Machine> Group<M> {
         self.snapshots.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         let lost: Vec<_> =
             self.snapshots.silent_ticks.iter().filter(|(_, ticks)| **ticks > patience).map(|(id, _)| *id).collect();
-        probe!(!lost.is_empty(), "a leader gives up a snapshot without progress");
+        probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
         lost.into_iter().for_each(|id| self.snapshot_ended(ReplicaId(id), false));
         if !self.leads() {
             self.snapshots.silent_ticks.clear();
@@ -141,10 +141,12 @@ impl<M: Machine> Group<M> {
         let mut machine = M::install(&data, batch)?;
         let conf = metadata.get_conf_state().clone();
         probe!(
+            Snapshots,
             self.machine.as_ref().is_some_and(|old| old.range() != machine.range()),
             "a snapshot takes a replica past a split"
         );
         probe!(
+            Snapshots,
             self.machine.is_some() && machine.range().is_none(),
             "a member of Prophet that fell behind installs a snapshot"
         );

@@ -38,7 +38,7 @@ impl<M: Machine> Group<M> {
     /// The entry under way has met the damaged value of `key`.
     #[cold]
     pub(super) fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
-        probe!("a replica stalls at an entry that needs a damaged value");
+        probe!(Damage, "a replica stalls at an entry that needs a damaged value");
         let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
         self.stall = Some(Box::new(Stall {
             key,
@@ -70,7 +70,7 @@ impl<M: Machine> Group<M> {
 
     /// The shard has a lost value, so its leader can send no snapshot.
     pub(crate) fn forgo_snapshot(&mut self) {
-        probe!("a stalled replica waits for the removal of another lost value");
+        probe!(Damage, "a stalled replica waits for the removal of another lost value");
         self.stall.iter_mut().for_each(|stall| stall.needs_snapshot = false);
     }
 
@@ -136,7 +136,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         if self.is_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
-            probe!("a snapshot takes the place of entries that a replica cannot apply");
+            probe!(Damage, "a snapshot takes the place of entries that a replica cannot apply");
             self.raft.raft.pending_request_snapshot = index;
         }
         let _ = self.raft.step(message);

@@ -17,7 +17,7 @@ impl<M: Machine> Group<M> {
             return Err(Refused::NotLeader);
         }
         if self.successor.is_some() || self.raft.raft.lead_transferee.is_some() {
-            probe!("a write reaches a leader that hands over");
+            probe!(Raft, "a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
         if self.proposals.len() >= self.config.proposals_max {
@@ -39,7 +39,7 @@ impl<M: Machine> Group<M> {
     fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
         // With a change pending raft-rs would append an empty entry, which looks like success.
         if self.raft.raft.has_pending_conf() {
-            probe!("a membership change meets another one");
+            probe!(Raft, "a membership change meets another one");
             return Err(Refused::ChangePending);
         }
         let (change_type, replica) = match change {
@@ -115,12 +115,14 @@ impl<M: Machine> Group<M> {
         let mut ready = self.raft.ready();
         for state in ready.take_read_states() {
             probe!(
+                Raft,
                 state.index > applied_in_view && !self.leads(),
                 "a follower's read index is ahead of what it has applied"
             );
             self.reads.confirm(&state.request_ctx, state.index.max(self.fence.index));
         }
         probe!(
+            Raft,
             !ready.snapshot().is_empty() && self.reads.is_due(applied_in_view),
             "a confirmed read waits while a snapshot is installed"
         );
@@ -168,7 +170,7 @@ impl<M: Machine> Group<M> {
         }
         self.add_committed(ready.take_committed_entries());
         let is_withheld = self.withholds_entries();
-        probe!(is_withheld && !self.committed.is_empty(), "a witness leaves committed entries unapplied");
+        probe!(Raft, is_withheld && !self.committed.is_empty(), "a witness leaves committed entries unapplied");
         let entries = if is_withheld { Vec::new() } else { std::mem::take(&mut self.committed) };
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
@@ -328,6 +330,7 @@ impl<M: Machine> Group<M> {
     #[cold]
     fn put_off(&mut self, entries: Vec<Entry>) {
         probe!(
+            Raft,
             !entries.is_empty() && self.claim.is_none() && self.stall.is_none(),
             "a turn has read its share of rows, and leaves committed entries to the next one"
         );
@@ -445,6 +448,7 @@ impl<M: Machine> Group<M> {
         let (id, leads) = (self.row.replica.0, self.leads() && self.raft.raft.term == term);
         let raft = &mut self.raft.raft;
         probe!(
+            Raft,
             leads && raft.raft_log.committed >= index,
             "followers commit an entry before their leader has synced it"
         );

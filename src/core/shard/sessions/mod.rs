@@ -64,13 +64,13 @@ impl Sessions {
         let entries = self.binding_entries(shard, sequence, batch)?;
         let entries = if planted(Bug::ForgetWriteIds) { Vec::new() } else { entries };
         if let Some((_, judged)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
-            probe!("a retry in a session meets the result of its first try");
+            probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
         }
         // The floors count for a known session too. A merged neighbour may have expired a later number of it.
         let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
         if sequence.number <= used {
-            probe!("a shard refuses an old number of a session");
+            probe!(Retries, "a shard refuses an old number of a session");
             return Ok(Err(StaleNumber { next: used.saturating_add(1) }));
         }
         Ok(Ok(None))
@@ -140,7 +140,7 @@ impl Sessions {
         if !other.is_used() {
             return Ok(());
         }
-        probe!("a merge carries client sessions");
+        probe!(Retries, "a merge carries client sessions");
         self.floor = self.floor.max(other.floor);
         self.highest = self.highest.max(other.highest);
         self.has_users |= other.has_users;
@@ -169,7 +169,7 @@ impl Sessions {
     pub fn install(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
         self.check(shard, &table)?;
         if self.is_used() {
-            probe!("a split or a snapshot carries client sessions");
+            probe!(Retries, "a split or a snapshot carries client sessions");
             erase(shard, batch)?;
         }
         for (owner, entry) in table.0 {

@@ -65,7 +65,11 @@ impl Store {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
         let (left_id, replica, leads) = (left.id, parent.replica(), parent.leads());
         let shard = right.shard().clone();
-        probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
+        probe!(
+            SplitsAndMerges,
+            !leads && self.waiting.count_of(left.id) > 0,
+            "a follower applies a split while reads wait"
+        );
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
         let outdated = left.id;
         let outdated = if planted(Bug::KeepSnapshotOverSplit) { shard.id } else { outdated };
@@ -87,7 +91,11 @@ impl Store {
         };
         right.unpack_sessions(batch)?;
         Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
-        probe!(leads && !was_proposed_here, "a leader applies a split that an earlier leader proposed");
+        probe!(
+            SplitsAndMerges,
+            leads && !was_proposed_here,
+            "a leader applies a split that an earlier leader proposed"
+        );
         let was_proposed_here =
             if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
         let first_leader =
@@ -155,7 +163,7 @@ impl Store {
         for shard in self.features.absorptions.claiming(&self.replicas) {
             let Some(right) = self.claims().claim_of(shard).cloned() else { continue };
             let owners = self.claims().old_owners(&right);
-            probe!(!owners.is_empty(), "a store destroys the replica of a shard that is merged");
+            probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
             self.features.absorptions.report_claim(shard, &right, &mut self.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner));
             for owner in self.features.receiving.older_in(&right) {

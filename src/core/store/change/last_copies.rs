@@ -69,7 +69,7 @@ impl LastCopies {
                     }
                     budget.take(key.len() + row.len());
                 }
-                probe!("a leader has read all its rows before a replica goes without a successor");
+                probe!(Damage, "a leader has read all its rows before a replica goes without a successor");
                 Ok(Progress::Done)
             };
             check.progress = match contained_rows(read) {

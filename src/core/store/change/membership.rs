@@ -50,12 +50,12 @@ impl Store {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
-            probe!("a message arrives for a destroyed replica");
+            probe!(Membership, "a message arrives for a destroyed replica");
             self.note_stale(shard, Stale::Destroyed);
             return false;
         }
         if self.reject_removed_sender(message) {
-            probe!("a removed replica sends a message");
+            probe!(Membership, "a removed replica sends a message");
             self.note_stale(shard, Stale::Removed);
             return false;
         }
@@ -110,7 +110,7 @@ impl Store {
 
     fn keep_early_message(&mut self, message: RaftMessage) {
         self.note_stale(message.shard, Stale::Early);
-        probe!("a message arrives before the split that creates its replica");
+        probe!(Membership, "a message arrives before the split that creates its replica");
         self.early_messages.hold(message);
     }
 
@@ -128,7 +128,7 @@ impl Store {
             // If its id cannot be read, the reported replica is this one or a later one.
             let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
             if is_meant && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
-                probe!("a quarantined replica hears of its removal");
+                probe!(Membership, "a quarantined replica hears of its removal");
                 quarantined.replica = replica;
                 self.mark_removed(shard);
             }

@@ -115,7 +115,7 @@ impl Merges {
     /// Begins the merge of a shard that this store leads, or goes on with that of an earlier leader.
     pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, cx: &Context) {
         let Some(machine) = cx.replicas.led_machine(shard).filter(|_| !self.has(shard)).cloned() else { return };
-        probe!(machine.is_frozen(), "a leader goes on with a merge that another one has begun");
+        probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { Stage::Sending } else { Stage::Measuring };
         self.jobs.insert(shard, Job { stage, since: cx.now, machine, absorbed: None, ticket });
     }

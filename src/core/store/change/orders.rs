@@ -31,7 +31,7 @@ impl Store {
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
         let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };
         let Some(current) = current.filter(|current| *current == conf_ver) else {
-            probe!("an order of Prophet arrives for an older membership");
+            probe!(Membership, "an order of Prophet arrives for an older membership");
             return self.note_stale(shard, Stale::Order);
         };
         if !group.leads() {

@@ -241,7 +241,7 @@ impl Store {
             _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
         }
         log::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
-        probe!("a shard that lost its majority goes on with the data of one replica");
+        probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         self.write_tombstone(source, old.replica(), batch);
         Ok(())
     }

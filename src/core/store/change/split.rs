@@ -255,7 +255,7 @@ impl Splits {
                 cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {
-                probe!("leadership is lost in the middle of a split");
+                probe!(SplitsAndMerges, "leadership is lost in the middle of a split");
                 let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
                 cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));

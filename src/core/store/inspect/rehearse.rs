@@ -45,7 +45,7 @@ pub fn rehearse(
             Ok(Some(row)) if row.len() >= start.len() => {
                 let row = [start, &row[start.len()..]].concat();
                 if row_hash(key, &row) == hash {
-                    probe!("the last copy of a value is found in the log of a replica that is behind");
+                    probe!(Damage, "the last copy of a value is found in the log of a replica that is behind");
                     return Ok(Some(row.into()));
                 }
             }

@@ -154,6 +154,7 @@ impl Store {
         let is_member = descriptor.peer(replica).is_some();
         self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
         probe!(
+            Membership,
             self.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
@@ -320,7 +321,7 @@ impl Store {
         self.tokens.forget(shard);
         self.features.replica_gone(shard, &mut context!(self));
         for token in self.waiting.tokens_of(shard) {
-            probe!("a replica is destroyed or quarantined while requests wait");
+            probe!(Membership, "a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);
         }
     }

@@ -77,7 +77,7 @@ impl Expiries {
     fn new(group: &Group<KvMachine>, machine: &KvMachine) -> Expiries {
         // At time zero no key had a lifetime, if the entries of all earlier leaders are applied.
         let must_walk = machine.time() > 0 || !group.has_applied_own_term();
-        probe!(machine.time() > 0, "a new leader goes on with the time of its shard");
+        probe!(Ttls, machine.time() > 0, "a new leader goes on with the time of its shard");
         Expiries {
             term: group.leadership().1,
             time: 0,
@@ -126,7 +126,7 @@ impl Expiries {
     fn take_back(&mut self, keys: Vec<(Bytes, u64)>) {
         self.must_write_time = true;
         for (key, due) in keys {
-            probe!("a removal of expired keys fails and is tried again");
+            probe!(Ttls, "a removal of expired keys fails and is tried again");
             self.known.return_key(key, due, self.known_max);
         }
     }
@@ -148,13 +148,13 @@ impl Expiries {
             }
             budget.take(key.len() + bytes);
             if let Some(hold) = row.hold {
-                probe!("a leader finds a hold on its walk");
+                probe!(Ttls, "a leader finds a hold on its walk");
                 if planted(Bug::MissOldHolds) {
                     continue;
                 }
                 holds.push((key.into(), hold.holder));
             } else if let Some(due) = row.due() {
-                probe!("a leader finds a key with a lifetime on its walk");
+                probe!(Ttls, "a leader finds a key with a lifetime on its walk");
                 self.known.insert(key.into(), due, self.known_max);
             }
         }

@@ -27,7 +27,7 @@ impl Lifetimes {
             return Ok(None);
         }
         if cx.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
-            probe!("a write needs the time of a leader that has not applied its term yet");
+            probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
             return Err(Refused::Transferring);
         }
         let is_walking = self.walks.contains_key(&shard);

@@ -135,7 +135,7 @@ impl Cuts {
     /// Keeps an order until the pause is over. False if there is no pause.
     pub fn pause_order(&mut self, order: ShardOrder) -> bool {
         let Some(pause) = &mut self.pause else { return false };
-        probe!("an order of Prophet waits for a cut");
+        probe!(Cuts, "an order of Prophet waits for a cut");
         pause.orders.insert(order.shard, order);
         true
     }
@@ -148,7 +148,7 @@ impl Cuts {
 
     /// Keeps a write until the pause is over.
     pub fn pause_write(&mut self, write: Waiting, waiting: &mut WaitingRequests) {
-        probe!("a write waits for a cut");
+        probe!(Cuts, "a write waits for a cut");
         waiting.set_aside(&write);
         self.pause.as_mut().expect("the caller has looked").writes.push(write);
     }
@@ -195,7 +195,7 @@ impl Cuts {
     /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.
     pub fn note_time(&mut self, cut: CutId, is_over: bool) -> bool {
         let Some(pause) = self.pause.as_mut().filter(|pause| pause.cut == cut) else { return false };
-        probe!(is_over, "a store resumes its writes by itself");
+        probe!(Cuts, is_over, "a store resumes its writes by itself");
         pause.is_impatient = true;
         is_over
     }

@@ -105,7 +105,7 @@ impl Store {
         for piece in candidates {
             let (shard, token) = (piece.shard(), self.tokens.issue());
             let is_same = piece.has_same_log(&self.replicas);
-            probe!(!is_same, "the log of a shard changes during the pause of a cut");
+            probe!(Cuts, !is_same, "the log of a shard changes during the pause of a cut");
             let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
             if !is_same {
                 continue;

@@ -104,7 +104,7 @@ impl Exports {
     ) -> Result<(), Refusal> {
         let is_ours = self.has(held, cx);
         let Some(export) = self.under_way.get_mut(&held.number).filter(|_| is_ours) else {
-            probe!("a page is asked for of an export that is over");
+            probe!(Backups, "a page is asked for of an export that is over");
             return Err(Refusal::Invalid("this export is over; begin the shard again".into()));
         };
         export.view.mark_used();
@@ -126,12 +126,14 @@ impl Exports {
     pub fn serve(&mut self, number: u64, view: &View, known: &Damage, cx: &Context) -> Result<Served, EngineError> {
         let mut export = self.under_way.remove(&number).expect("listed just now");
         let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
-        probe!("a later page of an export is read from its held view");
+        probe!(Backups, "a later page of an export is read from its held view");
         probe!(
+            Backups,
             cx.replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&from)),
             "an export outlives a split that took its next keys away"
         );
         probe!(
+            Backups,
             !cx.replicas.group(export.shard).is_some_and(|group| group.leads()),
             "an export outlives the leadership of its replica"
         );

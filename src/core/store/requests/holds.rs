@@ -67,7 +67,7 @@ impl Line {
     /// Whether the next command in the log will find the key free, and passes no other request.
     fn is_opening(&self) -> bool {
         let is_opening = self.held.as_ref().is_some_and(|held| held.is_ending) && !self.has_requests();
-        probe!(is_opening, "a write follows the release of its key into the log");
+        probe!(Transactions, is_opening, "a write follows the release of its key into the log");
         is_opening
     }
 
@@ -239,7 +239,7 @@ impl Holds {
     pub fn wait_in_line(&mut self, request: Waiting, key: Bytes, cx: &mut Context) -> Option<Send> {
         let (ticket, shard) = (request.ticket, request.shard);
         if self.line_of(shard, key.clone(), cx).is_none() {
-            probe!(request.op.is_read(), "a follower refuses the read of a held key");
+            probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
             return Some(Send::Reply {
                 ticket,
                 reply: DataReply::Refused(cx.replicas.refusal_of(shard, Refused::NotLeader)),
@@ -249,8 +249,8 @@ impl Holds {
         if !request.op.may_repeat() && request.until < next_refusals(cx) {
             return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Held) });
         }
-        probe!(request.op.is_read(), "a read waits for a held key");
-        probe!(!request.op.is_read(), "a write waits for a held key");
+        probe!(Transactions, request.op.is_read(), "a read waits for a held key");
+        probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
         cx.waiting.set_aside(&request);
         let line = self.line(shard, &key).expect("made just now");
         match request.op.is_read() {
@@ -303,7 +303,7 @@ impl Holds {
         let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
         self.shards.extend(led.map(|(of, _)| (shard, Lines { of, ..lines })));
         for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
-            probe!("a split or an election refuses a request that waits for a held key");
+            probe!(Transactions, "a split or an election refuses a request that waits for a held key");
             refuse(request, cx.replicas.refusal_of(shard, Refused::NotLeader), cx);
         }
     }

@@ -63,7 +63,7 @@ impl Store {
         }
         let is_late = until <= self.now;
         if is_late {
-            probe!("a request waits in a store until its sender has given up");
+            probe!(Routing, "a request waits in a store until its sender has given up");
             self.note_stale(shard, Stale::Late);
             return Err(Refusal::too_late());
         }
@@ -112,7 +112,7 @@ impl Store {
         let is_merging = if planted(Bug::FrozenWrites) { is_merging && op.is_read() } else { is_merging };
         let is_merging = if planted(Bug::FrozenAbsorbs) { is_merging && op.is_read() } else { is_merging };
         if is_merging {
-            probe!("a request reaches a shard that is being merged");
+            probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
         }
         if let Some(key) = group.stalled_at() {
@@ -124,7 +124,7 @@ impl Store {
             self.damage.check(&op)?;
         }
         check_load(&op, &self.waiting, &self.config)?;
-        probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
+        probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
             Op::Split { key, pins: true } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
@@ -377,7 +377,7 @@ impl Store {
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))));
         let read = match read {
             Err(EngineError::DamagedValue(key)) => {
-                probe!("a read meets a damaged value");
+                probe!(Routing, "a read meets a damaged value");
                 Ok(DataReply::Refused(self.damage.refusal(&key)))
             }
             read => read?,
@@ -394,6 +394,7 @@ impl Store {
             return Ok(self.answer_refused_read(token));
         }
         probe!(
+            Routing,
             matches!(read, Ok(DataReply::Done(Answer::Found(Some(Found { millis_left: Some(_), .. }), _))))
                 && self.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"

@@ -104,7 +104,7 @@ impl Polls {
                 }
                 let (version, asked) = (machine.shard().epoch.version, asked.revision);
                 for (range, is_known) in history.parts(&range, asked) {
-                    probe!(!is_known, "a poll asks for changes that a replica has forgotten");
+                    probe!(Watches, !is_known, "a poll asks for changes that a replica has forgotten");
                     match is_known {
                         true => parts.push(Part { shard, version, span, range, asked, seen: asked }),
                         false => unknown.push(Polled { span, range, news: News::Forgotten }),

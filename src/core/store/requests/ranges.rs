@@ -78,7 +78,7 @@ impl Store {
         let held = held.min();
         let held = if planted(Bug::DeleteHeld) { None } else { held };
         let end = held.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
-        probe!(end.is_some(), "the deletion of a range ends before a held key");
+        probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
             Some(end) if *end == *range.start => Deletable::Held,
             _ => Deletable::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() }),

@@ -70,7 +70,7 @@ impl Store {
             let (replica, applied) = (group.replica(), rows.applied()?);
             self.out.facts.push(Fact::ReadAnswered { shard, replica, token, applied });
         }
-        probe!("a scan is read beside the turns of its store");
+        probe!(Reads, "a scan is read beside the turns of its store");
         let Waiting { ticket, op, until, .. } = self.waiting.remove(token).expect("looked at just now");
         let request = DataRequest { shard, epoch, timeout: until.since(self.now), op };
         let scan = DetachedScan { ticket, request, view: rows.view.clone(), overdue: times.overdue };
@@ -79,7 +79,7 @@ impl Store {
 
     /// Begins a detached scan again, which has found no plain page.
     pub(in crate::store) fn rescan(&mut self, ticket: Ticket, DataRequest { shard, epoch, timeout, op }: DataRequest) {
-        probe!("a scan returns to its store, since its page needs more than a view");
+        probe!(Reads, "a scan returns to its store, since its page needs more than a view");
         let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::Returned };
         self.begin_or_refuse(request, epoch.version);
     }

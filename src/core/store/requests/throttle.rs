@@ -39,7 +39,7 @@ impl Store {
         if !must_wait {
             return Some(request);
         }
-        probe!("a write waits for a late flush");
+        probe!(Overload, "a write waits for a late flush");
         self.waiting.set_aside(&request);
         self.throttle.writes.push((request, epoch_version));
         None
@@ -68,7 +68,7 @@ impl Store {
             goes_on
         };
         let due: Vec<_> = self.throttle.writes.extract_if(.., goes_on).collect();
-        probe!(is_on && !due.is_empty(), "a write goes on although the flush is still late");
+        probe!(Overload, is_on && !due.is_empty(), "a write goes on although the flush is still late");
         let count = due.len();
         for (write, epoch_version) in due {
             self.now = now;

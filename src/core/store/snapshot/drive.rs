@@ -73,7 +73,7 @@ impl Store {
                 if planted(Bug::InstallSilently) {
                     return;
                 }
-                probe!("the sender of a snapshot hears that its installation goes on");
+                probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
                 answer(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)), &mut self.out);
             }
             return;
@@ -126,7 +126,7 @@ impl Store {
             if self.replicas.group(shard).is_some() {
                 let ranges = to_clear(&installing.head, &self.replicas, &self.keys.garbage);
                 installing.to_clear = if installing.is_cleared { Vec::new() } else { ranges };
-                probe!("a start goes on with an interrupted installation");
+                probe!(Snapshots, "a start goes on with an interrupted installation");
                 self.begin_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
                 quarantined.stage = Some(installing.stage);
@@ -142,7 +142,7 @@ impl Store {
             && self.with_group(shard, |group| group.judge_snapshot(&receiving.head)) == Some(SnapshotUse::Needed)
             && !self.replicas.is(shard, State::Removing);
         if !may_install {
-            probe!("a snapshot is not needed any more when its last chunk is staged");
+            probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
             self.features.receiving.give_up(&receiving, &mut self.keys);
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
@@ -151,7 +151,7 @@ impl Store {
         // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
         let may_spare = may_spare || self.keys.garbage.has_spared(shard);
         if may_spare && skips_split(&receiving.head, &self.replicas) {
-            probe!("a replica that skips a split spares the rows of the other half");
+            probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
             self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
         }
         let Receiving { head, id, stage, is_in_place, .. } = receiving;
@@ -165,7 +165,7 @@ impl Store {
         let installing = Installing { head, id, stage, is_cleared: is_in_place, to_clear, next: None };
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
-        probe!(self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
+        probe!(Snapshots, self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
         self.out.facts.push(Fact::Installing { shard, replica, index });
         self.begin_install(shard, installing);
         Ok(true)

@@ -71,7 +71,7 @@ impl Receiving {
     fn take(&mut self, chunk: SnapshotChunk) {
         (self.silent_ticks, self.longest) = (0, self.longest.max(chunk.bytes()));
         if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX.get()) {
-            probe!(chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
+            probe!(Snapshots, chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
             self.waiting.insert(chunk.number, chunk);
         }
     }
@@ -138,7 +138,7 @@ impl Receivings {
             receivings.last_stage =
                 number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
             if !installing.contains(&receivings.last_stage) {
-                probe!("a start finds rows of a snapshot that was arriving");
+                probe!(Snapshots, "a start finds rows of a snapshot that was arriving");
                 receivings.discard(receivings.last_stage);
             }
         }
@@ -161,7 +161,7 @@ impl Receivings {
         match self.by_shard.get_mut(&chunk.head.shard) {
             Some(current) if current.is_of(&chunk) => {
                 if chunk.number < current.next {
-                    probe!("a chunk of a snapshot arrives again");
+                    probe!(Snapshots, "a chunk of a snapshot arrives again");
                     out.send_before_commit.push(ack(&current.head, current.id, SnapshotState::Has(current.next)));
                 }
                 current.take(chunk);
@@ -174,12 +174,12 @@ impl Receivings {
     }
 
     fn begin(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
-        probe!(self.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
+        probe!(Snapshots, self.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
         let shard = chunk.head.shard;
         self.stop(shard, keys);
         let Some(range) = chunk.head.range.clone() else { return Ok(()) };
         if !keys.is_free(shard, &range) || self.by_shard.len() >= RECEIVING_MAX.get() {
-            probe!("a snapshot is refused since another replica still has its keys");
+            probe!(Snapshots, "a snapshot is refused since another replica still has its keys");
             answer(&chunk, SnapshotState::Refused, out);
             return Err(Occupied);
         }
@@ -214,7 +214,7 @@ impl Receivings {
         let shard = receiving.head.shard;
         match receiving.head.range.clone().filter(|_| receiving.is_in_place) {
             Some(range) => {
-                probe!("a snapshot is given up after it has written rows in place");
+                probe!(Snapshots, "a snapshot is given up after it has written rows in place");
                 keys.garbage.add_unfinished(shard, range);
             }
             None => self.discard(receiving.stage),

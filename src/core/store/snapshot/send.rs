@@ -85,7 +85,7 @@ impl Job {
         self.view.mark_used();
         self.next = self.acknowledged;
         if Some(self.next) == self.total {
-            probe!("the last chunk of a snapshot is sent again");
+            probe!(Snapshots, "the last chunk of a snapshot is sent again");
             self.next -= 1;
             self.acknowledged -= 1;
         }
@@ -247,7 +247,7 @@ impl Sending {
             let job = self.jobs.get_mut(&to).expect("listed just now");
             let read = match contained_rows(|| job.read(chunk_bytes)) {
                 Err(EngineError::DamagedValue(_)) => {
-                    probe!("a snapshot waits for the repair of a value");
+                    probe!(Snapshots, "a snapshot waits for the repair of a value");
                     job.read_ahead_ticks = READ_AHEAD_TICKS;
                     continue;
                 }

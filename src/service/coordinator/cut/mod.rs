@@ -109,7 +109,7 @@ impl<E: Env> CutCoordinator<E> {
                     Ok(cut) => return Ok(cut),
                     Err(why) => why,
                 };
-                probe!("a cut lacks a piece and begins again");
+                probe!(Cuts, "a cut lacks a piece and begins again");
                 let wait = self.router.rng().jitter(backoff.next_delay());
                 if self.router.env().now() + wait + pause >= deadline {
                     return Err(Failure::NotNow(format!("no moment of all shards was found in time: {why}")));
@@ -178,7 +178,7 @@ impl<E: Env> CutCoordinator<E> {
             }
             return Ok(address);
         }
-        probe!("a node asks the stores for the pieces of a cut");
+        probe!(Cuts, "a node asks the stores for the pieces of a cut");
         let (pieces, have_all_answered) =
             self.gather_pieces(&self.router.store_addresses(), cut, CutStep::Pieces).await;
         let pieces = lock(&self.known).insert(cut, pieces, self.router.env().now());
@@ -230,7 +230,7 @@ impl<E: Env> CutCoordinator<E> {
                     };
                     let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
                     if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
-                        probe!("a cut has a write that only its anchor knows");
+                        probe!(Cuts, "a cut has a write that only its anchor knows");
                         content = changed(content, change);
                     }
                 }
@@ -256,7 +256,7 @@ fn paused_and_late(all: Vec<String>, replies: Vec<Option<CutReply>>) -> (Vec<Str
         let counts = if planted(Bug::CountLatePause) { true } else { counts };
         if counts { &mut paused } else { &mut late }.push(address);
     }
-    probe!(!late.is_empty(), "a store answers the pause of a cut too late");
+    probe!(Cuts, !late.is_empty(), "a store answers the pause of a cut too late");
     (paused, late)
 }
 

@@ -131,7 +131,7 @@ impl<E: Env> TxnCoordinator<E> {
                 Ok(Decision::Committed)
             }
             (TxnAnswer::NoAnchor, may_be_done) => {
-                probe!(may_be_done, "a decision that is sent again finds no anchor");
+                probe!(Transactions, may_be_done, "a decision that is sent again finds no anchor");
                 if planted(Bug::ResentDecisionAborts) {
                     return Ok(Decision::Aborted);
                 }
@@ -150,7 +150,7 @@ impl<E: Env> TxnCoordinator<E> {
     /// Ends a committed try, and waits for its secondary writes. A TTL starts when its shard gets the write, so with an
     /// earlier answer the key would outlive the TTL that the client counts from that answer.
     async fn await_secondaries(&self, mut own: Try, settlements: Settlements, deadline: Instant) {
-        probe!("the answer to a transaction waits for a secondary key's TTL to start");
+        probe!(Transactions, "the answer to a transaction waits for a secondary key's TTL to start");
         let (waiter, written) = oneshot::channel();
         own.end(End::Awaited(settlements, waiter));
         // The transaction is committed, and its client must hear that in time even if the other shard is down.
@@ -211,7 +211,7 @@ impl<E: Env> TxnCoordinator<E> {
         let commit = TxnOp::Commit(own.holder.clone(), program, held);
         let answer = self.router.ask_shard_briefly(commit, self.router.rpc().patience(SHARD_TIMEOUT), deadline).await;
         own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
-        probe!(own.may_be_decided, "the answer to a commit in one command is lost");
+        probe!(Transactions, own.may_be_decided, "the answer to a commit in one command is lost");
         if matches!(answer, Err(Failure::NotNow(_))) && self.router.env().now() < deadline {
             self.stalls.note_down(&own.holder.anchor);
             return Ok(None);
@@ -250,7 +250,7 @@ impl<E: Env> TxnCoordinator<E> {
             return None;
         }
         let works = self.is_worked_on(id).await;
-        probe!(works, "a resolver spares a coordinator that works");
+        probe!(Transactions, works, "a resolver spares a coordinator that works");
         let is_committed = if works { None } else { self.resolve(&holder).await };
         lock(&self.overdue).end_resolving(id);
         is_committed

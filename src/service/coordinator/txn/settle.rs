@@ -134,7 +134,7 @@ impl<E: Env> Settler<E> {
     }
 
     async fn end_together(&self, shared: Vec<(Holder, Settlements)>) {
-        probe!(shared.len() > 1, "several transactions are settled by one command");
+        probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = shared.iter().map(|(holder, _)| holder.id.number).collect();
         let (mut keys, mut anchors) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
         for (Holder { id, anchor }, settlements) in shared {

@@ -167,7 +167,7 @@ impl<E: Env> Connection<E> {
         if let End::Verdict(_, Verdict::Refused(why)) = &end
             && let Some(calls) = writes.not_taken(why)
         {
-            probe!(!calls.is_empty(), "a node that stops has not taken a write that was sent to it");
+            probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
             shared.report(NetworkEvent::NotTaken { calls }).await;
             return End::Broken("the other side stops".into());
         }

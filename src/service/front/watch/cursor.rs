@@ -233,7 +233,7 @@ impl Cursor {
                 self.set(lost, Some(revision));
                 continue;
             }
-            probe!("a watcher is told to read again");
+            probe!(Watches, "a watcher is told to read again");
             self.token.is_listing = self.token.lists;
             self.set(lost.clone(), (!self.token.lists).then_some(revision));
             self.output.read_agains += 1;

@@ -110,7 +110,7 @@ impl<E: Env> Front<E> {
             }
             cursor.end_list();
         }
-        probe!(cursor.is_behind(), "a watcher resumes behind the feed of its node");
+        probe!(Watches, cursor.is_behind(), "a watcher resumes behind the feed of its node");
         Ok(Watcher::new(self.clone(), subscription, cursor, place, ids))
     }
 

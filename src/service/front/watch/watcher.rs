@@ -112,7 +112,7 @@ impl<E: Env> Watcher<E> {
             () = stop.raised() => Err(End(Code::Stopping, "the node shuts down".into())),
         };
         if let Err(End(code, error)) = result {
-            probe!(code == Code::Stopping, "a watch ends with its node");
+            probe!(Watches, code == Code::Stopping, "a watch ends with its node");
             self.has_ended = true;
             self.front.metrics.watch_ended(code.into());
             if code == Code::Stopping && self.subscription.queue.count() == 0 && !self.cursor.is_behind() {

@@ -247,7 +247,7 @@ impl Admission {
 
     /// The answer to a store that is gone.
     fn dismiss(&mut self, now: Instant, message: Message) -> Option<Action> {
-        probe!("a store that is gone calls a node that knows it");
+        probe!(Admission, "a store that is gone calls a node that knows it");
         let given_up = |call| Action::Reply(Body::Response { call, response: Response::GivenUp });
         match &message.body {
             Body::Request { call, request: Request::LastVersion | Request::NewVersion } => Some(given_up(*call)),
@@ -282,14 +282,14 @@ impl Admission {
             Body::Response { call: PROOF, response: Response::LastVersion(proven) } => {
                 // A late message of the last incarnation may have told of more batches since the challenge.
                 if proven == last {
-                    probe!("a restarted node proves that its folder continues the last one");
+                    probe!(Admission, "a restarted node proves that its folder continues the last one");
                     self.last.admit(&sender);
                 }
             }
             Body::Response { call, .. } if call.0 >= CHALLENGE_BIT && call != challenge_of(self.own.node) => {}
             Body::Response { response: Response::GivenUp, .. } => self.refuse(&sender, Refusal::GivenUp, actions),
             Body::Response { response: Response::LastVersion(Some(heard)), .. } if self.lacks(heard) => {
-                probe!("a node finds that its data folder is an old copy");
+                probe!(Admission, "a node finds that its data folder is an old copy");
                 self.refuse(&sender, Refusal::OldCopy(heard.incarnation), actions);
             }
             Body::Response { call, response: Response::LastVersion(heard) } => {
@@ -345,7 +345,10 @@ impl Admission {
             }));
         }
         if let Some(address) = self.awaits_verdict_of(book, sender) {
-            probe!("a restarted node asks one that calls it, and may run an older build, about its own folder");
+            probe!(
+                Admission,
+                "a restarted node asks one that calls it, and may run an older build, about its own folder"
+            );
             // This build answers over the same connection, and an older one only at its client address.
             actions.push(Action::Reply(Body::Response { call: CHALLENGE_ME, response: Response::LastVersion(None) }));
             if channel == Channel::Raft && book.version >= ClusterVersion::SESSIONS {
@@ -388,7 +391,7 @@ impl Admission {
     }
 
     fn hold(&mut self, now: Instant, message: Message) {
-        probe!("a message waits for the admission of its sender");
+        probe!(Admission, "a message waits for the admission of its sender");
         let bytes = encoded_bytes(&message.body);
         self.held_bytes += bytes;
         self.held.push_back(Held { message, bytes, at: now });

@@ -246,7 +246,7 @@ impl<E: Env> Task<E> {
         self.short_polls -= usize::from(spans.len() < POLL_SPANS.get());
         let poll = Errand::Poll(number);
         let has_failed = answer.is_none();
-        probe!(has_failed, "the poll of a watch gets no answer");
+        probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
         for Polled { span, range, news } in answer.into_iter().flatten() {
             is_busy |= matches!(&news, News::Changes(changes, _) if !changes.is_empty());

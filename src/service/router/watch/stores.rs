@@ -136,7 +136,7 @@ impl<E: Env> Router<E> {
             let advances = |part: &Polled| matches!(part.news, News::Changes(_, to) if to > span.revision);
             let (found, mut others): (Vec<_>, Vec<_>) = parts.into_iter().flatten().partition(advances);
             if !found.is_empty() {
-                probe!("a watch gets changes from another replica than the one that has forgotten them");
+                probe!(Watches, "a watch gets changes from another replica than the one that has forgotten them");
                 return found;
             }
             others.retain(|part| part.news == News::Forgotten);
