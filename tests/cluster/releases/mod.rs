@@ -11,6 +11,8 @@ mod client_abd7be7;
 mod client_bce6fbf1;
 #[path = "../../releases/c0d92ee7/client.rs"]
 mod client_c0d92ee7;
+#[path = "../../releases/28b82ad/items.rs"]
+mod items_28b82ad;
 mod session;
 #[path = "../../releases/c0d92ee7/tokens.rs"]
 mod tokens_c0d92ee7;
