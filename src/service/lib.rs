@@ -8,9 +8,13 @@
     allow(dead_code, unused_imports, unused_macros, reason = "the modules below the client serve the node too")
 )]
 
+#[cfg(feature = "server")]
+mod access;
 pub mod api;
 #[cfg(feature = "server")]
 pub mod backup;
+#[cfg(feature = "server")]
+mod budget;
 pub mod client;
 #[cfg(feature = "server")]
 mod coordinator;
@@ -30,6 +34,10 @@ pub mod redis;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod router;
+#[cfg(feature = "server")]
+mod txn;
+#[cfg(feature = "server")]
+mod watch;
 
 pub use matrixkv_base::{config, log, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]

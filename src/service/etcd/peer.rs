@@ -10,9 +10,10 @@ use futures_util::FutureExt;
 use matrixkv_etcd::{Code, Peer, Pending, Permit, Status};
 
 use crate::{
+    access::{Caller, Token},
     client::Failure,
     env::{Env, within},
-    front::{Caller, Front, Token},
+    front::Front,
     types::ClusterVersion,
     wire::{ProphetReply, ProphetRequest},
 };

@@ -16,7 +16,7 @@ pub(super) const LOGIN_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct Client {
     pub address: String,
     pub in_flight: AtomicUsize,
-    pub watchers: AtomicUsize,
+    pub watchers: Arc<AtomicUsize>,
     /// The end of the present period, and the failed logins in it.
     failed_logins: Mutex<(Instant, usize)>,
 }

@@ -2,8 +2,9 @@
 //!
 //! Invariant: a hint shows a user no shard boundary outside the prefixes that it may read.
 
-use super::{Caller, Front};
+use super::Front;
 use crate::{
+    access::Caller,
     client::route_hint::{BOUNDARY_BYTES_MAX, NodeName, RouteHint},
     env::Env,
     etcd_layer::rows::{RESERVED, is_reserved_key},

@@ -3,8 +3,8 @@
 use futures_util::FutureExt;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Caller, Front, subject::Subject};
-use crate::{client::Failure, env::Env, router::Origin, types::Instant, wire::SlowRequest};
+use super::{Front, subject::Subject};
+use crate::{access::Caller, client::Failure, env::Env, router::Origin, types::Instant, wire::SlowRequest};
 
 /// Measures a request until it is dropped: that may happen early, because the client has gone.
 struct Timed<'a, E: Env> {

@@ -4,11 +4,8 @@
 //! limits its connections.
 
 mod accept;
-mod access;
-mod budget;
 mod clients;
 mod cuts;
-mod gather;
 mod hint;
 mod layer;
 mod measure;
@@ -17,12 +14,13 @@ mod reservation;
 mod reserved;
 mod subject;
 mod txn;
-mod watch;
 
 pub use accept::{SPARE_CONNECTIONS, accept};
-pub use access::{Access, Caller, Token, hash_digits};
-pub(crate) use budget::{Budget, PAGE_BYTES_MAX, Pool, Share};
-pub use budget::{COUNTED_BYTES_MIN, Full};
+pub(crate) use requests::Services;
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;
-pub(crate) use watch::{Abridged, Ids, Start, Watcher};
+
+pub use crate::{
+    access::{Access, Caller, Token, hash_digits},
+    budget::{COUNTED_BYTES_MIN, Full},
+};

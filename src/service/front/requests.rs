@@ -14,22 +14,25 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 
 use super::{
-    Access, Budget, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
     subject::{Subject, answer_bytes},
 };
 use crate::{
+    access::{Access, Caller, Token},
+    budget::Budget,
     client::Failure,
     config::Limits,
-    coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator, txn::TxnCoordinator},
+    coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator},
     env::{Env, Signal},
     etcd_layer::rows::is_reserved_key,
     log,
     metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
     probe::probe,
-    router::{Answer, Router, watch::Feeds},
+    router::{Answer, Router},
+    txn::Transactions,
     types::{ClusterVersion, KeyRange, Role, brief},
+    watch::{Ids, Start, Subscriber, Watcher, Watches},
     wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
 };
 
@@ -68,14 +71,34 @@ pub struct Parts<E: Env> {
     pub stop: Signal,
     pub(crate) health: HealthChecker<E>,
     pub(crate) recovery: RecoveryCoordinator<E>,
-    pub(super) transactions: Arc<TxnCoordinator<E>>,
+    pub(super) transactions: Arc<Transactions<E>>,
     pub(super) cuts: CutCoordinator<E>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(super) feeds: Arc<Feeds<E>>,
+    watches: Arc<Watches<E>>,
     /// The calls that want to reserve the range of the etcd layer wait here, so that only one takes the lock of its row.
     pub(super) reserving: tokio::sync::Mutex<()>,
     in_flight: AtomicUsize,
     clients: Clients,
+}
+
+/// The parts of a node that do the work of its clients. The node's other tasks use some of them too.
+pub(crate) struct Services<E: Env> {
+    router: Router<E>,
+    pub transactions: Arc<Transactions<E>>,
+    pub watches: Arc<Watches<E>>,
+    budget: Budget,
+    access: Arc<Access>,
+    metrics: Arc<Metrics>,
+    stop: Signal,
+}
+
+impl<E: Env> Services<E> {
+    pub fn new(router: Router<E>, limits: &Limits, access: Arc<Access>, metrics: Arc<Metrics>, stop: Signal) -> Self {
+        let budget = Budget::new(limits);
+        let transactions = Arc::new(Transactions::new(router.clone(), limits, budget.answers.clone(), metrics.clone()));
+        let watches = Arc::new(Watches::new(router.clone(), limits, access.clone(), metrics.clone(), stop.clone()));
+        Services { router, transactions, watches, budget, access, metrics, stop }
+    }
 }
 
 /// A request in flight, until it is dropped: in the count of the node, and in that of its client.
@@ -110,47 +133,32 @@ impl<E: Env> Front<E> {
         metrics: Arc<Metrics>,
         stop: Signal,
     ) -> Front<E> {
-        let transactions = Arc::new(TxnCoordinator::new(router.clone()));
-        Front::with_transactions(env, router, transactions, limits, access, metrics, stop)
+        let services = Services::new(router, limits, access, metrics, stop);
+        Front::over(env, services, limits)
     }
 
-    /// As [`Self::new`], for a node whose other tasks use `transactions` too.
-    pub(crate) fn with_transactions(
-        env: E,
-        router: Router<E>,
-        transactions: Arc<TxnCoordinator<E>>,
-        limits: &Limits,
-        access: Arc<Access>,
-        metrics: Arc<Metrics>,
-        stop: Signal,
-    ) -> Front<E> {
-        let (limits, in_flight) = (limits.clone(), AtomicUsize::new(0));
+    /// The front of a node with these services.
+    pub(crate) fn over(env: E, services: Services<E>, limits: &Limits) -> Front<E> {
+        let Services { router, transactions, watches, budget, access, metrics, stop } = services;
         let caller = access.caller(None);
-        let feeds = Feeds::new(router.clone(), &limits);
-        let budget = Budget::new(&limits, feeds.memory.bytes_max);
-        Front {
-            parts: Arc::new(Parts {
-                health: HealthChecker::new(router.clone()),
-                recovery: RecoveryCoordinator::new(router.clone()),
-                cuts: CutCoordinator::new(router.clone(), &limits),
-                transactions,
-                env,
-                router,
-                limits,
-                budget,
-                access,
-                stop,
-                metrics,
-                feeds,
-                reserving: tokio::sync::Mutex::default(),
-                in_flight,
-                clients: Clients::default(),
-            }),
-            client: Arc::default(),
-            caller,
-            token: None,
-            has_etcd_rows: false,
-        }
+        let parts = Parts {
+            health: HealthChecker::new(router.clone()),
+            recovery: RecoveryCoordinator::new(router.clone()),
+            cuts: CutCoordinator::new(router.clone(), limits),
+            limits: limits.clone(),
+            reserving: tokio::sync::Mutex::default(),
+            in_flight: AtomicUsize::new(0),
+            clients: Clients::default(),
+            env,
+            router,
+            transactions,
+            watches,
+            budget,
+            access,
+            metrics,
+            stop,
+        };
+        Front { parts: Arc::new(parts), client: Arc::default(), caller, token: None, has_etcd_rows: false }
     }
 
     /// Takes the requests of a connection from `address`.
@@ -286,6 +294,13 @@ impl<E: Env> Front<E> {
         }
         let subject = Subject(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
         self.measured_on("delete_range", subject, |()| 0, self.delete_unreserved(ranges)).await
+    }
+
+    /// Begins a watch. Every write that is sent after this has returned becomes an event.
+    pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
+        let (caller, token) = (self.caller.clone(), self.token.clone());
+        let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
+        self.measured("watch", self.watches.begin(subscriber, start, ids)).await
     }
 
     /// Reads a key: `None` where it is missing.

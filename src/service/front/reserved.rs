@@ -9,21 +9,11 @@ use super::Front;
 use crate::{
     client::Failure,
     env::Env,
-    etcd_layer::rows::{RESERVED, is_reserved_key},
+    etcd_layer::rows::is_reserved_key,
+    router::{part_before, part_inside, reaches_reserved},
     types::{KeyRange, Role},
     wire::{Answer, Exported},
 };
-
-/// The part of `range` before the reserved range, if it has one.
-pub(super) fn part_before(range: &KeyRange) -> Option<KeyRange> {
-    range.shared_with(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
-}
-
-/// The part of `range` in the reserved range, if it has one.
-pub(super) fn part_inside(range: &KeyRange) -> Option<KeyRange> {
-    let reaches = range.end.is_empty() || *range.end > *RESERVED;
-    if reaches { range.shared_with(&KeyRange::of_prefix(RESERVED)) } else { None }
-}
 
 /// Whether a page of a range that reaches the reserved one may show something of it.
 fn has_reached(page: &Answer) -> bool {
@@ -34,10 +24,6 @@ fn has_reached(page: &Answer) -> bool {
         Answer::Counted { next, .. } => next.as_deref().is_none_or(is_reserved_key),
         _ => false,
     }
-}
-
-fn refusal() -> Failure {
-    Failure::Denied("the keys that begin with 17 bytes 0xff are reserved for the API of etcd".into())
 }
 
 impl<E: Env> Front<E> {
@@ -51,20 +37,13 @@ impl<E: Env> Front<E> {
     /// The parts of `range` that the caller may read, ascending. They still reach into the reserved range while this
     /// node has not learnt of the reservation.
     pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
-        self.caller.readable(range).map(|parts| self.without_reserved(parts))
-    }
-
-    /// `parts` without the range, if it is known to be reserved.
-    pub(super) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
-        if self.is_exposed(&parts) && self.router.is_known_reserved() {
-            return parts.iter().filter_map(part_before).collect();
-        }
-        parts
+        let parts = self.caller.readable(range)?;
+        Ok(if self.has_etcd_rows { parts } else { self.router.without_reserved(parts) })
     }
 
     /// Whether ascending `parts` reach into the range, and this caller has to be kept out of it.
     pub(super) fn is_exposed(&self, parts: &[KeyRange]) -> bool {
-        !self.has_etcd_rows && parts.last().and_then(part_inside).is_some()
+        !self.has_etcd_rows && reaches_reserved(parts)
     }
 
     /// Whether statistics must not name `key`.
@@ -75,11 +54,6 @@ impl<E: Env> Front<E> {
     /// Whether a `page` of a scan that [`Self::is_exposed`] must be read again. The scan then ends before the range.
     pub(super) async fn must_hide(&self, is_exposed: bool, page: &Answer) -> Result<bool, Failure> {
         if is_exposed && has_reached(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
-    }
-
-    /// Refuses a request for keys of the range if that is reserved.
-    pub(super) async fn demand_unreserved(&self) -> Result<(), Failure> {
-        if self.router.is_reserved().await? { Err(refusal()) } else { Ok(()) }
     }
 
     /// Makes a request that names a key of the range, unless that is reserved. The future is boxed, so that those of
@@ -97,11 +71,11 @@ impl<E: Env> Front<E> {
                 }
                 return request().await;
             }
-            self.demand_unreserved().await?;
+            self.router.demand_unreserved().await?;
             let result = request().await;
             // The range may have been reserved and filled meanwhile, and an error can show a value too. This read also
             // keeps the reservation from hiding an acknowledged write, see `super::reservation`.
-            match self.demand_unreserved().await {
+            match self.router.demand_unreserved().await {
                 Ok(()) => result,
                 Err(failure) if may_write => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),
                 Err(failure) => Err(failure),

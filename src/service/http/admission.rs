@@ -10,8 +10,9 @@ use http_body_util::BodyExt;
 
 use super::{answers::plain_error, bodies::hold_with, parse::ApiError, request::head::is_read, serve::Handler};
 use crate::{
+    budget::{Full, Pool},
     env::{Env, within},
-    front::{Front, Full, Pool},
+    front::Front,
 };
 
 /// Bytes that count for a view of the cluster while it is collected.

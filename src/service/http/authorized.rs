@@ -13,10 +13,11 @@ use super::{
     request::head::{self, is_read},
 };
 use crate::{
+    access::{Caller, Token},
     api::export::ETCD_ROWS,
     client::{Failure, KEY_PATH},
     env::Env,
-    front::{Caller, Front, Token},
+    front::Front,
     types::Role,
 };
 

@@ -29,9 +29,10 @@ use super::{
 };
 use crate::{
     api::batch::{MEDIA_TYPE, field_bytes_max, put_bytes},
+    budget::{Full, Share},
     client::Failure,
     env::Env,
-    front::{Front, Full, Share},
+    front::Front,
     planted::{Bug, planted},
     probe::probe,
     types::ClusterVersion,

@@ -14,8 +14,9 @@ use super::{
     request::json::BYTE_ORDER_MARK,
 };
 use crate::{
+    budget::{Budget, COUNTED_BYTES_MIN, Full, Share},
     env::{Env, within},
-    front::{Budget, COUNTED_BYTES_MIN, Front, Full, Share},
+    front::Front,
 };
 
 /// Bytes of the longest command of an administrator. Its JSON is parsed into many times as much memory.

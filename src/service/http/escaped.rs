@@ -23,8 +23,9 @@ use serde_json::ser::Formatter;
 
 use super::{answers::json_body, bodies::held, rows};
 use crate::{
+    budget::{COUNTED_BYTES_MIN, Full, Pool, Share},
     env::Env,
-    front::{COUNTED_BYTES_MIN, Front, Full, Pool, Share},
+    front::Front,
     threshold::{Threshold, threshold},
 };
 

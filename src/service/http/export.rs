@@ -18,18 +18,20 @@ use super::{
     parse::{self, ApiError},
     rows::{escape, unescape},
 };
-pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
 use crate::{
     api::{export::ExportedMetadata, users},
+    budget::Full,
     client::Failure,
     env::{Env, within},
-    front::{Front, Full},
+    front::Front,
     types::{Incarnation, StoreId, User},
     wire::{CutId, Exported, HeldView, ProphetReply, ProphetRequest},
 };
 
+pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
+
 /// Bytes of keys and values in a page, about.
-pub const BYTES_MAX: u32 = crate::front::PAGE_BYTES_MAX;
+pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
 
 /// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
 const PROPHET_PATIENCE: Duration = Duration::from_secs(3);

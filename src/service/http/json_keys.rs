@@ -17,9 +17,10 @@ use super::{
     write::Write,
 };
 use crate::{
+    budget::Full,
     config::Limits,
     env::Env,
-    front::{Front, Full},
+    front::Front,
     types::ClusterVersion,
     wire::{self, Edit, Lifetime, Op, Read, ReadDetail},
 };

@@ -20,8 +20,9 @@ use super::{
 use crate::{
     api::{Outcome, watch::Watch},
     env::Env,
-    front::{Front, Ids},
+    front::Front,
     types::ClusterVersion,
+    watch::Ids,
     wire::Op,
 };
 
@@ -39,7 +40,7 @@ pub(super) async fn watch<E: Env>(
         let start = keys::start(asked, &headers, &front.limits)?;
         let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
         let ids = if method == Method::POST { Ids::Whole } else { Ids::Bounded };
-        let watcher = front.measured("watch", front.watch(start, ids)).await?;
+        let watcher = front.watch(start, ids).await?;
         let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
         Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
     };

@@ -16,9 +16,10 @@ use super::{
 };
 use crate::{
     api::keys::Scanned,
+    budget::Full,
     config::Limits,
     env::Env,
-    front::{Front, Full},
+    front::Front,
     router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::KeyRange,

@@ -33,18 +33,20 @@ use tokio::{
     sync::mpsc,
 };
 
+use super::{request::head::is_read, timer::EnvTimer};
+use crate::{
+    budget::Full,
+    config::Limits,
+    env::{Env, Signal, within},
+    front::{SPARE_CONNECTIONS, accept},
+    log,
+};
+
 pub(super) use self::stream::Events;
 use self::{
     lent::Lent,
     metered::{BUFFER_MIN, Buffers, Metered, Progress},
     stream::Streamed,
-};
-use super::{request::head::is_read, timer::EnvTimer};
-use crate::{
-    config::Limits,
-    env::{Env, Signal, within},
-    front::{Full, SPARE_CONNECTIONS, accept},
-    log,
 };
 
 /// The time for watchers to take their last events when the server stops.

@@ -10,9 +10,10 @@ use super::{
     request::{program::program, session::ClientSession},
 };
 use crate::{
+    budget::Full,
     client::Failure,
     env::Env,
-    front::{Front, Full},
+    front::Front,
     wire::{Edit, Found, Program, Ran, Step, StepResult, WriteId},
 };
 

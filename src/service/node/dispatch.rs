@@ -24,9 +24,10 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     prophet,
-    router::{Discovery, LocalCall, watch::Issuer},
+    router::{Discovery, LocalCall},
     store,
     types::{CallId, Fact, NodeToken, Stale, StoreId},
+    watch::Issuer,
     wire::{
         Body, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
         StoreInfo,
@@ -413,7 +414,7 @@ impl<E: Env> Dispatcher<E> {
     }
 
     fn knows_issuer(&self, issuer: u64) -> Response {
-        Response::KnowsIssuer(self.parts.router.knows_issuer(Issuer(issuer)))
+        Response::KnowsIssuer(self.parts.watches.knows_issuer(Issuer(issuer)))
     }
 
     fn inventory(&self) -> Response {

@@ -18,14 +18,15 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
+    access::Access,
     config::{ClusterSettings, Config},
-    coordinator::txn::TxnCoordinator,
     engine::Engine,
     env::{Env, Restricted, SharedIdentity, Signal},
-    front::Access,
     metrics::Metrics,
     router::{AddressBook, ProphetClient, Router, Rpc},
+    txn::Transactions,
     types::ClusterVersion,
+    watch::Watches,
     wire::Policy,
 };
 
@@ -44,7 +45,8 @@ pub(super) struct Parts<E: Env> {
     pub rpc: Rpc<E>,
     pub prophet: ProphetClient<E>,
     pub router: Router<E>,
-    pub transactions: Arc<TxnCoordinator<E>>,
+    pub transactions: Arc<Transactions<E>>,
+    pub watches: Arc<Watches<E>>,
     pub address_book: Arc<Mutex<AddressBook>>,
     pub access: Arc<Access>,
     /// The decisions of administrators, as Prophet sent them last.

@@ -33,20 +33,22 @@ use super::{
     versions::LastVersions,
 };
 use crate::{
+    access::Access,
     config::Config,
-    coordinator::txn::TxnCoordinator,
     env::{
         Channel, Env, Identity, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within,
     },
     etcd,
-    front::{Access, Front},
+    front::{Front, Services},
     http, log,
+    metrics::Metrics,
     planted::{Bug, planted},
     probe::probe,
     prophet, redis,
-    router::{Discovery, ProphetClient, Router, Rpc, watch::Issuer},
+    router::{Discovery, ProphetClient, Router, Rpc},
     store,
     types::{Fact, User},
+    watch::Issuer,
 };
 
 /// Requests of this node to itself that may wait.
@@ -150,25 +152,28 @@ impl<E: Env> Node<E> {
             router.gate().close(forming::NOT_JOINED);
         }
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
-        router
-            .issuers()
-            .set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
+        let access = Arc::new(Access::new(&config.security, folder.known_users()));
+        let metrics = Arc::<Metrics>::default();
+        let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
+        let issuers = services.watches.issuers.clone();
+        issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
         let disk_state = DiskState::new(folder.prophet.clone());
         let parts = Arc::new(Parts {
-            access: Arc::new(Access::new(&config.security, folder.known_users())),
+            access,
             policy: Mutex::new(folder.policy.clone()),
             policy_question: AsyncMutex::new(()),
-            versions: LastVersions::new(folder.address_book.versions.clone(), router.issuers().clone()),
+            versions: LastVersions::new(folder.address_book.versions.clone(), issuers),
             may_start: asked.signal(),
             engine: folder.engine.clone(),
             folder: AsyncMutex::new(folder),
             disk_state,
             inboxes: Inboxes::default(),
             peers: Peers::default(),
-            metrics: Arc::default(),
+            metrics,
             store_tickets: Tickets::default(),
             prophet_tickets: Tickets::default(),
-            transactions: Arc::new(TxnCoordinator::new(router.clone())),
+            transactions: services.transactions.clone(),
+            watches: services.watches.clone(),
             env,
             config,
             build,
@@ -188,9 +193,7 @@ impl<E: Env> Node<E> {
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
-        let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
-        let (router, transactions) = (parts.router.clone(), parts.transactions.clone());
-        let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
+        let front = Front::over(env.clone(), services, &limits);
         let layer = etcd::layer(&front, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
         let disowned = parts.config.disown_incarnation;

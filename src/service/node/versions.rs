@@ -8,9 +8,9 @@ use std::{
 use crate::{
     env::Sender,
     planted::{Bug, planted},
-    router::watch::{Issuer, Issuers},
     threshold::{Threshold, threshold},
     types::{FolderVersion, Incarnation, NodeToken},
+    watch::{Issuer, Issuers},
 };
 
 /// Versions in a folder's list.

@@ -10,9 +10,10 @@ use super::{
     resp::Reply,
 };
 use crate::{
+    budget::Share,
     client::Failure,
     env::Env,
-    front::{Front, Share},
+    front::Front,
     router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},

@@ -7,9 +7,10 @@ use std::{
 
 use super::{outage::OutageDetector, resp::Reply, slot::Clock};
 use crate::{
+    budget::{Full, Pool, Share},
     client::Failure,
     env::{Env, within},
-    front::{Front, Full, InFlight, Pool, Share},
+    front::{Front, InFlight},
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},

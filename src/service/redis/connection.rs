@@ -16,9 +16,11 @@ use super::{
     together::Together,
 };
 use crate::{
+    access::Caller,
+    budget::{Full, Share},
     client::Failure,
     env::{Env, Signal, within},
-    front::{Caller, Front, Full, Share},
+    front::Front,
     log,
     probe::probe,
     threshold::{Threshold, threshold},

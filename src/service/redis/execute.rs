@@ -13,9 +13,9 @@ use super::{
     transaction::{Job, fetch},
 };
 use crate::{
+    budget::Share,
     client::Failure,
     env::Env,
-    front::Share,
     log,
     metrics::RedisEvent,
     probe::probe,

@@ -10,8 +10,9 @@ use bytes::Bytes;
 
 use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
 use crate::{
+    budget::Share,
     env::{Env, within},
-    front::{Front, Share},
+    front::Front,
     types::Instant,
 };
 

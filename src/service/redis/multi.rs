@@ -12,9 +12,9 @@ use super::{
     transaction::{Sight, fetch},
 };
 use crate::{
+    budget::Full,
     client::Failure,
     env::Env,
-    front::Full,
     wire::{Found, KEYS_MAX, Program, Seen},
 };
 

@@ -23,9 +23,11 @@ use super::{
     transaction::{Job, Transaction, replies_too_long},
 };
 use crate::{
+    access::{Caller, Token},
+    budget::{Full, Share},
     client::Failure,
     env::Env,
-    front::{Caller, Front, Full, Share, Token},
+    front::Front,
     planted::{Bug, planted},
     router::{ScanPosition, lock},
     types::Role,

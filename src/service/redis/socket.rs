@@ -15,8 +15,9 @@ use super::{
     output::Output,
 };
 use crate::{
+    budget::Share,
     env::{Env, Signal, within},
-    front::{Front, Share},
+    front::Front,
 };
 
 /// Bytes that one read takes.

@@ -23,8 +23,8 @@ use super::{
     socket::Socket,
 };
 use crate::{
+    budget::Share,
     env::Env,
-    front::Share,
     planted::{Bug, planted},
     probe::probe,
     threshold::{Threshold, threshold},

@@ -15,9 +15,10 @@ use super::{
     script::{self, Call},
 };
 use crate::{
+    budget::{Full, Share},
     client::Failure,
     env::Env,
-    front::{Front, Full, Share},
+    front::Front,
     probe::probe,
     types::ClusterVersion,
     wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},

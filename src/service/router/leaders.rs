@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{CallError, Router, lock};
 use crate::{
     env::Env,
-    types::StoreId,
+    types::{ShardRoute, StoreId},
     wire::{Forwarded, Response},
 };
 
@@ -23,6 +23,34 @@ impl<E: Env> Router<E> {
         }
         let peers = &route?.shard.peers;
         peers.get(failures / 2 % peers.len().max(1)).map(|peer| peer.store)
+    }
+
+    /// The store that leads the shard of `key` if that is known, and otherwise a replica, which names the leader.
+    pub(crate) fn likely_leader(&self, key: &[u8]) -> Option<StoreId> {
+        let state = &mut *lock(&self.state);
+        let route = state.cache.find_before(key)?;
+        route.leader.or_else(|| state.rotation.next(&route.shard.peers, 0, self.env.now())).map(|peer| peer.store)
+    }
+
+    /// `store` does not lead the shard of `key`. Returns whether another leader is known.
+    pub(crate) fn redirect(&self, key: &[u8], store: StoreId, route: Option<&ShardRoute>) -> bool {
+        self.learn(route.map(std::slice::from_ref).unwrap_or_default());
+        self.doubt_leader(key, store);
+        lock(&self.state).cache.find(key).is_some_and(|route| route.leader.is_some())
+    }
+
+    /// Forgets the leader of the shard of `key`, if it is on `store`.
+    pub(crate) fn doubt_leader(&self, key: &[u8], store: StoreId) {
+        let cache = &mut lock(&self.state).cache;
+        let led = cache.find(key).filter(|route| route.leader.is_some_and(|leader| leader.store == store));
+        if let Some(shard) = led.map(|route| route.shard.id) {
+            cache.forget_leader(shard);
+        }
+    }
+
+    /// `store` has not answered, so other replicas are asked first for a while.
+    pub(crate) fn avoid(&self, store: StoreId) {
+        lock(&self.state).rotation.avoid(store, self.env.now());
     }
 
     /// Sends `request` to another store once, directly or through a third node.

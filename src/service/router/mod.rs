@@ -32,10 +32,10 @@ mod slow;
 mod successor;
 pub(crate) mod txn;
 mod upgrade;
-pub(crate) mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -58,10 +58,11 @@ use pings::Pings;
 pub use prophet::ProphetClient;
 pub use ready::Check;
 pub(crate) use rejoin::{Rejoin, Rejoined};
+pub(crate) use reserved::{part_before, part_inside, reaches_reserved};
 use rotation::Rotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
-pub(crate) use scans::{join_pages, no_page};
+pub(crate) use scans::{LIST_BYTES, Listed, join_pages, no_page};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};
@@ -99,6 +100,8 @@ const TRIES_PER_PAUSE: u32 = 4;
 /// A store that holds the view of an export and has no replica any more gets so many tries. It may be dead, and then a
 /// replica says that the export is over.
 const FORMER_HOLDER_TRIES: u32 = 2;
+
+const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
 
 #[derive(Default)]
 struct State {
@@ -153,7 +156,6 @@ pub struct Router<E: Env> {
     gate: Arc<Gate>,
     rejoin: Arc<Rejoin>,
     upgrade: Arc<Upgrade>,
-    issuers: watch::Issuers,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
     tick: Duration,
@@ -211,7 +213,6 @@ impl<E: Env> Router<E> {
             gate: Arc::default(),
             rejoin: Arc::default(),
             upgrade: Arc::default(),
-            issuers: watch::Issuers::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
@@ -254,6 +255,26 @@ impl<E: Env> Router<E> {
         lock(&self.address_book)
     }
 
+    /// Locks the route cache. Drop the guard before calling another method of the router.
+    pub(crate) fn routes(&self) -> impl Deref<Target = RouteCache> {
+        struct Routes<'a>(MutexGuard<'a, State>);
+
+        impl Deref for Routes<'_> {
+            type Target = RouteCache;
+
+            fn deref(&self) -> &RouteCache {
+                &self.0.cache
+            }
+        }
+
+        Routes(lock(&self.state))
+    }
+
+    /// The tick of this node's store.
+    pub(crate) fn tick(&self) -> Duration {
+        self.tick
+    }
+
     /// Locks the generator for the jitter and the ids of requests.
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
         lock(&self.rng)
@@ -284,7 +305,7 @@ impl<E: Env> Router<E> {
     pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Failure> {
         // The caller may have chosen a form for old clusters, such as an export without TTLs or an MSET key by key.
         let Some(known) = self.known_version() else {
-            return Err(Failure::NotNow("this node is not registered with Prophet yet".into()));
+            return Err(Failure::NotNow(NOT_REGISTERED.into()));
         };
         if known >= version {
             return Ok(());
@@ -296,6 +317,11 @@ impl<E: Env> Router<E> {
         Err(Failure::NotNow(format!(
             "{why}; it rises when all nodes run a newer build, and none holds the upgrade open"
         )))
+    }
+
+    /// Refuses a request before this node has a store.
+    pub(crate) fn demand_store(&self) -> Result<(), Failure> {
+        if self.store().is_none() { Err(Failure::NotNow(NOT_REGISTERED.into())) } else { Ok(()) }
     }
 
     /// `raft.max-entry-bytes` of this node.

@@ -13,7 +13,37 @@ use crate::{
 /// Keys of clients in the range that a deletion lists at once.
 const DELETED_PAGE_ROWS: u32 = 256;
 
+/// The part of `range` before the reserved range, if it has one.
+pub(crate) fn part_before(range: &KeyRange) -> Option<KeyRange> {
+    range.shared_with(&KeyRange { start: Vec::new(), end: RESERVED.to_vec() })
+}
+
+/// The part of `range` in the reserved range, if it has one.
+pub(crate) fn part_inside(range: &KeyRange) -> Option<KeyRange> {
+    let reaches = range.end.is_empty() || *range.end > *RESERVED;
+    if reaches { range.shared_with(&KeyRange::of_prefix(RESERVED)) } else { None }
+}
+
+/// Whether ascending `parts` reach into the reserved range.
+pub(crate) fn reaches_reserved(parts: &[KeyRange]) -> bool {
+    parts.last().and_then(part_inside).is_some()
+}
+
 impl<E: Env> Router<E> {
+    /// Ascending `parts` without the range, if it is known to be reserved.
+    pub(crate) fn without_reserved(&self, parts: Vec<KeyRange>) -> Vec<KeyRange> {
+        if reaches_reserved(&parts) && self.is_known_reserved() {
+            return parts.iter().filter_map(part_before).collect();
+        }
+        parts
+    }
+
+    /// Refuses a request for keys of the range if that is reserved.
+    pub(crate) async fn demand_unreserved(&self) -> Result<(), Failure> {
+        let why = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
+        if self.is_reserved().await? { Err(Failure::Denied(why.into())) } else { Ok(()) }
+    }
+
     /// Whether this node has learnt that the range is reserved.
     pub(crate) fn is_known_reserved(&self) -> bool {
         lock(&self.state).is_reserved

@@ -36,7 +36,7 @@ impl RouteCache {
     }
 
     /// The keys of the shard that holds `key`; without one, the keys between the known shards.
-    pub(super) fn around(&self, key: &[u8]) -> KeyRange {
+    pub(crate) fn around(&self, key: &[u8]) -> KeyRange {
         let before = self.find_before(key).map(|route| &route.shard.range);
         if let Some(range) = before.filter(|range| range.contains(key)) {
             return range.clone();
@@ -49,7 +49,7 @@ impl RouteCache {
     }
 
     /// `range`, cut at all known borders.
-    pub(super) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
+    pub(crate) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
         let borders = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
         range.cut(&borders.cloned().collect::<Vec<_>>())
     }

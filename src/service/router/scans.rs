@@ -9,14 +9,35 @@ use crate::{
     env::Env,
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{Op, ScanDetail},
+    wire::{Found, Op, RangeAnswer, RangeOp, ScanDetail, Span},
 };
 
 /// Keys that one request to a store counts, so that a count takes turns with other scans.
 const COUNT_PAGE_KEYS: u64 = 10_000;
 
+/// Bytes of keys and values in a store's answer to a list or a poll, about.
+pub(crate) const LIST_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
+
+/// A page of rows with their versions.
+pub(crate) struct Listed {
+    pub rows: Vec<(Bytes, Found)>,
+    /// The keys that it stands for, and the revision of its view.
+    pub span: Span,
+}
+
 impl<E: Env> Router<E> {
+    /// The first rows of `range`, from one shard.
+    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Listed, Failure> {
+        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_BYTES.get() as u32 };
+        let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.execute(op.into()).await? else {
+            return Err(Failure::NotNow("a list got a reply of an unexpected type".into()));
+        };
+        let end = next.map_or_else(|| range.end.clone(), Into::into);
+        Ok(Listed { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
+    }
+
     /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
     /// bytes.
     pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {

@@ -2,7 +2,6 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 
 use super::{Origin, Router, lock};
@@ -54,9 +53,9 @@ impl<E: Env> Router<E> {
     }
 
     /// The places of ascending keys, in one range for each shard, as far as the routes are known.
-    pub(crate) fn by_shard<T>(&self, keys: &[(Bytes, T)]) -> Vec<Range<usize>> {
+    pub(crate) fn by_shard<K: AsRef<[u8]>, T>(&self, keys: &[(K, T)]) -> Vec<Range<usize>> {
         let state = lock(&self.state);
-        let shard = |key: &Bytes| state.cache.find_before(key).map(|route| route.shard.id);
+        let shard = |key: &K| state.cache.find_before(key.as_ref()).map(|route| route.shard.id);
         let mut end = 0;
         let places = keys.chunk_by(|(a, _), (b, _)| shard(a) == shard(b)).map(|same| {
             end += same.len();

@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use super::{json::BYTE_ORDER_MARK, session::ClientSession};
 use crate::{
+    access::Caller,
     api::batch::{PARTS_MAX, Part, PartKind, Text},
     config::Limits,
-    front::Caller,
     http::parse::{self, ApiError, ID_BYTES_MAX, check_key_bytes, check_value_bytes},
     wire::{Edit, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
 };

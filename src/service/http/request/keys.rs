@@ -9,9 +9,9 @@ use crate::{
         watch::Watch,
     },
     config::Limits,
-    front::{Abridged, Start},
     http::parse::{ApiError, check_key_bytes, parameters},
     types::KeyRange,
+    watch::{Abridged, Start},
 };
 
 /// The header with which a browser resumes server-sent events.

@@ -12,8 +12,8 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
+    budget::{Pool, Share},
     config::Limits,
-    front::{Pool, Share},
     http::event_source,
 };
 

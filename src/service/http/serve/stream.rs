@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     env::{Env, within},
-    front::Watcher,
     log,
+    watch::Watcher,
 };
 
 /// A connection that takes no byte for this time is closed if the node is short of memory for watchers. Otherwise

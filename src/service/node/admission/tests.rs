@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    router::watch::Issuers,
     types::{ClusterId, StoreId},
+    watch::Issuers,
     wire::{StoreInfo, StoreState},
 };
 

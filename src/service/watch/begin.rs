@@ -1,93 +1,59 @@
-//! Watches: admits a watcher, fixes its position, and turns the node's feed into its events.
-//!
-//! Invariants:
-//! - no event leaves after this node has heard that the user may no longer read the keys;
-//! - a watcher takes the next changes only when its connection has taken the last ones.
+//! Begins a watch: fixes its position, and subscribes to the feed.
 
-mod abridged;
-mod admission;
-mod cursor;
-mod revisions;
-#[cfg(test)]
-mod tests;
-mod watcher;
+use std::sync::Arc;
 
-pub(crate) use abridged::Abridged;
-pub(crate) use watcher::Watcher;
-
-use self::{
+use super::{
+    Ids, Start, Subscriber, Watches,
     admission::Place,
     cursor::{Cursor, joined},
+    hub::parts,
+    issuers::Issuer,
     revisions::{LOST, UNWATCHED},
-};
-use super::{
-    Caller, Front,
-    reserved::{part_before, part_inside},
+    watcher::Watcher,
 };
 use crate::{
+    access::Caller,
     api::watch::{Event, RangeMap, Token},
     client::Failure,
     env::Env,
     probe::probe,
-    router::watch::{Issuer, parts},
+    router::{part_before, part_inside, reaches_reserved},
     types::{ClusterVersion, KeyRange},
     wire::Span,
 };
 
-/// The beginning of a watch.
-pub(crate) enum Start {
-    /// The changes of these keys from now on.
-    Now(KeyRange),
-    /// The keys that are there, and their changes.
-    List(KeyRange),
-    /// The rest of an earlier watch. If the token was abridged, its spans are still to be expanded.
-    Resume(Token, Option<Box<Abridged>>),
-}
-
-impl Start {
-    fn range(&self) -> KeyRange {
-        match self {
-            Start::Now(range) | Start::List(range) => range.clone(),
-            Start::Resume(token, _) => KeyRange { start: token.start.clone(), end: token.end.clone() },
-        }
-    }
-}
-
-/// The form of the `id` of events.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ids {
-    /// The whole token, which released clients decode in order to apply steps.
-    Whole,
-    /// A token that fits into a URL or a header.
-    Bounded,
-}
-
-impl<E: Env> Front<E> {
+impl<E: Env> Watches<E> {
     /// Begins a watch. Every write that is sent after this has returned becomes an event.
-    pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
+    pub async fn begin(
+        self: &Arc<Self>,
+        subscriber: Subscriber,
+        start: Start,
+        ids: Ids,
+    ) -> Result<Watcher<E>, Failure> {
         self.router.demand_version(ClusterVersion::RANGES)?;
+        let caller = &subscriber.caller;
         let is_resumed = matches!(start, Start::Resume(..));
         let whole = start.range();
         // Once this node knows of the reservation, its feed need not fetch the changes of the etcd layer.
-        let is_reserved = self.is_exposed(&self.caller.readable(whole.clone())?) && self.router.is_reserved().await?;
+        let is_reserved = reaches_reserved(&caller.readable(whole.clone())?) && self.router.is_reserved().await?;
         if is_reserved && part_before(&whole).is_none() {
-            self.demand_unreserved().await?;
+            self.router.demand_unreserved().await?;
         }
-        let (mut token, issuer) = self.first_token(start).await?;
-        for keys in self.gained(&self.caller, &token) {
+        let (mut token, issuer) = self.first_token(caller, start).await?;
+        for keys in self.gained(caller, &token) {
             token.spans.set(&keys.start, &keys.end, Some(LOST));
         }
         if is_reserved && let Some(hidden) = part_inside(&whole) {
             token.spans.set(&hidden.start, &hidden.end, Some(UNWATCHED));
         }
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
-        demand_readable(&self.caller, &ranges)?;
-        let mut place = Place::take(self)?;
+        demand_readable(caller, &ranges)?;
+        let mut place = Place::take(self, &subscriber)?;
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
         // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
         if let Some(issuer) = issuer
-            && !self.router.find_issuer(issuer).await
+            && !self.find_issuer(issuer).await
         {
             for keys in parts(&token.spans, &whole, |own| own.is_some_and(|own| own != UNWATCHED)) {
                 token.spans.set(&keys.start, &keys.end, Some(LOST));
@@ -111,24 +77,25 @@ impl<E: Env> Front<E> {
             cursor.end_list();
         }
         probe!(Watches, cursor.is_behind(), "a watcher resumes behind the feed of its node");
-        Ok(Watcher::new(self.clone(), subscription, cursor, place, ids))
+        Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, place, ids))
     }
 
     /// Makes this node the issuer of a cursor's tokens, and bounds their length, once all nodes read such tokens.
     /// Returns whether the token has changed.
-    fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
+    pub(super) fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
         let mut cluster = self.router.cluster().0;
         if self.router.knows(ClusterVersion::SESSIONS) {
-            cluster = self.router.cluster_with_issuer();
+            cluster = self.cluster_with_issuer();
             if ids == Ids::Bounded && cursor.is_boundary.is_none() {
-                cursor.is_boundary = Some(Box::new(self.router.boundary_test()));
+                let router = self.router.clone();
+                cursor.is_boundary = Some(Box::new(move |key| router.routes().around(key).start == key));
             }
         }
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
 
     /// The position at which a watch begins, and the issuer that the watcher's token names.
-    async fn first_token(&self, start: Start) -> Result<(Token, Option<Issuer>), Failure> {
+    async fn first_token(&self, caller: &Caller, start: Start) -> Result<(Token, Option<Issuer>), Failure> {
         let cluster = self.router.cluster();
         if cluster.is_none() {
             return Err(Failure::NotNow("this node has not joined its cluster yet".into()));
@@ -140,8 +107,10 @@ impl<E: Env> Front<E> {
                 let issuer = Issuer::in_token(token.cluster, cluster).map_err(Failure::Invalid)?;
                 if let Some(abridged) = abridged {
                     let mut now = Vec::new();
-                    for range in self.readable(KeyRange { start: token.start.clone(), end: token.end.clone() })? {
-                        now.extend(self.router.present(&range).await?);
+                    for range in
+                        self.readable(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
+                    {
+                        now.extend(self.stores.present(&range).await?);
                     }
                     token.spans = abridged.expand(&token, &now);
                 }
@@ -150,23 +119,28 @@ impl<E: Env> Front<E> {
         };
         let mut spans = RangeMap::default();
         spans.set(&range.start, &range.end, Some(UNWATCHED));
-        for readable in self.readable(range.clone())? {
+        for readable in self.readable(caller, range.clone())? {
             spans.set(&readable.start, &readable.end, (!lists).then_some(0));
         }
         Ok((Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans }, None))
     }
 
+    /// The parts of `range` that `caller` may watch, ascending.
+    fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+        Ok(self.router.without_reserved(caller.readable(range)?))
+    }
+
     /// The keys of a watch that `caller` may read, and its user could not when it began.
-    fn gained(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
+    pub(super) fn gained(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let unwatched = parts(&token.spans, &whole, |own| own == Some(UNWATCHED));
-        self.without_reserved(
+        self.router.without_reserved(
             unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
         )
     }
 }
 
-fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Failure> {
+pub(super) fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Failure> {
     let denied = |why| Failure::Denied(format!("{why}, by the user {:?}", caller.name()));
     for range in ranges {
         if !range.without(caller.readable(range.clone())?).is_empty() {

@@ -15,10 +15,11 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::Watches;
 use crate::{
     env::Env,
-    router::{Router, lock},
-    types::{ClusterId, ClusterVersion, Incarnation, NodeToken},
+    router::lock,
+    types::{ClusterId, ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::{Forwarded, Response},
 };
 
@@ -86,20 +87,16 @@ impl Issuers {
     }
 }
 
-impl<E: Env> Router<E> {
-    pub(crate) fn issuers(&self) -> &Issuers {
-        &self.issuers
-    }
-
+impl<E: Env> Watches<E> {
     /// The `cluster` of the tokens that this node issues. An older build would take it for another cluster's.
-    pub(crate) fn cluster_with_issuer(&self) -> u64 {
+    pub(super) fn cluster_with_issuer(&self) -> u64 {
         let issuer = *lock(&self.issuers.0).own.last().expect("the folder lists this run");
-        issuer.0 | (self.cluster().0 & CLUSTER_BITS)
+        issuer.0 | (self.router.cluster().0 & CLUSTER_BITS)
     }
 
     /// Whether this node knows of the run `issuer`.
     pub(crate) fn knows_issuer(&self, issuer: Issuer) -> bool {
-        if self.address_book().stores.values().any(|store| Issuer::of(store.node, store.incarnation) == issuer) {
+        if self.router.address_book().stores.values().any(|store| Issuer::of(store.node, store.incarnation) == issuer) {
             return true;
         }
         let known = lock(&self.issuers.0);
@@ -107,38 +104,38 @@ impl<E: Env> Router<E> {
     }
 
     /// Whether any node that answers knows of the run `issuer`.
-    pub(crate) async fn find_issuer(&self, issuer: Issuer) -> bool {
+    pub(super) async fn find_issuer(&self, issuer: Issuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
         }
-        if !self.knows(ClusterVersion::SESSIONS) {
+        if !self.router.knows(ClusterVersion::SESSIONS) {
             return false;
         }
         let mut silent: Vec<_> = {
-            let address_book = self.address_book();
+            let address_book = self.router.address_book();
             let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
-            stores.map(|store| store.client_address.clone()).collect()
+            stores.map(|store| store.id).collect()
         };
         for round in 1..=ROUNDS {
-            let began = self.env.now();
-            let ask = |address: String| async move {
-                let answer = self.detours.call(&address, Forwarded::KnowsIssuer(issuer.0), ROUND).await;
-                (address, answer)
+            let began = self.router.env().now();
+            let ask = |store: StoreId| async move {
+                let answer = self.router.call_store(store, Forwarded::KnowsIssuer(issuer.0), ROUND).await;
+                (store, answer)
             };
             let mut answers: FuturesUnordered<_> = std::mem::take(&mut silent).into_iter().map(ask).collect();
-            while let Some((address, answer)) = answers.next().await {
+            while let Some((store, answer)) = answers.next().await {
                 match answer {
                     Ok(Response::KnowsIssuer(true)) => {
                         self.issuers.hear(issuer);
                         return true;
                     }
                     Ok(Response::KnowsIssuer(false)) => {}
-                    _ => silent.push(address),
+                    _ => silent.push(store),
                 }
             }
             // A call over a broken link fails at once, and the search for a detour takes time.
             if round < ROUNDS && !silent.is_empty() {
-                self.env.sleep(ROUND.saturating_sub(self.env.now().since(began))).await;
+                self.router.env().sleep(ROUND.saturating_sub(self.router.env().now().since(began))).await;
             }
         }
         false

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Shards that a transaction asks at once.
-pub(crate) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shards", 64);
+pub(super) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shards", 64);
 /// The last writes of short transactions wait so long for the node's next request, and then share a sync with it.
 /// Otherwise that request would wait for theirs.
 const SETTLE_AFTER: Duration = Duration::from_millis(1);

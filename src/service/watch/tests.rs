@@ -3,16 +3,22 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use proptest::{collection::vec, prelude::*};
 
-use super::*;
+use super::{
+    cursor::*,
+    hub::parts,
+    queue::{Entry, Gap, Item, Memory},
+    revisions::*,
+    *,
+};
 use crate::{
-    api::watch::{Message, Parser, Position},
+    api::watch::{Event, Message, Parser, Position, RangeMap},
     config::Config,
     etcd_layer::rows::RESERVED,
-    router::watch::{Entry, Gap, Item, Memory},
-    wire::{Changed, Found, Happened},
+    wire::{Changed, Found, Happened, Span},
 };
+
+use proptest::{collection::vec, prelude::*};
 
 const KEYS: u8 = 40;
 

@@ -232,7 +232,7 @@ impl Caller {
     }
 
     /// The parts of `range` that the caller may read, ascending.
-    pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+    pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable(&range)))
     }
 

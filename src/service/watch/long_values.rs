@@ -11,8 +11,10 @@ use std::{
 
 use bytes::Bytes;
 
-use super::PAGE_BYTES;
-use crate::{api::watch::Event, router::lock};
+use crate::{
+    api::watch::Event,
+    router::{LIST_BYTES, lock},
+};
 
 /// The end of the line `data`.
 const DATA_END: &str = "}\n";
@@ -42,13 +44,13 @@ impl LongValues {
     pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
         let is_shared =
             || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|long| long.strong_count() > 0);
-        if value.len() <= PAGE_BYTES.get() || is_shared() { 0 } else { value.len() }
+        if value.len() <= LIST_BYTES.get() || is_shared() { 0 } else { value.len() }
     }
 
     /// The lines of `event`: a shared beginning if it has a long value, and the rest.
     pub(super) fn lines(&self, event: &Event) -> (Option<Arc<LongValue>>, Vec<u8>) {
         match event {
-            Event::Put { key, value, version, ttl_ms, listed } if value.len() > PAGE_BYTES.get() => {
+            Event::Put { key, value, version, ttl_ms, listed } if value.len() > LIST_BYTES.get() => {
                 let ttl = ttl_ms.map(|millis| format!(r#","ttl-ms":{millis}"#)).unwrap_or_default();
                 let listed = if *listed { r#","listed":true"# } else { "" };
                 (Some(self.share(key, *version, value)), [&ttl, listed, DATA_END].concat().into())

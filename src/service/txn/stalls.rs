@@ -25,7 +25,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const SHARDS_MAX: usize = 4096;
 
 /// The shards that have stalled this node's transactions.
-pub(crate) struct Stalls<E: Env> {
+pub(super) struct Stalls<E: Env> {
     router: Router<E>,
     /// Each with the time at which a transaction has last found it down.
     down: Mutex<BTreeMap<ShardId, Instant>>,

@@ -8,6 +8,9 @@ use bytes::Bytes;
 
 use super::{
     abridged::{ID_BYTES_MAX, IsBoundary, fit},
+    hub::parts,
+    long_values::LongValue,
+    queue::{Entry, Gap, Item},
     revisions::{LOST, UNWATCHED},
 };
 use crate::{
@@ -15,7 +18,6 @@ use crate::{
     etcd_layer::rows::RESERVED,
     planted::{Bug, planted},
     probe::probe,
-    router::watch::{Entry, Gap, Item, LongValue, parts},
     threshold::{Threshold, threshold},
     types::KeyRange,
     wire::Span,

@@ -4,16 +4,24 @@ use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Ids, admission::Place, cursor::Cursor, demand_readable};
+use super::{
+    Ids, Subscriber, Watches,
+    admission::{Place, Pools},
+    begin::demand_readable,
+    cursor::Cursor,
+    feeds::Subscription,
+    queue::{Entry, Item},
+};
 use crate::{
+    access::Caller,
     api::watch::{Code, Event},
+    budget::Share,
     client::Failure,
     env::{Env, within},
     etcd_layer::rows::{RESERVED, is_reserved_key},
-    front::{Budget, Caller, Front, Share},
     planted::{Bug, planted},
     probe::probe,
-    router::watch::{Entry, Item, Page, Subscription},
+    router::{Listed, reaches_reserved},
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
     wire::{Happened, News, Polled, Span},
@@ -30,7 +38,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// A watch that has begun.
 pub(crate) struct Watcher<E: Env> {
-    front: Front<E>,
+    watches: Arc<Watches<E>>,
+    subscriber: Subscriber,
     subscription: Subscription<E>,
     cursor: Cursor,
     place: Place<E>,
@@ -77,16 +86,18 @@ impl From<Failure> for End {
 
 impl<E: Env> Watcher<E> {
     pub(super) fn new(
-        front: Front<E>,
+        watches: Arc<Watches<E>>,
+        subscriber: Subscriber,
         subscription: Subscription<E>,
         cursor: Cursor,
         place: Place<E>,
         ids: Ids,
     ) -> Watcher<E> {
         Watcher {
-            next_position: front.env.now() + KEEP_ALIVE,
-            is_exposed: front.is_exposed(&subscription.ranges),
-            front,
+            next_position: watches.router.env().now() + KEEP_ALIVE,
+            is_exposed: reaches_reserved(&subscription.ranges),
+            watches,
+            subscriber,
             subscription,
             cursor,
             place,
@@ -105,7 +116,7 @@ impl<E: Env> Watcher<E> {
         if self.has_ended {
             return None;
         }
-        let stop = self.front.stop.clone();
+        let stop = self.watches.stop.clone();
         let result = tokio::select! {
             biased;
             result = self.fill(), if !stop.is_raised() => result,
@@ -114,7 +125,7 @@ impl<E: Env> Watcher<E> {
         if let Err(End(code, error)) = result {
             probe!(Watches, code == Code::Stopping, "a watch ends with its node");
             self.has_ended = true;
-            self.front.metrics.watch_ended(code.into());
+            self.watches.metrics.watch_ended(code.into());
             if code == Code::Stopping && self.subscription.queue.count() == 0 && !self.cursor.is_behind() {
                 self.take_last_position();
             }
@@ -122,20 +133,20 @@ impl<E: Env> Watcher<E> {
         }
         let output = mem::take(&mut self.cursor.output);
         self.has_moved |= output.events > 0;
-        self.front.metrics.watch_events(output.events, output.read_agains);
+        self.watches.metrics.watch_events(output.events, output.read_agains);
         Some(output.into_pieces())
     }
 
     /// Whether a connection that takes nothing should be closed now.
     pub fn is_in_the_way(&self) -> bool {
-        let Budget { watch_pages, watch_values, .. } = &self.front.budget;
-        self.front.feeds.memory.is_over() || watch_pages.is_used_up() || watch_values.is_used_up()
+        let Pools { pages, long_values, .. } = &self.watches.pools;
+        self.watches.feeds.memory.is_over() || pages.is_used_up() || long_values.is_used_up()
     }
 
     /// The connection is closed because it takes nothing.
     pub fn count_stall(&self) {
         if !self.has_ended {
-            self.front.metrics.watch_ended(Code::Slow.into());
+            self.watches.metrics.watch_ended(Code::Slow.into());
         }
     }
 
@@ -154,7 +165,7 @@ impl<E: Env> Watcher<E> {
             if self.fetched.is_empty() {
                 (self.fetched, self.page) = (VecDeque::new(), None);
             }
-            let now = self.front.env.now();
+            let now = self.watches.router.env().now();
             let is_position_due = now >= self.next_position;
             if is_position_due {
                 self.subscription.ask_for_position();
@@ -180,14 +191,14 @@ impl<E: Env> Watcher<E> {
             } else if let Some(range) = self.cursor.unlisted() {
                 Box::pin(self.list(range)).await?;
             } else {
-                within(&self.front.env, self.next_position.since(now), self.subscription.queue.news()).await;
+                within(self.watches.router.env(), self.next_position.since(now), self.subscription.queue.news()).await;
             }
         }
     }
 
     fn check_rights(&mut self) -> Result<(), Failure> {
-        let caller = self.front.access.caller(self.front.token.as_ref());
-        let is_same = match (&caller, &self.front.caller) {
+        let caller = self.watches.access.caller(self.subscriber.token.as_ref());
+        let is_same = match (&caller, &self.subscriber.caller) {
             (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
             (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
         };
@@ -196,10 +207,10 @@ impl<E: Env> Watcher<E> {
         }
         if !is_same {
             demand_readable(&caller, &self.subscription.ranges)?;
-            if !self.front.gained(&caller, &self.cursor.token).is_empty() {
+            if !self.watches.gained(&caller, &self.cursor.token).is_empty() {
                 return Err(Failure::NotNow("the user may read more keys of this watch now".into()));
             }
-            self.front.caller = caller;
+            self.subscriber.caller = caller;
         }
         Ok(())
     }
@@ -219,7 +230,7 @@ impl<E: Env> Watcher<E> {
 
     /// Stops watching the range of the etcd layer if that is reserved by now, and returns whether it is.
     async fn hide_reserved(&mut self) -> Result<bool, Failure> {
-        let is_reserved = self.front.router.is_reserved().await?;
+        let is_reserved = self.watches.router.is_reserved().await?;
         if is_reserved {
             self.is_exposed = false;
             self.cursor.unwatch(&KeyRange::of_prefix(RESERVED));
@@ -238,7 +249,7 @@ impl<E: Env> Watcher<E> {
     fn send_position(&mut self, now: Instant) -> Result<(), Failure> {
         self.next_position = now + KEEP_ALIVE;
         // The version of the cluster may have risen since the watch began.
-        self.has_moved |= self.front.sign(&mut self.cursor, self.ids);
+        self.has_moved |= self.watches.sign(&mut self.cursor, self.ids);
         self.cursor.send_with_token(&Event::Position, mem::take(&mut self.has_moved));
         let token = &self.cursor.token;
         self.place.count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.borders())
@@ -246,9 +257,9 @@ impl<E: Env> Watcher<E> {
 
     /// Waits for the memory of a page, and returns that for its long values. `None` if a keep-alive is due first.
     async fn reserve_page(&mut self) -> Option<Share> {
-        let (env, budget) = (&self.front.env, &self.front.budget);
+        let (env, pools) = (self.watches.router.env(), &self.watches.pools);
         // In this order, a watcher that waits with a long value keeps no page from other watchers.
-        let both = async { (budget.watch_values.wait_for(self.lacking).await, budget.watch_pages.wait_for(1).await) };
+        let both = async { (pools.long_values.wait_for(self.lacking).await, pools.pages.wait_for(1).await) };
         let (for_long_values, page) = within(env, self.next_position.since(env.now()), both).await?;
         self.page = Some(page);
         Some(for_long_values)
@@ -256,7 +267,7 @@ impl<E: Env> Watcher<E> {
 
     /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
     fn reserve_long_values(&mut self, reserved: &mut Share, bytes: usize) -> bool {
-        let pool = &self.front.budget.watch_values;
+        let pool = &self.watches.pools.long_values;
         // One slow watcher never takes all.
         self.lacking = bytes.min(pool.size() / 2);
         if pool.resize(reserved, self.lacking.max(reserved.size())).is_err() {
@@ -283,14 +294,14 @@ impl<E: Env> Watcher<E> {
 
     async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS.get()).await?;
+            let Listed { rows, span } = self.watches.router.list(&range, PAGE_ROWS.get()).await?;
             let has_reached =
                 borders_on_reserved(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.is_exposed && has_reached && self.hide_reserved().await? {
                 // The next page ends before that range.
                 return Ok(());
             }
-            let memory = &self.front.feeds.memory.clone();
+            let memory = &self.watches.feeds.memory.clone();
             let long = rows.iter().map(|(key, row)| memory.long_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_long_values(&mut reserved, long.sum()) {
                 let page = Arc::new(span.range.clone());
@@ -306,9 +317,9 @@ impl<E: Env> Watcher<E> {
 
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
-        let deadline = self.front.env.now() + self.front.limits.request_deadline;
+        let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
-            let news = self.front.router.catch_up(self.cursor.missing()).await?;
+            let news = self.watches.stores.catch_up(self.cursor.missing()).await?;
             if !news.is_empty() {
                 let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.news)).sum();
                 if self.reserve_long_values(&mut reserved, long_bytes) {
@@ -317,17 +328,17 @@ impl<E: Env> Watcher<E> {
                 }
                 return Ok(());
             }
-            if self.front.env.now() >= deadline {
+            if self.watches.router.env().now() >= deadline {
                 return Err(Failure::NotNow("no store has sent the changes that the watcher has missed".into()));
             }
-            self.front.env.sleep(PAUSE).await;
+            self.watches.router.env().sleep(PAUSE).await;
         }
     }
 
     /// Bytes of the long values in `news` that no other watcher holds.
     fn unshared_bytes(&self, news: &News) -> usize {
         let News::Changes(changes, _) = news else { return 0 };
-        let long_values = &self.front.feeds.memory.long_values;
+        let long_values = &self.watches.feeds.memory.long_values;
         let bytes = changes.iter().map(|change| match &change.happened {
             Happened::Put { value, version, .. } => long_values.unshared_bytes(&change.key, *version, value),
             _ => 0,
@@ -339,7 +350,7 @@ impl<E: Env> Watcher<E> {
         let News::Changes(changes, revision) = news else {
             return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| Entry::Gap(Arc::new(gap))));
         };
-        let (part, memory) = (Arc::new(range.clone()), &self.front.feeds.memory);
+        let (part, memory) = (Arc::new(range.clone()), &self.watches.feeds.memory);
         for (place, change) in changes.iter().enumerate() {
             let item = Item::of_change(change, changes.get(place + 1), &part, memory);
             self.fetched.push_back(Entry::Change(Arc::new(item)));

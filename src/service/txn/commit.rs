@@ -1,51 +1,27 @@
-//! The tries of transactions on this node, and the watch for those that another node has abandoned. `front::gather`
-//! takes the holds, and [`settle`] releases them.
+//! The commit point of a try: the one command that decides it, and the inquiry after a lost answer.
 //!
 //! Invariant: once a decision is sent, only its answer or the anchor's shard says whether the keys may be released.
 
-mod active;
-mod overdue;
-mod settle;
-mod stalls;
-
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
-
-use active::ActiveTries;
 use bytes::Bytes;
-use overdue::{OverdueLocks, Target};
-pub(crate) use settle::SHARDS_AT_ONCE;
-use settle::{End, Ends, Settler, starts_ttl};
-use stalls::{SHARD_TIMEOUT, Stalls};
 use tokio::sync::oneshot;
 
+use super::{
+    Transactions,
+    settle::{End, Ends, starts_ttl},
+    stalls::SHARD_TIMEOUT,
+};
 use crate::{
     client::Failure,
-    env::{Channel, Env, within},
+    env::{Env, within},
     planted::{Bug, planted},
     probe::probe,
-    router::{Router, lock, txn::unexpected},
-    types::{ClusterVersion, Incarnation, Instant},
-    wire::{Holder, LongHold, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId, TxnOp},
+    router::{lock, txn::unexpected},
+    types::{ClusterVersion, Instant},
+    wire::{Holder, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };
 
-/// The time for a coordinator to say that it still works.
-const COORDINATOR_PATIENCE: Duration = Duration::from_millis(600);
-
-/// The transactions of a node. A node has exactly one, since it issues their ids.
-pub(crate) struct TxnCoordinator<E: Env> {
-    router: Router<E>,
-    /// Shared with the settler, which ends the tries.
-    active: Arc<Mutex<ActiveTries>>,
-    settler: Arc<Settler<E>>,
-    overdue: Mutex<OverdueLocks>,
-    pub stalls: Stalls<E>,
-}
-
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
-pub(crate) struct Try {
+pub(super) struct Try {
     pub holder: Holder,
     /// Its keys and its anchor, ascending, each with whether it may hold it.
     pub keys: Vec<(Bytes, bool)>,
@@ -78,7 +54,7 @@ impl Drop for Try {
 }
 
 /// The result of a decision.
-pub(crate) enum Decision {
+pub(super) enum Decision {
     Committed,
     /// Another node has aborted the try.
     Aborted,
@@ -86,32 +62,21 @@ pub(crate) enum Decision {
     Lost,
 }
 
-impl<E: Env> TxnCoordinator<E> {
-    pub fn new(router: Router<E>) -> TxnCoordinator<E> {
-        let active = Arc::<Mutex<ActiveTries>>::default();
-        let settler = Arc::new(Settler::new(router.clone(), active.clone()));
-        TxnCoordinator { stalls: Stalls::new(router.clone()), router, active, settler, overdue: Mutex::default() }
-    }
-
-    /// This is the incarnation of the node, which the ids of its transactions have.
-    pub fn set_incarnation(&self, incarnation: Incarnation) {
-        lock(&self.active).incarnation = incarnation;
-    }
-
+impl<E: Env> Transactions<E> {
     /// Begins a try on these ascending keys. Its anchor follows the first one, within `anchor_bytes_max` bytes.
-    pub fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
+    pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
         let store = self.router.store();
         let holder = lock(&self.active).begin(store, keys, anchor_bytes_max);
         Try { holder, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
     /// A shard refuses anchors up to this number.
-    pub fn pass_fence(&self, fence: u64) {
+    pub(super) fn pass_fence(&self, fence: u64) {
         lock(&self.active).pass_fence(fence);
     }
 
     /// Commits a try that holds all its keys. `settlements` has each of them but the anchor.
-    pub async fn decide(
+    pub(super) async fn send_decision(
         &self,
         mut own: Try,
         mut settlements: Settlements,
@@ -174,7 +139,7 @@ impl<E: Env> TxnCoordinator<E> {
     /// Runs a conditional write of `key`, which was read at `revision`, in one command and without locks. It counts as
     /// aborted if the condition fails or the key is locked. Unlike a plain write it has an id, by which the next leader
     /// knows its outcome.
-    pub async fn swap(
+    pub(super) async fn send_swap(
         &self,
         key: Bytes,
         revision: u64,
@@ -200,7 +165,7 @@ impl<E: Env> TxnCoordinator<E> {
 
     /// Lets the anchor's shard evaluate and commit a program whose other keys the try has found as `held`. `None` if
     /// nothing has happened, and another try is needed.
-    pub async fn commit(
+    pub(super) async fn send_commit(
         &self,
         mut own: Try,
         program: Program,
@@ -233,64 +198,5 @@ impl<E: Env> TxnCoordinator<E> {
             }
         }
         Ok(None)
-    }
-
-    /// Whether this node still works on the try.
-    pub fn works_on(&self, id: TxnId) -> bool {
-        let store = self.router.store();
-        lock(&self.active).contains(store, id)
-    }
-
-    /// This node's store has had these holds for some time. Ends their transaction, unless its coordinator works on it.
-    /// Gives whether it is committed, if this call has ended it.
-    pub async fn look_after(&self, hold: LongHold, holder: Holder, keys: Vec<Bytes>) -> Option<bool> {
-        let id = holder.id;
-        lock(&self.overdue).report(id, hold, self.router.env().now());
-        if !lock(&self.overdue).begin_resolving(id, keys) {
-            return None;
-        }
-        let works = self.is_worked_on(id).await;
-        probe!(Transactions, works, "a resolver spares a coordinator that works");
-        let is_committed = if works { None } else { self.resolve(&holder).await };
-        lock(&self.overdue).end_resolving(id);
-        is_committed
-    }
-
-    /// Asks the coordinator of a try. One timeout counts for all questions in the queue, of which a paused coordinator
-    /// leaves thousands.
-    async fn is_worked_on(&self, id: TxnId) -> bool {
-        let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
-        let address = if planted(Bug::ResolveWorking) { None } else { address };
-        let Some(address) = address else { return false };
-        let queued = self.router.env().now();
-        let queue = lock(&self.overdue).queue(Target::Coordinator(id.store));
-        let _permit = queue.acquire().await;
-        if lock(&self.overdue).is_silent_since(id.store, queued) {
-            return false;
-        }
-        // Boxed here and below, so that a task in a queue is small.
-        let question = self.router.rpc().call(
-            Channel::Client,
-            &address,
-            Request::Works(id),
-            self.router.rpc().patience(COORDINATOR_PATIENCE),
-        );
-        let answer = Box::pin(question).await;
-        lock(&self.overdue).note_question(id.store, answer.is_ok(), self.router.env().now());
-        answer == Ok(Response::Works(true))
-    }
-
-    /// Ends a claimed transaction, and gives whether it is committed.
-    async fn resolve(&self, holder: &Holder) -> Option<bool> {
-        let target = Target::Anchor(self.router.shard_of(&holder.anchor));
-        let queue = lock(&self.overdue).queue(target);
-        let _permit = queue.acquire().await;
-        let keys = lock(&self.overdue).keys_of(holder.id);
-        Box::pin(self.settler.resolve(holder, keys)).await.ok()
-    }
-
-    /// The holds that last too long in the shards that this node leads.
-    pub fn own_long_holds(&self) -> Vec<LongHold> {
-        lock(&self.overdue).long_holds(self.router.env().now())
     }
 }

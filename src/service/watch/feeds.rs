@@ -1,4 +1,5 @@
-//! The task that polls the stores for all watchers of a node. It runs while there is something to poll for.
+//! Brings the changes of watched keys from the stores to this node, once for all its watchers. The feed polls the
+//! leaders for the keys that any watcher wants, and puts each change into the queue of those that want it.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +16,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::{
     hub::{Errand, Hub},
     queue::{Memory, Queue},
-    stores::POLL_SPANS,
+    stores::{POLL_SPANS, Stores},
 };
 use crate::{
     client::Failure,
@@ -42,6 +43,7 @@ const LONG_PAUSE: Duration = Duration::from_millis(100);
 /// The feed of a node.
 pub(crate) struct Feeds<E: Env> {
     router: Router<E>,
+    stores: Stores<E>,
     hub: Mutex<Hub>,
     pub memory: Arc<Memory>,
     /// It changes only under the lock of the hub.
@@ -76,6 +78,7 @@ impl<E: Env> Feeds<E> {
     pub fn new(router: Router<E>, limits: &Limits) -> Arc<Feeds<E>> {
         let memory = Arc::new(Memory::new(limits));
         Arc::new(Feeds {
+            stores: Stores::new(router.clone()),
             router,
             hub: Mutex::new(Hub::new(memory.clone())),
             memory,
@@ -94,7 +97,7 @@ impl<E: Env> Feeds<E> {
     ) -> Result<(Subscription<E>, Vec<Span>, Vec<Span>), Failure> {
         let mut now = Vec::new();
         for range in &ranges {
-            now.extend(self.router.present(&self.widened(range)).await?);
+            now.extend(self.stores.present(&self.widened(range)).await?);
         }
         let number = self.numbers.fetch_add(1, Relaxed);
         let queue = Arc::new(Queue::new(self.memory.clone()));
@@ -102,7 +105,7 @@ impl<E: Env> Feeds<E> {
         hub.subscribe(&ranges, number, &queue, &now);
         let fed = ranges.iter().flat_map(|range| hub.spans(range)).collect();
         if !self.is_running.swap(true, Relaxed) {
-            self.router.env.spawn("watch feed", Task::new(self.clone()).run());
+            self.router.env().spawn("watch feed", Task::new(self.clone()).run());
         } else if !hub.due.is_empty() {
             self.has_work.notify_one();
         }
@@ -111,15 +114,15 @@ impl<E: Env> Feeds<E> {
 
     /// The range of the whole shard, if many other ranges in it are watched.
     fn widened(&self, range: &KeyRange) -> KeyRange {
-        let shard = lock(&self.router.state).cache.around(&range.start);
+        let shard = self.router.routes().around(&range.start);
         if shard.covers(range) && lock(&self.hub).is_crowded(&shard) { shard } else { range.clone() }
     }
 
     /// Finds the leaders of a span, which ends its watchers if that fails.
     async fn find_leader(self: Arc<Self>, span: Span, pause: Duration) -> Done {
-        let pause = self.router.env.sleep(pause);
+        let pause = self.router.env().sleep(pause);
         let _place = self.searches.acquire().await;
-        match self.router.present(&span.range).await {
+        match self.stores.present(&span.range).await {
             Ok(now) => {
                 // Only a recovery from a lost majority lets a revision go back.
                 let mut hub = lock(&self.hub);
@@ -134,7 +137,7 @@ impl<E: Env> Feeds<E> {
     /// Finds changes that a leader has forgotten, or skips them.
     async fn find_changes(self: Arc<Self>, span: Span) -> Done {
         let place = self.searches.acquire().await;
-        let parts = self.router.ask_replicas(&span).await;
+        let parts = self.stores.ask_replicas(&span).await;
         if parts.is_empty() {
             drop(place);
             return self.clone().find_leader(span, LONG_PAUSE).await;
@@ -142,7 +145,7 @@ impl<E: Env> Feeds<E> {
         for Polled { range, news, .. } in parts {
             match news {
                 News::Changes(changes, to) => lock(&self.hub).take_changes(&range, span.revision, &changes, to),
-                _ => match self.router.present(&range).await {
+                _ => match self.stores.present(&range).await {
                     Ok(now) => now.iter().for_each(|now| lock(&self.hub).skip(span.revision, now)),
                     Err(failure) => lock(&self.hub).give_up(&range, &failure.to_string()),
                 },
@@ -189,7 +192,7 @@ impl<E: Env> Task<E> {
                 biased;
                 next = self.errands.next() => done = next,
                 () = feeds.has_work.notified() => {}
-                () = async { feeds.router.env.sleep(BEAT).await }, if is_gathering => {}
+                () = async { feeds.router.env().sleep(BEAT).await }, if is_gathering => {}
             }
         }
     }
@@ -197,13 +200,13 @@ impl<E: Env> Task<E> {
     /// Polls for the `busy` ranges, and for the due ones unless they have to gather.
     fn send_polls(&mut self, hub: &mut Hub, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
-        let now = router.env.now();
+        let now = router.env().now();
         if self.short_polls < SHORT_POLLS_MAX.get() || now.since(self.last_beat) >= BEAT {
             self.last_beat = now;
             busy.append(&mut hub.due);
         }
         let shards: BTreeMap<_, _> = {
-            let cache = &lock(&router.state).cache;
+            let cache = router.routes();
             let shards = busy.iter().flat_map(|range| cache.cut(range)).map(|piece| cache.around(&piece.start));
             shards.map(|KeyRange { start, end }| (start, end)).collect()
         };
@@ -211,7 +214,7 @@ impl<E: Env> Task<E> {
         for (start, end) in shards {
             let shard = KeyRange { start, end };
             let spans = hub.spans_to_poll(&shard);
-            match router.store_to_poll(&shard.start) {
+            match router.likely_leader(&shard.start) {
                 Some(store) => polls.entry(store).or_default().extend(spans),
                 None => spans.iter().for_each(|span| self.find_leaders(hub, &span.range, PAUSE)),
             }
@@ -227,7 +230,7 @@ impl<E: Env> Task<E> {
         spans.iter().for_each(|span| hub.assign(&span.range, Errand::Poll(number)));
         self.short_polls += usize::from(spans.len() < POLL_SPANS.get());
         let poll = async move {
-            let answer = feeds.router.poll(store, spans.clone(), WAIT, false).await;
+            let answer = feeds.stores.poll(store, spans.clone(), WAIT, false).await;
             Done::Poll { number, store, spans, answer }
         };
         self.errands.push(poll.boxed());

@@ -14,10 +14,10 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 
-use super::{Front, Share};
+use super::{Transactions, commit::Try, settle::SHARDS_AT_ONCE};
 use crate::{
+    budget::Share,
     client::Failure,
-    coordinator::txn::{SHARDS_AT_ONCE, Try},
     env::Env,
     planted::{Bug, planted},
     probe::probe,
@@ -41,6 +41,14 @@ pub(super) struct Wanted<'a> {
     /// Whether it has met another transaction already.
     pub waits: bool,
     pub deadline: Instant,
+}
+
+/// The end of the attempt to lock all keys.
+pub(super) enum Took {
+    /// The try holds them, and has read them.
+    Locks(Taken, Vec<Seen>),
+    /// A shard remembers the transaction's id, so this request is a retry.
+    Retry(Earlier),
 }
 
 /// A try that holds all its keys.
@@ -80,7 +88,7 @@ struct Gathering<'a, T> {
     memory: Share,
 }
 
-impl<E: Env> Front<E> {
+impl<E: Env> Transactions<E> {
     /// Reads ascending keys twice, or once if one shard has answered for all. `None` if they may have changed.
     pub(super) async fn read_unchanged(
         &self,
@@ -104,12 +112,21 @@ impl<E: Env> Front<E> {
         Ok(is_moment.then_some(first))
     }
 
-    /// Holds all keys, and reads them. If the id is remembered, it gives the end of that request.
-    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), Earlier>, Failure> {
+    /// As [`Self::take`], for a transaction without an id.
+    pub(super) async fn take_once(&self, wanted: Wanted<'_>) -> Result<(Taken, Vec<Seen>), Failure> {
+        assert!(wanted.id.is_none(), "a transaction with an id may be a retry");
+        match self.take(wanted).await? {
+            Took::Locks(taken, seen) => Ok((taken, seen)),
+            Took::Retry(_) => Err(unexpected()),
+        }
+    }
+
+    /// Holds all keys, and reads them.
+    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Took, Failure> {
         let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
         loop {
-            let mut own = self.transactions.begin_try(uses, self.limits.key_bytes_max);
+            let mut own = self.begin_try(uses, self.limits.key_bytes_max);
             let anchor = &own.holder.anchor;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
             let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
@@ -117,7 +134,7 @@ impl<E: Env> Front<E> {
             match gathered {
                 Ok(mut seen) => {
                     own.revision = seen.remove(before.len()).revision;
-                    return Ok(Ok((Taken { own, deadline, _memory: memory }, seen)));
+                    return Ok(Took::Locks(Taken { own, deadline, _memory: memory }, seen));
                 }
                 // All written shards remember a session, and the first has the results. So ask them in order.
                 Err(Stop::Answer(TxnAnswer::Remembered(_)))
@@ -126,13 +143,13 @@ impl<E: Env> Front<E> {
                     waits = true;
                 }
                 Err(Stop::Answer(TxnAnswer::Remembered(judged))) => {
-                    return Ok(Err(Earlier { is_then: judged.is_done, replay: None }));
+                    return Ok(Took::Retry(Earlier { is_then: judged.is_done, replay: None }));
                 }
                 Err(Stop::Answer(TxnAnswer::Replayed(is_then, replay))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
-                    return Ok(Err(Earlier { is_then, replay: Some(replay) }));
+                    return Ok(Took::Retry(Earlier { is_then, replay: Some(replay) }));
                 }
-                Err(Stop::Answer(TxnAnswer::Fenced(fence))) => self.transactions.pass_fence(fence),
+                Err(Stop::Answer(TxnAnswer::Fenced(fence))) => self.pass_fence(fence),
                 Err(Stop::Answer(TxnAnswer::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
@@ -143,7 +160,7 @@ impl<E: Env> Front<E> {
                 }
                 Err(Stop::Stalled(key)) => {
                     drop((own, memory));
-                    Box::pin(self.transactions.stalls.wait_for_key(&key, self.end_of_waiting(deadline))).await?;
+                    Box::pin(self.stalls.wait_for_key(&key, self.end_of_waiting(deadline))).await?;
                     // Over very slow links each try would seem stalled. Its own locks may still be in the way.
                     (yields, waits) = (false, true);
                 }
@@ -158,7 +175,7 @@ impl<E: Env> Front<E> {
         wanted: Wanted<'_>,
         first: usize,
     ) -> Result<Option<(Taken, Vec<Seen>)>, Failure> {
-        let mut own = self.transactions.begin_try(wanted.uses, self.limits.key_bytes_max);
+        let mut own = self.begin_try(wanted.uses, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted, true).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
@@ -179,7 +196,8 @@ impl<E: Env> Front<E> {
     /// The deadline of a request that may wait for a key, and so its place in the line. The rest of the time is for the
     /// decision.
     fn end_of_waiting(&self, deadline: Instant) -> Instant {
-        self.env.now() + (deadline - self.env.now()) * 9 / 10
+        let env = self.router.env();
+        env.now() + (deadline - env.now()) * 9 / 10
     }
 
     /// Asks the shards of these keys once. Gives their answers, and the memory of the values.
@@ -190,8 +208,8 @@ impl<E: Env> Front<E> {
         Wanted { uses, id, may_grow, waits, deadline }: Wanted<'_>,
         yields: bool,
     ) -> Result<(Gathered, Share), Failure> {
-        if self.transactions.stalls.has_any() {
-            Box::pin(self.transactions.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
+        if self.stalls.has_any() {
+            Box::pin(self.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
         }
         let holder = &own.holder;
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
@@ -287,7 +305,7 @@ impl<E: Env> Front<E> {
         watched: Option<&Bytes>,
         deadline: Instant,
     ) -> Result<Option<(TxnAnswer, bool)>, Failure> {
-        let stalls = &self.transactions.stalls;
+        let stalls = &self.stalls;
         let answer = pin!(self.router.ask_shard(op, deadline));
         match watched {
             None => answer.await.map(Some),
@@ -301,14 +319,14 @@ impl<E: Env> Front<E> {
 
     fn count_read(&self, memory: &mut Share, bytes: usize) -> Result<(), Failure> {
         // The other half is for the answer that the caller makes of the values.
-        let max = (self.budget.answers.size() / 2).max(self.limits.value_bytes_max);
+        let max = (self.answers.size() / 2).max(self.limits.value_bytes_max);
         if bytes > max {
             return Err(Failure::Invalid(format!(
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"
             )));
         }
-        let counted = bytes.saturating_sub(FREE_BYTES).min(self.budget.answers.size() / 2);
-        self.budget.answers.resize(memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
+        let counted = bytes.saturating_sub(FREE_BYTES).min(self.answers.size() / 2);
+        self.answers.resize(memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
     }
 }
 

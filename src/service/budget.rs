@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{client::Failure, config::Limits, router::watch::PAGE_BYTES};
+use crate::{client::Failure, config::Limits};
 
 /// Bytes. Shorter answers need not be counted: their connection needs more memory.
 pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
@@ -15,10 +15,7 @@ pub(crate) const PAGE_BYTES_MAX: u32 = 1 << 20;
 const SPARE_PART: usize = 16;
 /// Consoles that are open at once. Each looks at the whole cluster every second.
 const CONSOLES_MAX: usize = 64;
-/// As events, the rows of a watch's page take about so many times their bytes.
-const PAGE_GROWTH: usize = 4;
-
-/// The pools of a node.
+/// The pools of a node. Watches have their own.
 pub(crate) struct Budget {
     /// Bytes of requests, until they are in the log.
     pub requests: Pool,
@@ -33,18 +30,10 @@ pub(crate) struct Budget {
     /// One place for each page of a scan or an export whose rows are being read.
     pub pages: Pool,
     pub consoles: Pool,
-    pub watchers: Pool,
-    /// Bytes of the positions of watchers over many shards.
-    pub watch_spans: Pool,
-    /// One place for each page that a watcher has fetched for itself and not yet written.
-    pub watch_pages: Pool,
-    /// Bytes of the values in those pages that are longer than a page should be.
-    pub watch_values: Pool,
 }
 
 impl Budget {
-    /// `event_bytes` is the limit for the events that wait on this node.
-    pub fn new(limits: &Limits, event_bytes: usize) -> Budget {
+    pub fn new(limits: &Limits) -> Budget {
         let bodies = limits.bodies_bytes_max();
         Budget {
             requests: Pool::new(bodies),
@@ -54,10 +43,6 @@ impl Budget {
             views: Pool::new(bodies / 2),
             pages: Pool::new((bodies / PAGE_BYTES_MAX as usize).max(1)),
             consoles: Pool::new(CONSOLES_MAX),
-            watchers: Pool::new(limits.watchers_max),
-            watch_spans: Pool::new(bodies / 2),
-            watch_pages: Pool::new((event_bytes / 2 / (PAGE_GROWTH * PAGE_BYTES.get())).max(4)),
-            watch_values: Pool::new(event_bytes),
         }
     }
 }

@@ -1,0 +1,141 @@
+//! Transactions, as the node of their client coordinates them. docs/internals/commit-protocol.md has the protocol.
+//!
+//! [`strategy`] chooses how a program commits, and [`run`] follows it: [`gather`] locks and reads the keys, [`commit`]
+//! sends the command that decides, and [`settle`] writes the secondary keys afterwards. [`resolve`] ends the
+//! transactions that other nodes have abandoned.
+//!
+//! Nothing here checks rights: [`crate::front`] does that for all keys before one is locked.
+
+mod active;
+mod commit;
+mod gather;
+mod locks;
+mod overdue;
+mod resolve;
+mod run;
+mod settle;
+mod stalls;
+mod strategy;
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use crate::{
+    budget::Pool,
+    client::Failure,
+    config::Limits,
+    env::Env,
+    metrics::Metrics,
+    router::{Router, lock},
+    types::{ClusterVersion, Incarnation, Instant},
+    wire::{KeyUse, Program, TxnOp, WriteId},
+};
+
+pub(crate) use self::locks::Locks;
+use self::{
+    active::ActiveTries,
+    overdue::OverdueLocks,
+    settle::Settler,
+    stalls::Stalls,
+    strategy::{Situation, Strategy},
+};
+
+/// The transactions of a node. A node has exactly one, since it issues their ids.
+pub(crate) struct Transactions<E: Env> {
+    router: Router<E>,
+    /// Shared with the settler, which ends the tries.
+    active: Arc<Mutex<ActiveTries>>,
+    settler: Arc<Settler<E>>,
+    overdue: Mutex<OverdueLocks>,
+    stalls: Stalls<E>,
+    limits: Limits,
+    /// The values that a transaction has read count here.
+    answers: Pool,
+    metrics: Arc<Metrics>,
+}
+
+/// A program with its strategy.
+pub(crate) struct Prepared {
+    /// The program as the command of one shard.
+    op: Arc<TxnOp>,
+    id: Option<WriteId>,
+    strategy: Strategy,
+}
+
+impl Prepared {
+    pub fn program(&self) -> &Program {
+        self.op.program().expect("it was made of one")
+    }
+
+    /// Its keys, with repetitions.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.op.keys()
+    }
+}
+
+impl<E: Env> Transactions<E> {
+    pub fn new(router: Router<E>, limits: &Limits, answers: Pool, metrics: Arc<Metrics>) -> Transactions<E> {
+        let active = Arc::<Mutex<ActiveTries>>::default();
+        Transactions {
+            settler: Arc::new(Settler::new(router.clone(), active.clone())),
+            stalls: Stalls::new(router.clone()),
+            overdue: Mutex::default(),
+            limits: limits.clone(),
+            router,
+            active,
+            answers,
+            metrics,
+        }
+    }
+
+    /// This is the incarnation of the node, which the ids of its transactions have.
+    pub fn set_incarnation(&self, incarnation: Incarnation) {
+        lock(&self.active).incarnation = incarnation;
+    }
+
+    /// Chooses the strategy of a program, if `check` accepts it and its ascending keys.
+    pub fn prepare(
+        &self,
+        program: Program,
+        id: Option<WriteId>,
+        check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Failure>,
+    ) -> Result<Prepared, Failure> {
+        let strategy = {
+            let uses = program.sorted_uses();
+            check(&program, &uses)?;
+            let ends = uses.first().zip(uses.last());
+            let second_shard = || {
+                let shards = self.router.knows(TxnOp::COMMIT_SINCE).then(|| self.router.by_shard(&uses))?;
+                shards.get(1).map(|second| second.start)
+            };
+            let situation = Situation {
+                has_id: id.is_some(),
+                is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last)),
+                second_shard,
+                entry_bytes_max: self.router.entry_bytes_max(),
+            };
+            Strategy::choose(&program, &uses, situation)
+        };
+        let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
+        Ok(Prepared { op: Arc::new(TxnOp::Run(program, in_one_shard)), id, strategy })
+    }
+
+    /// The deadline of a transaction that begins now.
+    pub fn deadline(&self) -> Instant {
+        self.router.env().now() + self.limits.request_deadline
+    }
+
+    /// Refuses a value of so many bytes if it is too long.
+    pub fn check_value(&self, bytes: usize) -> Result<(), Failure> {
+        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Failure::Invalid)
+    }
+
+    /// Refuses so many bytes of keys and values if no raft entry takes them.
+    pub fn check_writes(&self, bytes: usize) -> Result<(), Failure> {
+        let max = self.router.entry_bytes_max();
+        let why =
+            || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
+        if bytes as u64 > max { Err(Failure::Invalid(why())) } else { Ok(()) }
+    }
+}

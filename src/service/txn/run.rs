@@ -1,0 +1,229 @@
+//! Runs a program by its [`Strategy`], and falls back to locks on all its keys.
+
+use bytes::Bytes;
+
+use super::{
+    Prepared, Transactions,
+    commit::Decision,
+    gather::{Earlier, Taken, Took, Wanted, did_not_happen},
+    strategy::{Strategy, is_short},
+};
+use crate::{
+    client::Failure,
+    env::Env,
+    planted::{Bug, planted},
+    probe::probe,
+    router::txn::unexpected,
+    types::{ClusterVersion, Instant},
+    wire::{
+        Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, TxnAnswer, WriteId,
+        encoded_bytes,
+    },
+};
+
+/// Bytes of a decision beside its settlements and the key of its anchor.
+const DECISION_BYTES: usize = 128;
+
+/// The end of a try that the shard of the first key commits. Nothing has happened unless it is done.
+enum Short {
+    Done(Ran),
+    /// A key is held, or the shard has refused the anchor.
+    Conflict,
+    /// The values that it has found do not fit into the command.
+    TooLong,
+}
+
+impl<E: Env> Transactions<E> {
+    /// Runs a program. With an `id`, a retry of the request changes nothing, and gets the same results.
+    pub async fn run(&self, run: &Prepared) -> Result<Ran, Failure> {
+        let deadline = self.deadline();
+        if run.strategy != Strategy::OneShard {
+            return Box::pin(self.run_in_steps(run, None, deadline)).await;
+        }
+        match self.router.ask_shard(run.op.clone(), deadline).await? {
+            (TxnAnswer::Ran(ran), _) => Ok(ran),
+            tried => Box::pin(self.run_in_steps(run, Some(tried), deadline)).await,
+        }
+    }
+
+    /// Runs a program that takes more than one command. `tried` is the answer to that command, if it was sent.
+    async fn run_in_steps(
+        &self,
+        run: &Prepared,
+        tried: Option<(TxnAnswer, bool)>,
+        deadline: Instant,
+    ) -> Result<Ran, Failure> {
+        let program = run.program();
+        let uses = program.keys();
+        let Some(place_of_id) = Program::place_of_id(&uses) else {
+            let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
+            let seen = Box::pin(self.read_at_once(&keys)).await?;
+            return Ok(self.evaluate(program, &keys, &seen)?.0);
+        };
+        let may_grow = run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes();
+        let id = run.id.map(|id| (place_of_id, id));
+        let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline };
+        let mut may_be_done = false;
+        if let Some(tried) = tried {
+            let (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), was_sent) = tried else { return Err(unexpected()) };
+            may_be_done = was_sent;
+            wanted.waits = answer == TxnAnswer::Conflict;
+        } else if let Strategy::FirstShardCommits(first) = run.strategy {
+            let mut tried = self.commit_in_first_shard(program, wanted, first).await?;
+            if let Short::Conflict = tried {
+                self.metrics.transaction("conflict");
+                Box::pin(self.wait_for_holders(wanted)).await;
+                tried = self.commit_in_first_shard(program, wanted, first).await?;
+                probe!(
+                    Transactions,
+                    matches!(tried, Short::Done(_)),
+                    "a transaction commits after the holders of its keys"
+                );
+            }
+            if let Short::Done(ran) = tried {
+                return Ok(ran);
+            }
+            probe!(Transactions, "a transaction that the shard of its first key cannot commit holds all its keys");
+            // Its own holds may be in the way, too.
+            wanted.waits = true;
+            if planted(Bug::SecondTryNoWait) {
+                wanted.waits = false;
+            }
+        }
+        let result = Box::pin(self.coordinate(program, wanted, &mut may_be_done)).await;
+        result.map_err(|failure| match failure {
+            Failure::Unknown(_) => failure,
+            _ if may_be_done => Failure::Unknown(format!("the outcome is unknown: {failure}")),
+            _ => failure,
+        })
+    }
+
+    /// Runs a conditional write of `key`, which was read at `revision`, and gives whether its condition has held. The
+    /// next leader knows the outcome if the answer is lost.
+    pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Failure> {
+        match self.send_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
+            Decision::Committed => Ok(true),
+            Decision::Aborted => Ok(false),
+            Decision::Lost => Err(lost()),
+        }
+    }
+
+    /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
+    /// holds in this shard.
+    async fn commit_in_first_shard(
+        &self,
+        program: &Program,
+        wanted: Wanted<'_>,
+        first: usize,
+    ) -> Result<Short, Failure> {
+        let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(Short::Conflict) };
+        let found_bytes = seen.iter().map(Seen::bytes).sum();
+        if !is_short(program, wanted.uses, found_bytes, self.router.entry_bytes_max()) {
+            return Ok(Short::TooLong);
+        }
+        let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
+        let ran = self.send_commit(taken.own, program.clone(), held, taken.deadline).await?;
+        Ok(ran.map_or(Short::Conflict, Short::Done))
+    }
+
+    /// Holds the keys of a program, evaluates it, and commits.
+    async fn coordinate(&self, program: &Program, wanted: Wanted<'_>, may_be_done: &mut bool) -> Result<Ran, Failure> {
+        loop {
+            let (taken, seen) = match self.take(wanted).await? {
+                Took::Locks(taken, seen) => (taken, seen),
+                Took::Retry(Earlier { is_then, replay }) => {
+                    return Ok(Ran { is_then, results: replay.and_then(|replay| replay.results(program)) });
+                }
+            };
+            let (ran, slots) = match self.evaluate(program, wanted.uses, &seen) {
+                Ok(evaluated) => evaluated,
+                // The error shows values, which count only if the holds have lasted.
+                Err(wrong) => return Box::pin(self.end(taken, released(wanted.uses))).await.and(Err(wrong)),
+            };
+            let settlements = slots.into_iter().enumerate().map(|(place, slot)| {
+                // Each shard that is written must learn the number of a session, or it would still execute lower ones.
+                let is_wanted =
+                    |(of, id): &(usize, WriteId)| *of == place || !id.is_kept_in_row() && slot.change.is_some();
+                let id = wanted.id.filter(is_wanted);
+                let is_changed = slot.change.is_some() || id.is_some();
+                let remember = id.map_or(Remember::Nothing, |(_, id)| Remember::Branch(id, ran.is_then));
+                (slot.key, is_changed.then_some(Effect { version: slot.next_version, change: slot.change, remember }))
+            });
+            let mut settlements: Settlements = settlements.collect();
+            if let Some((place, id)) = wanted.id
+                && let Some(replay) = self.replay_beside(&settlements, program, &ran)
+                && let Some(effect) = &mut settlements[place].1
+            {
+                effect.remember = Remember::Results(id, ran.is_then, replay);
+            }
+            match self.decide(taken, settlements).await? {
+                Decision::Committed => return Ok(ran),
+                Decision::Lost if wanted.id.is_none() => return Err(lost()),
+                Decision::Lost => *may_be_done = true,
+                Decision::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
+            }
+        }
+    }
+
+    /// The results that commit with `settlements`. They never make a decision too long for its entry.
+    fn replay_beside(&self, settlements: &Settlements, program: &Program, ran: &Ran) -> Option<Replay> {
+        let replay = Replay::new(program, ran).filter(|_| self.router.knows(ClusterVersion::REPLAYS))?;
+        let bytes = encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + DECISION_BYTES;
+        (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
+    }
+
+    fn evaluate<T>(&self, program: &Program, keys: &[(Bytes, T)], seen: &[Seen]) -> Result<(Ran, Vec<Slot>), Failure> {
+        let mut slots: Vec<_> = keys.iter().zip(seen).map(|((key, _), seen)| seen.slot(key)).collect();
+        let ran = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Failure::Invalid)?;
+        Ok((ran, slots))
+    }
+
+    /// Reads ascending keys at one moment. It holds them if they change meanwhile.
+    pub async fn read_at_once(&self, keys: &[(Bytes, bool)]) -> Result<Vec<Seen>, Failure> {
+        let deadline = self.deadline();
+        if let Some(seen) = self.read_unchanged(keys, deadline).await? {
+            return Ok(seen);
+        }
+        probe!(Transactions, "a transaction that only reads takes holds");
+        let read =
+            |(key, needs_value): &(Bytes, bool)| (key.clone(), KeyUse { may_write: false, needs_value: *needs_value });
+        let uses: Vec<_> = keys.iter().map(read).collect();
+        loop {
+            let wanted = Wanted { uses: &uses, id: None, may_grow: false, waits: false, deadline };
+            let (taken, seen) = Box::pin(self.take_once(wanted)).await?;
+            if let Decision::Committed = self.decide(taken, released(keys)).await.map_err(did_not_happen)? {
+                return Ok(seen);
+            }
+        }
+    }
+
+    async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Failure> {
+        let mut bytes = 0;
+        for (key, effect) in &settlements {
+            self.check_value(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
+            bytes += key.len() + effect.as_ref().map_or(0, Effect::bytes);
+        }
+        self.check_writes(bytes)?;
+        self.send_decision(taken.own, settlements, taken.deadline).await
+    }
+
+    /// As [`Self::decide`], for a transaction that is not tried again.
+    pub(super) async fn end(&self, taken: Taken, settlements: Settlements) -> Result<(), Failure> {
+        let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
+        let result = self.decide(taken, settlements).await.and_then(|decision| match decision {
+            Decision::Committed => Ok(()),
+            Decision::Aborted => Err(Failure::NotNow("the transaction took too long, and was aborted".into())),
+            Decision::Lost => Err(lost()),
+        });
+        result.map_err(|failure| if is_read { did_not_happen(failure) } else { failure })
+    }
+}
+
+/// These keys, without effects.
+fn released<T>(keys: &[(Bytes, T)]) -> Settlements {
+    keys.iter().map(|(key, _)| (key.clone(), None)).collect()
+}
+
+fn lost() -> Failure {
+    Failure::Unknown("the outcome is unknown: the answer to the commit was lost".into())
+}
