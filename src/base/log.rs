@@ -12,6 +12,10 @@ const PUBLIC_CRATE: &[u8] = b"matrixkv";
 #[doc(hidden)]
 #[macro_export]
 macro_rules! log_event {
+    // Code that has moved keeps the target that a release gave it.
+    ($level:ident, target: $target:literal, $($event:tt)+) => {
+        $crate::log::tracing::$level!(target: $target, $($event)+)
+    };
     ($level:ident, $($event:tt)+) => {{
         // `tracing` keeps the target in a static, so it must be a constant.
         const BYTES: [u8; $crate::log::target_len(module_path!())] = $crate::log::target(module_path!());

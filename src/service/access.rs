@@ -15,6 +15,7 @@ use crate::{
     client::Failure,
     config::SecurityConfig,
     probe::probe,
+    status::NodeStatus,
     types::{KeyRange, Role, User},
     wire::Op,
 };
@@ -28,10 +29,8 @@ pub struct Access {
     /// Whether every client has access while there are no users.
     is_open: bool,
     known: RwLock<Option<Arc<Users>>>,
-    /// The reason why the users are not known yet.
-    wait: RwLock<Arc<str>>,
-    /// The likely mistakes of its start, by topic.
-    doubts: RwLock<BTreeMap<&'static str, String>>,
+    /// It has the reason why the users are not known yet.
+    node: Arc<NodeStatus>,
     /// The list may have changed.
     pub stale: Notify,
 }
@@ -93,46 +92,17 @@ impl Access {
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
         let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure || !config.token_auth;
         let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
-        let wait = RwLock::new("its folder is new, and it waits for a majority of Prophet".into());
-        Access {
-            wants_tokens: config.token_auth,
-            is_open,
-            known,
-            wait,
-            doubts: RwLock::default(),
-            stale: Notify::new(),
-        }
+        Access { wants_tokens: config.token_auth, is_open, known, node: Arc::default(), stale: Notify::new() }
     }
 
-    /// Clients get this reason while the node has not joined its cluster.
-    pub fn explain_wait(&self, why: &str) {
-        *self.wait.write().expect("no holder panics") = why.into();
+    /// For the node with this status.
+    pub(crate) fn of(self, node: Arc<NodeStatus>) -> Access {
+        Access { node, ..self }
     }
 
-    /// That reason, until the node has joined.
+    /// The reason why the node has not joined its cluster, until it has.
     pub fn reason_to_wait(&self) -> Option<Arc<str>> {
-        self.known().is_none().then(|| self.wait_with_doubts())
-    }
-
-    fn wait_with_doubts(&self) -> Arc<str> {
-        let wait = self.wait.read().expect("no holder panics").clone();
-        self.doubts().map_or(wait.clone(), |doubts| format!("{wait}; {doubts}").into())
-    }
-
-    /// Records or withdraws a likely mistake of the node's start. Whether that is news.
-    pub(crate) fn doubt(&self, topic: &'static str, doubt: Option<&str>) -> bool {
-        let mut doubts = self.doubts.write().expect("no holder panics");
-        let before = match doubt {
-            Some(doubt) => doubts.insert(topic, doubt.to_owned()),
-            None => doubts.remove(topic),
-        };
-        before.as_deref() != doubt
-    }
-
-    /// All such mistakes, each with its remedy.
-    pub(crate) fn doubts(&self) -> Option<String> {
-        let doubts: Vec<_> = self.doubts.read().expect("no holder panics").values().cloned().collect();
-        (!doubts.is_empty()).then(|| doubts.join("; "))
+        self.known().is_none().then(|| self.node.why_not_joined())
     }
 
     /// Takes over the users of the cluster.
@@ -167,7 +137,7 @@ impl Access {
     /// As [`Self::caller`], also on a node that asks for no tokens.
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
-        let Some(users) = &*known else { return Caller::TooEarly(self.wait_with_doubts()) };
+        let Some(users) = &*known else { return Caller::TooEarly(self.node.why_not_joined()) };
         let user = token.map(|token| match &token.hash {
             Some(hash) => users.0.get(hash).filter(|user| token.is_of(user)),
             None => users.0.values().find(|user| token.name.as_ref() == Some(&user.name)),

@@ -17,6 +17,8 @@ pub mod backup;
 mod budget;
 pub mod client;
 #[cfg(feature = "server")]
+mod compat;
+#[cfg(feature = "server")]
 mod coordinator;
 pub mod env;
 #[cfg(feature = "server")]
@@ -28,12 +30,16 @@ pub mod http;
 #[cfg(feature = "server")]
 pub mod metrics;
 #[cfg(feature = "server")]
+mod mutex;
+#[cfg(feature = "server")]
 pub mod node;
 #[cfg(feature = "server")]
 pub mod redis;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod router;
+#[cfg(feature = "server")]
+mod status;
 #[cfg(feature = "server")]
 mod txn;
 #[cfg(feature = "server")]

@@ -44,16 +44,6 @@ const UNGUARDED: [&str; 27] = [
     "backup/restore_keyspaces.rs",
 ];
 
-/// The methods of the router that reach keys. They check no rights.
-const ROUTED: [&str; 6] = [
-    "router.execute",
-    "router.scan(",
-    "router.list(",
-    "router.ask_shard(",
-    "router.catch_up(",
-    "router.delete_ranges(",
-];
-
 /// The files of the product in `folders` whose code has one of `parts`.
 fn files_with(folders: &[&str], parts: &[&str]) -> Vec<PathBuf> {
     let mut found: Vec<_> = folders.iter().flat_map(|folder| files(folder, "rs")).collect();
@@ -72,10 +62,4 @@ fn rows_are_read_through_the_guard() {
         raw.remove(place.unwrap_or_else(|| panic!("{name} needs its exception no more")));
     }
     assert!(raw.is_empty(), "{raw:?}: use shard::ShardView, or add the path to docs/internals/read-paths.md and here");
-}
-
-#[test]
-fn protocols_reach_keys_through_the_check_of_rights() {
-    let direct = files_with(&["src/service/http", "src/service/redis"], &ROUTED);
-    assert!(direct.is_empty(), "{direct:?}: use the methods of Front, which check the caller's rights");
 }

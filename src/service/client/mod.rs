@@ -41,7 +41,6 @@ pub use watch::{Event, Start, Watch};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use crate::router::{
-    AddressBook, Answer, CallError, Check, ClusterStatus, Discovery, Fate, LocalCall, Preview, ProphetClient,
-    RouteCache, Router, Rpc,
+    AddressBook, Answer, CallError, Check, ClusterStatus, Discovery, LocalCall, ProphetClient, RouteCache, Router, Rpc,
 };
 pub use crate::wire::{Versioned, When};

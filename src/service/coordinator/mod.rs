@@ -3,7 +3,6 @@
 //!
 //! They are rare. Their entry points return boxed futures, which keeps their state out of the futures of all callers.
 
-mod compat;
 pub mod cut;
 pub mod health;
 pub mod recovery;

@@ -10,16 +10,19 @@ use crate::{
     client::Failure,
     env::Env,
     front::Front,
-    router::{Answer, CallError, Origin, no_page},
+    router::{Answer, CallError, Origin, Router, no_page},
     types::{ClusterVersion, Instant, KeyRange, StoreId},
     wire::{EtcdMessage, Forwarded, Op, Program, Ran, Response, ScanDetail},
 };
 
-pub(super) struct NodeHost<E: Env>(Front<E>);
+pub(super) struct NodeHost<E: Env> {
+    front: Front<E>,
+    router: Router<E>,
+}
 
 impl<E: Env> NodeHost<E> {
-    pub fn new(front: Front<E>) -> Self {
-        NodeHost(front)
+    pub fn new(front: Front<E>, router: Router<E>) -> Self {
+        NodeHost { front, router }
     }
 }
 
@@ -33,54 +36,54 @@ fn status_of(failure: Failure) -> Status {
 
 impl<E: Env> Host for NodeHost<E> {
     fn now(&self) -> Instant {
-        self.0.env.now()
+        self.front.env.now()
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.0.env.sleep(duration).boxed()
+        self.front.env.sleep(duration).boxed()
     }
 
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        self.0.env.spawn(name, task);
+        self.front.env.spawn(name, task);
     }
 
     fn let_others_run(&self) -> BoxFuture<'_, ()> {
-        self.0.env.let_others_run().boxed()
+        self.front.env.let_others_run().boxed()
     }
 
     fn random(&self) -> u64 {
-        self.0.router.rng().id()
+        self.router.rng().id()
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
-        self.0.stop.raised().boxed()
+        self.front.stop.raised().boxed()
     }
 
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            Pool::Requests => &self.0.budget.requests,
-            Pool::Answers => &self.0.budget.answers,
-            Pool::Events => &self.0.budget.pipelines,
+            Pool::Requests => &self.front.budget.requests,
+            Pool::Answers => &self.front.budget.answers,
+            Pool::Events => &self.front.budget.pipelines,
         };
         Some(Box::new(pool.take_or_all(bytes).ok()?))
     }
 
     fn count_watches(&self, watchers: i64, events: u64) {
-        self.0.count_watches(watchers, events);
+        self.front.count_watches(watchers, events);
     }
 
     fn demand_version(&self) -> Result<(), Status> {
-        self.0.router.demand_version(ClusterVersion::ETCD).map_err(status_of)
+        self.router.demand_version(ClusterVersion::ETCD).map_err(status_of)
     }
 
     fn is_reserved(&self) -> Pending<'_, bool> {
-        self.0.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
+        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
     }
 
     fn reserve(&self) -> Pending<'_, ()> {
         let failed =
             |failure| if let Failure::Unknown(why) = failure { Status::unavailable(why) } else { status_of(failure) };
-        async move { self.0.reserve_range().await.map_err(failed) }.boxed()
+        async move { self.front.reserve_range().await.map_err(failed) }.boxed()
     }
 
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
@@ -88,7 +91,7 @@ impl<E: Env> Host for NodeHost<E> {
             Answer::Found(found, _) => Ok(found.map(|found| found.value)),
             _ => Err(Status::unavailable("a read got a reply of an unexpected type")),
         };
-        self.0.router.execute(Op::get(key)).map(value).boxed()
+        self.router.execute(Op::get(key)).map(value).boxed()
     }
 
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
@@ -96,25 +99,25 @@ impl<E: Env> Host for NodeHost<E> {
             Answer::Rows { rows, next } => Ok((rows, next)),
             _ => Err(status_of(no_page())),
         };
-        self.0.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
+        self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
     }
 
     fn transact(&self, program: Program) -> Pending<'_, Ran> {
-        self.0.transact_for_layer(program).map(|ran| ran.map_err(status_of)).boxed()
+        self.front.transact_for_layer(program).map(|ran| ran.map_err(status_of)).boxed()
     }
 
     fn identity(&self) -> (u64, u64) {
-        (self.0.router.cluster().0, self.0.router.store().0)
+        (self.router.cluster().0, self.router.store().0)
     }
 
     fn nodes(&self) -> Vec<Node> {
-        let address_book = self.0.router.address_book();
+        let address_book = self.router.address_book();
         let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
         stores.map(|store| Node { id: store.id.0, name: store.name.clone() }).collect()
     }
 
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64> {
-        self.0.router.guess_leader(key, failures).map(|store| store.0)
+        self.router.guess_leader(key, failures).map(|store| store.0)
     }
 
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
@@ -125,6 +128,6 @@ impl<E: Env> Host for NodeHost<E> {
             }
             _ => Err(Status::TIMED_OUT),
         };
-        self.0.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+        self.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
     }
 }

@@ -9,19 +9,21 @@ use std::{io::Cursor, net::IpAddr, sync::Arc, time::Duration};
 use matrixkv_etcd::{HTTP2_BEGINNING, Layer};
 use tokio::io::{AsyncReadExt, join, split};
 
-use self::{host::NodeHost, peer::Client};
 use crate::{
     config::Config,
     env::{Env, within},
     front::{Front, accept},
+    router::Router,
 };
+
+use self::{host::NodeHost, peer::Client};
 
 /// The pause before another attempt to prepare the layer.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The layer of the node with this front.
-pub(crate) fn layer<E: Env>(front: &Front<E>, config: &Config) -> Arc<Layer> {
-    Arc::new(Layer::new(Box::new(NodeHost::new(front.clone())), config, client_url(config)))
+pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
+    Arc::new(Layer::new(Box::new(NodeHost::new(front.clone(), router.clone())), config, client_url(config)))
 }
 
 /// The URL in the list of members. For a port on all interfaces it has the host that other nodes use.

@@ -1,9 +1,6 @@
 //! The users of etcd's clients, and the measuring of their requests.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -12,16 +9,10 @@ use matrixkv_etcd::{Code, Peer, Pending, Permit, Status};
 use crate::{
     access::{Caller, Token},
     client::Failure,
-    env::{Env, within},
-    front::Front,
+    env::Env,
+    front::{FirstUsers, Front},
     types::ClusterVersion,
-    wire::{ProphetReply, ProphetRequest},
 };
-
-/// The time for Prophet to say whether there are users, and then for this node to get them.
-const USERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which a login looks whether the node has got them.
-const POLL: Duration = Duration::from_millis(10);
 
 /// The client of a connection.
 pub(super) struct Client<E: Env> {
@@ -33,12 +24,7 @@ pub(super) struct Client<E: Env> {
 }
 
 /// The sender of a request, with its login.
-struct SignedIn<E: Env>(Front<E>, Option<Token>);
-
-/// The user decides the keyspace, so a login counts also on a node with `token-auth = false`.
-fn caller_of<E: Env>(front: &Front<E>, token: Option<&Token>) -> Caller {
-    if token.is_some() { front.access.identify(token) } else { front.access.caller(None) }
-}
+struct SignedIn<E: Env>(Front<E>);
 
 impl<E: Env> Client<E> {
     pub fn new(front: Front<E>, certified_name: Option<String>) -> Client<E> {
@@ -47,27 +33,18 @@ impl<E: Env> Client<E> {
 
     /// Nodes hear of the first users within seconds. Until then one would give their logins the keyspace `default`.
     async fn learn_first_users(&self, has_password: bool) -> Result<(), Status> {
-        let (env, router, access) = (&self.front.env, &self.front.router, &self.front.access);
-        if router.lacks(ClusterVersion::USERS) || !has_password && self.is_name_checked.load(Relaxed) {
+        if self.front.lacks(ClusterVersion::USERS) || !has_password && self.is_name_checked.load(Relaxed) {
             return Ok(());
         }
-        match within(env, USERS_TIMEOUT, router.ask_prophet_for(ProphetRequest::Users { known: None })).await {
-            Some(Ok(ProphetReply::Users(Some(users)))) if users.is_empty() => {}
-            Some(Ok(ProphetReply::Users(_))) => {
-                access.stale.notify_one();
-                let learnt = async {
-                    while matches!(access.identify(None), Caller::Anonymous) {
-                        env.sleep(POLL).await;
-                    }
-                };
-                let late = || Status::unavailable("this node has not got the users of its cluster yet");
-                within(env, USERS_TIMEOUT, learnt).await.ok_or_else(late)?;
+        match self.front.learn_first_users().await {
+            FirstUsers::Known => self.is_name_checked.store(true, Relaxed),
+            FirstUsers::Late => return Err(Status::unavailable("this node has not got the users of its cluster yet")),
+            FirstUsers::NoProphet if has_password => {
+                return Err(Status::unavailable("Prophet does not say whether there are users"));
             }
-            _ if has_password => return Err(Status::unavailable("Prophet does not say whether there are users")),
             // In a cluster without users each client may have a certificate, and must be served while Prophet is down.
-            _ => {}
+            FirstUsers::NoProphet => self.is_name_checked.store(true, Relaxed),
         }
-        self.is_name_checked.store(true, Relaxed);
         Ok(())
     }
 }
@@ -77,16 +54,13 @@ impl<E: Env> Peer for Client<E> {
         async move {
             let token = login.map(|(name, secret)| Token::new(secret, Some(name.to_owned())));
             let token = token.or_else(|| self.certified_name.clone().map(Token::certified));
-            let mut front = self.front.clone();
-            front.caller = caller_of(&front, token.as_ref());
-            if token.is_some() && matches!(front.caller, Caller::Anonymous) {
+            let mut front = self.front.for_login(token.as_ref());
+            if token.is_some() && matches!(front.caller(), Caller::Anonymous) {
                 Box::pin(self.learn_first_users(login.is_some_and(|(name, _)| !name.is_empty()))).await?;
-                front.caller = caller_of(&front, token.as_ref());
+                front = self.front.for_login(token.as_ref());
             }
-            match &front.caller {
-                Caller::Anonymous | Caller::User(_) => {
-                    Ok(Box::new(SignedIn(front, token)) as Box<dyn matrixkv_etcd::Caller>)
-                }
+            match front.caller() {
+                Caller::Anonymous | Caller::User(_) => Ok(Box::new(SignedIn(front)) as Box<dyn matrixkv_etcd::Caller>),
                 Caller::TooEarly(why) => Err(Status::unavailable(format_args!("this node is starting: {why}"))),
                 Caller::Stranger(_) if login.is_some() => {
                     front.fail_login().await;
@@ -106,15 +80,11 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
     }
 
     fn may_write(&self) -> bool {
-        self.0.caller.writer().is_ok()
+        self.0.caller().writer().is_ok()
     }
 
     fn is_current(&self) -> bool {
-        match (&self.0.caller, &caller_of(&self.0, self.1.as_ref())) {
-            (Caller::Anonymous, Caller::Anonymous) => true,
-            (Caller::User(before), Caller::User(now)) => before == now,
-            _ => false,
-        }
+        self.0.is_login_current()
     }
 
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status> {

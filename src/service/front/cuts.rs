@@ -127,8 +127,7 @@ impl<E: Env> Front<E> {
     }
 
     /// A page of the shard that had `from` in the cut, with lifetimes. Its `next` names no view.
-    pub async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Failure> {
-        self.caller.demand(Role::Admin)?;
+    pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Failure> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let CutPage { rows: found, next, end } = self
             .measured_on("export", Subject::default(), encoded_bytes, self.cuts.page(cut, range, u32::MAX, bytes_max))

@@ -103,6 +103,7 @@ impl<E: Env> Front<E> {
     }
 
     pub(crate) fn forget_slow_requests(&self) {
+        self.audit(&"forget the slow requests");
         self.metrics.usage.forget_slow();
     }
 }

@@ -1,24 +1,34 @@
-//! The part that HTTP and the Redis protocol share: they accept connections, and send requests to the router.
+//! The only way from a client protocol to the cluster. A [`Front`] stands for one caller: it checks the rights of each
+//! request, admits it within the limits, and measures it. Its router is private, so no protocol can pass these checks.
+//! Routes for administrators get a [`Viewer`] or an [`Admin`], which only a caller with that role can make.
 //!
-//! Invariant: bodies, answers and requests in flight are limited before they take memory, for both together; and each
-//! limits its connections.
+//! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together.
 
 mod accept;
+mod admin;
 mod clients;
 mod cuts;
 mod hint;
 mod layer;
+mod login;
 mod measure;
+mod node;
+mod outage;
 mod requests;
 mod reservation;
 mod reserved;
 mod subject;
 mod txn;
+mod viewer;
 
 pub use accept::{SPARE_CONNECTIONS, accept};
+pub(crate) use admin::Admin;
+pub(crate) use login::FirstUsers;
+pub(crate) use outage::OutageDetector;
 pub(crate) use requests::Services;
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;
+pub(crate) use viewer::Viewer;
 
 pub use crate::{
     access::{Access, Caller, Token, hash_digits},

@@ -30,8 +30,9 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::{Answer, Router},
+    status::NodeStatus,
     txn::Transactions,
-    types::{ClusterVersion, KeyRange, Role, brief},
+    types::{ClusterVersion, KeyRange, brief},
     watch::{Ids, Start, Subscriber, Watcher, Watches},
     wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
 };
@@ -39,9 +40,8 @@ use crate::{
 /// Takes the requests of one caller.
 #[derive(Clone)]
 pub struct Front<E: Env> {
-    parts: Arc<Parts<E>>,
-    /// The sender of these requests.
-    pub caller: Caller,
+    pub(super) parts: Arc<Parts<E>>,
+    pub(super) caller: Caller,
     pub(super) token: Option<Token>,
     pub(super) client: Arc<Client>,
     /// See [`Self::for_etcd_rows`].
@@ -60,17 +60,16 @@ impl<E: Env> Deref for Front<E> {
 pub struct Parts<E: Env> {
     /// Clock, disk, network and tasks of this node.
     pub env: E,
-    /// The router of this node.
-    pub router: Router<E>,
+    pub(super) router: Router<E>,
+    pub(crate) status: Arc<NodeStatus>,
     /// `[limits]`.
     pub limits: Limits,
     pub(crate) budget: Budget,
-    /// The users.
-    pub access: Arc<Access>,
+    pub(super) access: Arc<Access>,
     /// Raised when the node stops.
     pub stop: Signal,
-    pub(crate) health: HealthChecker<E>,
-    pub(crate) recovery: RecoveryCoordinator<E>,
+    pub(super) health: HealthChecker<E>,
+    pub(super) recovery: RecoveryCoordinator<E>,
     pub(super) transactions: Arc<Transactions<E>>,
     pub(super) cuts: CutCoordinator<E>,
     pub(crate) metrics: Arc<Metrics>,
@@ -124,19 +123,6 @@ pub enum Overloaded {
 }
 
 impl<E: Env> Front<E> {
-    /// Sends requests to `router`. Call it once for a router and clone the result, so that ids of transactions differ.
-    pub fn new(
-        env: E,
-        router: Router<E>,
-        limits: &Limits,
-        access: Arc<Access>,
-        metrics: Arc<Metrics>,
-        stop: Signal,
-    ) -> Front<E> {
-        let services = Services::new(router, limits, access, metrics, stop);
-        Front::over(env, services, limits)
-    }
-
     /// The front of a node with these services.
     pub(crate) fn over(env: E, services: Services<E>, limits: &Limits) -> Front<E> {
         let Services { router, transactions, watches, budget, access, metrics, stop } = services;
@@ -146,6 +132,7 @@ impl<E: Env> Front<E> {
             recovery: RecoveryCoordinator::new(router.clone()),
             cuts: CutCoordinator::new(router.clone(), limits),
             limits: limits.clone(),
+            status: router.node().clone(),
             reserving: tokio::sync::Mutex::default(),
             in_flight: AtomicUsize::new(0),
             clients: Clients::default(),
@@ -193,9 +180,34 @@ impl<E: Env> Front<E> {
         }
     }
 
+    /// The sender of these requests.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// As the same caller, without the grants that only read. It is denied if it may write no key.
+    pub(crate) fn as_writer(&self) -> Result<Front<E>, Failure> {
+        Ok(Front { caller: self.caller.writer()?, ..self.clone() })
+    }
+
     /// As the same caller, who may have been removed meanwhile.
     pub fn again(&self) -> Front<E> {
         self.for_token(self.token.as_ref())
+    }
+
+    /// Logs a command that changes the cluster, and puts it on the timeline.
+    pub(super) fn audit(&self, command: &dyn Debug) {
+        let text = format!("{command:?}");
+        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
+        self.audit_as(command, &serde_json::from_str::<String>(&text).unwrap_or(text));
+    }
+
+    /// As [`Self::audit`], with other `words` for the timeline.
+    pub(super) fn audit_as(&self, command: &dyn Debug, words: &str) {
+        let user = if self.user().is_empty() { "a client" } else { self.user() };
+        let text = format!("{user} at {} asks to {words}", self.client_address());
+        self.metrics.telemetry.event(self.env.now(), EventKind::Command, text);
+        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
     }
 
     /// The host of the client, for logs.
@@ -206,21 +218,6 @@ impl<E: Env> Front<E> {
     /// Counts an event of the Redis port.
     pub(crate) fn count_redis(&self, event: RedisEvent) {
         self.metrics.redis(event);
-    }
-
-    /// Logs a command that changes the cluster, and puts it on the timeline.
-    pub fn audit(&self, command: &dyn Debug) {
-        let text = format!("{command:?}");
-        // Most commands are strings, whose `Debug` adds quotes and escapes as JSON does.
-        self.audit_as(command, &serde_json::from_str::<String>(&text).unwrap_or(text));
-    }
-
-    /// As [`Self::audit`], with other `words` for the timeline.
-    pub(crate) fn audit_as(&self, command: &dyn Debug, words: &str) {
-        let user = if self.user().is_empty() { "a client" } else { self.user() };
-        let text = format!("{user} at {} asks to {words}", self.client_address());
-        self.metrics.telemetry.event(self.env.now(), EventKind::Command, text);
-        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
     }
 
     /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
@@ -343,13 +340,12 @@ impl<E: Env> Front<E> {
     }
 
     /// A page of the shard that has `from`, see [`Op::Export`].
-    pub(crate) async fn export(
+    pub(super) async fn export(
         &self,
         from: Bytes,
         view: Option<HeldView>,
         bytes_max: u32,
     ) -> Result<Exported, Failure> {
-        self.caller.demand(Role::Admin)?;
         let wants_lifetimes = self.router.knows(ClusterVersion::REPORTS);
         match self.send(Op::Export { from, view, bytes_max, wants_lifetimes }).await? {
             Answer::Exported(page) => self.exported(page).await,

@@ -10,7 +10,10 @@ use serde::Serialize;
 
 use super::parse::ApiError;
 use crate::{
-    api::keys::{Read, Written},
+    api::{
+        Outcome,
+        keys::{Read, Written},
+    },
     client::{
         Failure,
         route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
@@ -79,6 +82,17 @@ fn without_value(key: &str, status: StatusCode, error: &str, found: bool) -> Res
 /// An error of anything but a read.
 pub(super) fn plain_error(error: &ApiError) -> Response {
     failed(&error.key, error.status, &error.error, false)
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        plain_error(&self)
+    }
+}
+
+/// The answer to a command that is done.
+pub(super) fn done() -> Response {
+    json(StatusCode::OK, &Outcome::default())
 }
 
 /// An error of a read. It has a value and `found` as well.

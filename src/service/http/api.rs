@@ -29,9 +29,8 @@ use crate::{
     },
     client::Failure,
     env::Env,
-    front::Front,
+    front::{Front, Viewer},
     probe::probe_each,
-    router::Check,
 };
 
 /// The API of a node. Cheap to clone.
@@ -111,7 +110,7 @@ impl<E: Env> Handler for Api<E> {
             answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         // A pool would keep its connection until that breaks under a write.
-        if self.is_for_probes || self.front.router.gate().is_shutting_down() {
+        if self.is_for_probes || self.front.status.is_stopping() {
             answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if has_token && answer.status() == StatusCode::UNAUTHORIZED {
@@ -191,41 +190,41 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
     plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
 }
 
-async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+async fn shards<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     match parse::is_local(&uri) {
         Err(error) => plain_error(&error),
         Ok(true) => {
-            let store = front.router.store();
-            let (routes, quarantined) = front.router.local().await;
+            let store = front.store();
+            let (routes, quarantined) = front.local_shards().await;
             json(StatusCode::OK, &Shards::new(store, routes, &quarantined))
         }
         Ok(false) => {
-            let status = front.router.status().await;
+            let status = front.cluster_status().await;
             json(StatusCode::OK, &Shards::new(status.store, status.routes, &status.quarantined))
         }
     }
 }
 
-async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+async fn status<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     let to_stop = match parse::node_to_stop(&uri) {
         Ok(node) => node,
         Err(error) => return plain_error(&error),
     };
-    match Status::new(&front.health.diagnose().await, to_stop) {
+    match Status::new(&front.checker().diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
-        Err(_) if front.router.store().is_none() => {
+        Err(_) if front.store().is_none() => {
             refused(&Failure::NotNow("this node has not joined its cluster yet, so it may not know that node".into()))
         }
         Err(error) => plain_error(&error),
     }
 }
 
-async fn stores<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &Stores::new(&front.router.status().await))
+async fn stores<E: Env>(front: Viewer<E>) -> Response {
+    json(StatusCode::OK, &Stores::new(&front.cluster_status().await))
 }
 
-async fn prophet<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &Prophet::new(&front.router.status().await))
+async fn prophet<E: Env>(front: Viewer<E>) -> Response {
+    json(StatusCode::OK, &Prophet::new(&front.cluster_status().await))
 }
 
 async fn health() -> Response {
@@ -237,25 +236,7 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: Head
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
-    let is_ready = |checks: &[Check]| checks.iter().all(|check| !check.is_needed || check.trouble.is_none());
-    let mut checks = front.router.checks();
-    if let Some((trouble, why)) = checks[0].trouble.as_mut().zip(front.access.reason_to_wait()) {
-        *trouble += &format!(": {why}");
-    }
-    if is_ready(&checks) {
-        checks.push(front.router.check_service().await);
-    }
-    checks.extend(front.router.gate().check_peers());
-    if is_strict {
-        checks.extend(front.router.rejoin().check(&front.env, is_ready(&checks)).await);
-    }
-    // The reason to wait has the doubts already.
-    if let Some(doubts) = front.access.doubts().filter(|_| front.access.reason_to_wait().is_none()) {
-        match checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut()) {
-            Some(trouble) => *trouble += &format!("; {doubts}"),
-            None => checks.push(Check { name: "configuration", is_needed: false, trouble: Some(doubts) }),
-        }
-    }
+    let checks = front.readiness(is_strict).await;
     let (status, ready) = Ready::new(&checks, is_verbose);
     let mut answer = json(status, &ready);
     if wants_hint(&headers) {
@@ -270,6 +251,6 @@ async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
 }
 
 async fn version<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    let cluster_version = front.router.known_version().map_or(0, |version| version.0);
+    let cluster_version = front.cluster_version().map_or(0, |version| version.0);
     json(StatusCode::OK, &Version::here(cluster_version))
 }

@@ -17,7 +17,7 @@ use crate::{
     api::export::ETCD_ROWS,
     client::{Failure, KEY_PATH},
     env::Env,
-    front::Front,
+    front::{Admin, Front, Viewer},
     types::Role,
 };
 
@@ -37,6 +37,24 @@ impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
     }
 }
 
+impl<E: Env> FromRequestParts<Front<E>> for Viewer<E> {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
+        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
+        Viewer::new(front).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
+impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
+        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
+        Admin::new(front).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
 /// The node for the sender of `request`, if the sender has the role that it needs and the route can obey its head.
 pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
     if !is_read(&request.method) && is_of_another_site(&request.headers) {
@@ -44,7 +62,7 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
     }
     let Some(role) = role(&request.method, request.uri.path()) else { return Ok(front.clone()) };
     let front = front.for_token(token(&request.headers).as_ref());
-    front.caller.demand(role)?;
+    front.caller().demand(role)?;
     head::check(request, &front.limits)?;
     if !matches!(request.uri.path(), "/export" | "/scan" | "/txn") {
         return Ok(front);

@@ -8,10 +8,11 @@ use axum::{
     response::Response,
 };
 use http_body_util::BodyExt;
+use serde::de::DeserializeOwned;
 
 use super::{
     parse::{ApiError, body_too_long},
-    request::json::BYTE_ORDER_MARK,
+    request::json::{BYTE_ORDER_MARK, cause},
 };
 use crate::{
     budget::{Budget, COUNTED_BYTES_MIN, Full, Share},
@@ -74,15 +75,17 @@ pub(super) async fn read_body<E: Env>(front: &Front<E>, body: Body) -> Result<Re
     read_at_most(front, body, front.limits.body_bytes_max, || body_too_long(&front.limits)).await
 }
 
-/// Reads the JSON of an administrator's command, without a byte order mark.
-pub(super) async fn read_command<E: Env>(front: &Front<E>, body: Body) -> Result<Received, ApiError> {
+/// Reads the JSON of an administrator's command. The error of a wrong one begins with `mistake`.
+pub(super) async fn read_json<E: Env, T: DeserializeOwned>(
+    front: &Front<E>,
+    body: Body,
+    mistake: &str,
+) -> Result<T, ApiError> {
     let max = front.limits.body_bytes_max.min(COMMAND_BYTES_MAX);
     let too_long = || ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", format!("the body is larger than {max} bytes"));
-    let mut body = read_at_most(front, body, max, too_long).await?;
-    if body.starts_with(BYTE_ORDER_MARK) {
-        body.bytes = body.bytes.slice(BYTE_ORDER_MARK.len()..);
-    }
-    Ok(body)
+    let body = read_at_most(front, body, max, too_long).await?;
+    let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
+    serde_json::from_slice(text).map_err(|error| ApiError::bad("", format!("{mistake}: {}", cause(text, &error))))
 }
 
 async fn read_at_most<E: Env>(

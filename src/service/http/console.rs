@@ -24,7 +24,7 @@ use crate::{
         status::Status,
     },
     env::{Env, within},
-    front::Front,
+    front::{Admin, Front, Viewer},
     types::{Role, StoreId},
     wire::{TelemetryCursor, Traffic},
 };
@@ -80,7 +80,7 @@ type Sent = BTreeMap<&'static str, u64>;
 
 /// The counts of requests and the telemetry have a stream of their own, since a look at a cluster in trouble takes
 /// seconds. They come every second or two, so the page also knows by them that this node is not frozen.
-async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
+async fn events<E: Env>(front: Viewer<E>) -> Response {
     let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
         next_look(&front, sent.is_empty()).await?;
         Some((changes(&front, &mut sent).await, (front, sent)))
@@ -94,8 +94,8 @@ async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
 }
 
 /// Waits until the next look is due. `None` if the user was removed, or if the node stops: it waits for no page.
-async fn next_look<E: Env>(front: &Front<E>, is_first: bool) -> Option<()> {
-    front.again().caller.demand(Role::Viewer).ok()?;
+async fn next_look<E: Env>(front: &Viewer<E>, is_first: bool) -> Option<()> {
+    front.again().caller().demand(Role::Viewer).ok()?;
     (is_first || within(&front.env, PERIOD, front.stop.raised()).await.is_none()).then_some(())
 }
 
@@ -131,8 +131,8 @@ impl NodeTraffic {
 }
 
 /// Events for the requests of this moment, for the samples behind `cursor`, and for the timeline if it has changed.
-async fn load<E: Env>(front: &Front<E>, sent: &mut Sent, cursor: &mut TelemetryCursor) -> String {
-    let (nodes, mut timeline) = join(front.health.traffic(), timeline::collect(front)).await;
+async fn load<E: Env>(front: &Viewer<E>, sent: &mut Sent, cursor: &mut TelemetryCursor) -> String {
+    let (nodes, mut timeline) = join(front.checker().traffic(), timeline::collect(front)).await;
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // Collecting the timeline has copied the latest samples too.
     text += &event("samples", &Samples::take(&front.metrics.telemetry, front.env.now(), cursor));
@@ -142,13 +142,13 @@ async fn load<E: Env>(front: &Front<E>, sent: &mut Sent, cursor: &mut TelemetryC
 }
 
 /// Events for all that has changed. Begins with a comment, so that the text is never empty.
-async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
+async fn changes<E: Env>(front: &Viewer<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
     // It has keys, which a viewer may not read.
-    let is_admin = front.again().caller.demand(Role::Admin).is_ok();
-    let top = OptionFuture::from(is_admin.then(|| top::collect(front)));
+    let admin = Admin::new(front.again()).ok();
+    let top = OptionFuture::from(admin.as_ref().map(top::collect));
     let (cluster, diagnosis, operators, top) =
-        join4(front.router.status(), front.health.diagnose(), operate::known_operators(front), top).await;
+        join4(front.cluster_status(), front.checker().diagnose(), operate::known_operators(front), top).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "consoles", &diagnosis.other_consoles(cluster.store));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));

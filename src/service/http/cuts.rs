@@ -21,7 +21,7 @@ use crate::{
 /// `POST /cuts`.
 pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
     // An older node answers so too. After a 503 a backup would wait for the end of the upgrade.
-    if front.router.lacks(ClusterVersion::TRANSACTIONS) {
+    if front.lacks(ClusterVersion::TRANSACTIONS) {
         return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without cuts"));
     }
     let _in_flight = match front.admit("scan") {
@@ -30,7 +30,7 @@ pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response 
     };
     match front.cut().await {
         Ok(cut) => {
-            log::info!(user = front.caller.name(), from = front.client_address(), %cut, "a snapshot of all keys is taken");
+            log::info!(user = front.caller().name(), from = front.client_address(), %cut, "a snapshot of all keys is taken");
             json(StatusCode::OK, &Cut { cut: cut.to_string(), error: String::new() })
         }
         Err(failure) => refused(&failure),

@@ -1,7 +1,5 @@
 //! Exports, for backups: the rows of a shard as text, page by page, and the users and settings of the cluster.
 
-use std::time::Duration;
-
 use axum::{
     body::Body,
     http::{StatusCode, Uri},
@@ -12,7 +10,6 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     answers::{json, plain_error, refused},
-    authorized::Authorized,
     bodies::read_body,
     escaped::{Escaped, Form},
     parse::{self, ApiError},
@@ -21,20 +18,16 @@ use super::{
 use crate::{
     api::{export::ExportedMetadata, users},
     budget::Full,
-    client::Failure,
-    env::{Env, within},
-    front::Front,
+    env::Env,
+    front::{Admin, Front},
     types::{Incarnation, StoreId, User},
-    wire::{CutId, Exported, HeldView, ProphetReply, ProphetRequest},
+    wire::{CutId, Exported, HeldView},
 };
 
 pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
 
 /// Bytes of keys and values in a page, about.
 pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
-
-/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
-const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
 
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
@@ -80,30 +73,24 @@ struct Asked {
 }
 
 /// `GET /export?from=&view=&cut=&bytes=`.
-pub(super) async fn export<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+pub(super) async fn export<E: Env>(front: Admin<E>, uri: Uri) -> Response {
     page(&front, asked(&uri, Bytes::new(), &front)).await
 }
 
 /// `POST /export?view=&cut=&bytes=`, for a first key that is too long for a URL: the body is that key.
-pub(super) async fn export_from_body<E: Env>(Authorized(front): Authorized<E>, uri: Uri, body: Body) -> Response {
+pub(super) async fn export_from_body<E: Env>(front: Admin<E>, uri: Uri, body: Body) -> Response {
     match read_body(&front, body).await {
         Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
         Err(error) => plain_error(&error),
     }
 }
 
-async fn page<E: Env>(front: &Front<E>, asked: Result<Asked, ApiError>) -> Response {
+async fn page<E: Env>(front: &Admin<E>, asked: Result<Asked, ApiError>) -> Response {
     let Asked { from, view, cut, bytes_max } = match asked {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
-    if from.is_empty() && view.is_none() {
-        front.audit(&"export all keys");
-    }
-    let answer = match cut {
-        Some(cut) => front.export_in(cut, from, bytes_max).await,
-        None => front.export(from, view, bytes_max).await,
-    };
+    let answer = front.export_page(from, view, cut, bytes_max).await;
     let page = match answer {
         Ok(page) => page,
         Err(failure) => return refused(&failure),
@@ -121,7 +108,7 @@ fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> 
         json.add(Form::Row, &value)?;
         json.raw(r"\n");
     }
-    let mut rest = Page { ttls: page.lifetimes.take(), cluster_id: Some(front.router.cluster().0), ..page.into() };
+    let mut rest = Page { ttls: page.lifetimes.take(), cluster_id: Some(front.cluster().0), ..page.into() };
     if let Some(next) = rest.next.as_mut().filter(|_| is_of_cut) {
         next.view.clear();
     }
@@ -129,24 +116,15 @@ fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> 
     json.finish()
 }
 
-/// `GET /export/metadata`. It needs no Prophet, since a backup matters most when a part of the cluster is lost.
-pub(super) async fn metadata<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    let asking = async {
-        let users = front.router.ask_prophet_for(ProphetRequest::Users { known: None }).await;
-        (users, front.router.ask_prophet_for(ProphetRequest::Settings).await)
-    };
-    let (users, settings, fresh) = match within(&front.env, PROPHET_PATIENCE, asking).await {
-        Some((Ok(ProphetReply::Users(users)), Ok(ProphetReply::Settings(settings)))) => (users, Some(*settings), true),
-        _ => (front.access.users(), front.router.known_settings(), false),
-    };
-    let Some((users, settings)) = users.zip(settings) else {
-        return refused(&Failure::NotNow("Prophet does not answer, and this node has not heard the settings".into()));
-    };
-    let users = users.iter().map(ExportedUser::from).collect();
-    let settings = settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
-    let metadata = Metadata { cluster_id: front.router.cluster().0, fresh, users, settings };
+/// `GET /export/metadata`.
+pub(super) async fn metadata<E: Env>(front: Admin<E>) -> Result<Response, ApiError> {
+    let known = front.metadata().await?;
+    let users = known.users.iter().map(ExportedUser::from).collect();
+    let settings =
+        known.settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
+    let metadata = Metadata { cluster_id: front.cluster().0, fresh: known.is_fresh, users, settings };
     // This answer has its fields in the order of the alphabet.
-    json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() }))
+    Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {

@@ -42,7 +42,7 @@ async fn write<E: Env>(
     body: Body,
     parse: impl Fn(&[u8], &Limits) -> Result<(String, Edit), ApiError>,
 ) -> Result<Response, ApiError> {
-    demand_writer(&front.caller)?;
+    demand_writer(front.caller())?;
     let write = Write::new(&head.headers, lifetime)?;
     let mut body = read_body(front, body).await?;
     // The memory of the body counts for the value from here on.
@@ -59,7 +59,7 @@ async fn write<E: Env>(
 
 pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(&head.headers)?;
-    let needs_version = !conditions.are_none() || front.router.knows(ClusterVersion::CONDITIONS);
+    let needs_version = !conditions.are_none() || front.knows(ClusterVersion::CONDITIONS);
     let name = parse::get(&head.uri, &front.limits)?;
     let detail = if needs_version { ReadDetail::Version } else { ReadDetail::Value };
     let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(&name, &full))?;

@@ -93,7 +93,7 @@ pub(super) async fn import<E: Env>(
     body: Body,
 ) -> Response {
     let written = async {
-        demand_writer(&front.caller)?;
+        demand_writer(front.caller())?;
         let (mut key_bytes, mut lifetime) = (None, Lifetime::Forever);
         for (name, value) in parse::parameters(&uri)? {
             match name.as_str() {
@@ -126,7 +126,7 @@ async fn get<E: Env>(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let detail = if front.router.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
+    let detail = if front.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
     let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(name, &full))?;
     let found = match front.read(Read { key, detail }).await {
         Ok(found) => found,
@@ -179,7 +179,7 @@ async fn write<E: Env>(
 ) -> Result<Response, ApiError> {
     let write = Write::new(headers, lifetime.unwrap_or(Lifetime::Forever))?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let is_allowed = front.caller.demand_key(&key, false);
+    let is_allowed = front.caller().demand_key(&key, false);
     is_allowed.map_err(|failure| ApiError { key: name.to_owned(), ..failure.into() })?;
     check_value_bytes(name, body.size_hint().lower() as usize, &front.limits)?;
     let body = read_body(front, body).await?;

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use axum::{
-    body::Bytes,
-    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri},
-};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use serde_json::{Map, Value};
 
 use super::request::json;
@@ -13,7 +10,7 @@ use crate::{
     client::Failure,
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{CutId, Edit, Lifetime, Op, StaleNumber},
+    wire::{CutId, Edit, Lifetime, StaleNumber},
 };
 
 /// The header of an answer with the rest of a lifetime.
@@ -114,12 +111,9 @@ pub(super) fn cut(value: &str) -> Result<CutId, ApiError> {
     value.parse().map_err(|_| ApiError::bad("", format!("cut={value}: the cut of an earlier answer is valid")))
 }
 
-/// `POST /split`.
-pub(super) fn split(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
-    let mut fields = fields(body, &["key"])?;
-    let key = key_field(&mut fields, limits)?;
-    let op = Op::Split { key: Bytes::from(key.clone()), pins: true };
-    Ok((key, op))
+/// The key of `POST /split`.
+pub(super) fn split(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
+    key_field(&mut fields(body, &["key"])?, limits)
 }
 
 /// `GET /explain?shard=ID`.

@@ -20,10 +20,9 @@ use super::{
 use crate::{
     api::{Outcome, watch::Watch},
     env::Env,
-    front::Front,
+    front::{Admin, Front},
     types::ClusterVersion,
     watch::Ids,
-    wire::Op,
 };
 
 /// `GET /watch`, and `POST /watch` with the parameters as JSON.
@@ -50,7 +49,7 @@ pub(super) async fn watch<E: Env>(
 /// `POST /delete-range`.
 pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let deleted = async {
-        demand_writer(&front.caller)?;
+        demand_writer(front.caller())?;
         demand_version(&front, ClusterVersion::RANGES, "deletions of ranges")?;
         let range = keys::to_delete(read(&front, body).await?, &front.limits)?;
         let _in_flight = front.admit("delete_range").map_err(|full| ApiError::overloaded("", &full))?;
@@ -60,7 +59,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
 }
 
 /// `POST /merge {"key": ...}`: the shard that begins at the key becomes a part of the one before it.
-pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+pub(super) async fn merge<E: Env>(front: Admin<E>, body: Body) -> Response {
     let asked = async {
         demand_version(&front, ClusterVersion::RANGES, "merges")?;
         keys::border(read(&front, body).await?, &front.limits)
@@ -69,14 +68,13 @@ pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) 
         Err(error) => plain_error(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
-            front.audit(&format!("merge at {name:?}"));
-            answer_data(&name, front.measured("merge", front.router.merge(key.into())).await, false)
+            answer_data(&name, front.merge(key.into()).await, false)
         }
     }
 }
 
 /// `POST /presplit {"key": ...}`: a split ahead of a load. Unlike that of `/split`, its boundary may be merged away.
-pub(super) async fn presplit<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
     let asked = async {
         demand_version(&front, ClusterVersion::BULK, "splits ahead of a load")?;
         keys::border(read(&front, body).await?, &front.limits)
@@ -85,8 +83,7 @@ pub(super) async fn presplit<E: Env>(Authorized(front): Authorized<E>, body: Bod
         Err(error) => plain_error(&error),
         Ok(key) => {
             let name = String::from_utf8_lossy(&key).into_owned();
-            front.audit(&format!("split at {name:?} ahead of a load"));
-            answer_data(&name, front.execute(Op::Split { key: key.into(), pins: false }).await, false)
+            answer_data(&name, front.split(key.into(), false).await, false)
         }
     }
 }
@@ -94,7 +91,7 @@ pub(super) async fn presplit<E: Env>(Authorized(front): Authorized<E>, body: Bod
 /// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
 fn demand_version<E: Env>(front: &Front<E>, version: ClusterVersion, feature: &str) -> Result<(), ApiError> {
     // A node learns the version when its store is registered. Until then its router answers 503.
-    if !front.router.lacks(version) {
+    if !front.lacks(version) {
         return Ok(());
     }
     let why = format!("{feature} need {version}, which comes when all nodes run a newer build");

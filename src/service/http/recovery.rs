@@ -7,7 +7,6 @@ use axum::{
 
 use super::{
     answers::{json, plain_error, refused},
-    authorized::Authorized,
     parse::{self, ApiError},
 };
 use crate::{
@@ -17,6 +16,7 @@ use crate::{
     },
     coordinator::recovery::Preview,
     env::Env,
+    front::Viewer,
     types::KeyRange,
     wire::StoreInfo,
 };
@@ -48,12 +48,12 @@ impl From<Preview> for Recovery {
 }
 
 /// A cluster with older builds answers 404, as their nodes do.
-pub(super) async fn preview<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+pub(super) async fn preview<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     let lost = match lost(&uri) {
         Ok(lost) => lost,
         Err(error) => return plain_error(&error),
     };
-    match front.recovery.preview(&lost).await {
+    match front.preview_recovery(&lost).await {
         Ok(Some(preview)) => json(StatusCode::OK, &Recovery::from(preview)),
         Ok(None) => plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /recovery")),
         Err(failure) => refused(&failure),

@@ -2,11 +2,11 @@
 
 use axum::{http::StatusCode, response::Response};
 
-use super::{answers::json, authorized::Authorized};
+use super::answers::json;
 use crate::{
     api::timeline::{Timeline, TimelineEvent},
     env::Env,
-    front::Front,
+    front::Viewer,
     metrics::telemetry::Event,
     types::Role,
     wire::EventKind,
@@ -15,19 +15,19 @@ use crate::{
 /// The neighbours of a node notice its silence within this time of each other.
 const SAME_EVENT_MS: u64 = 15_000;
 
-pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
     json(StatusCode::OK, &collect(&front).await)
 }
 
 /// Copies the latest telemetry of all nodes, and returns its events.
-pub(super) async fn collect<E: Env>(front: &Front<E>) -> Timeline {
+pub(super) async fn collect<E: Env>(front: &Viewer<E>) -> Timeline {
     let telemetry = &front.metrics.telemetry;
-    let answers = front.health.copy_telemetry(telemetry, usize::MAX).await;
-    let mut missing_nodes = front.health.nodes_without_telemetry();
+    let answers = front.checker().copy_telemetry(telemetry, usize::MAX).await;
+    let mut missing_nodes = front.checker().nodes_without_telemetry();
     missing_nodes.extend(answers.into_iter().filter(|(_, has_answered)| !has_answered).map(|(info, _)| info.name));
     let mut events = telemetry.events();
     // Commands have keys and the names of users.
-    if front.again().caller.demand(Role::Admin).is_err() {
+    if front.again().caller().demand(Role::Admin).is_err() {
         events.retain(|event| event.kind != EventKind::Command);
     }
     Timeline { events: join_witnesses(events), missing_nodes, error: String::new() }

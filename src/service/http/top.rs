@@ -5,11 +5,11 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use axum::{http::StatusCode, response::Response};
 use bytes::Bytes;
 
-use super::{answers::json, authorized::Authorized};
+use super::answers::json;
 use crate::{
     api::top::{Busy, SlowRequest, Top},
     env::Env,
-    front::Front,
+    front::Admin,
     text::printable,
     types::StoreId,
     wire::{self, SlowTries},
@@ -21,12 +21,12 @@ const SLOW_SHOWN: usize = 20;
 /// A rate is taken over at least this time.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
 
-pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+pub(super) async fn show<E: Env>(front: Admin<E>) -> Response {
     json(StatusCode::OK, &collect(&front).await)
 }
 
-pub(super) async fn collect<E: Env>(front: &Front<E>) -> Top {
-    let tops = front.health.tops().await;
+pub(super) async fn collect<E: Env>(front: &Admin<E>) -> Top {
+    let tops = front.checker().tops().await;
     let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
     let (mut all, mut rates) = (Top::default(), <[BTreeMap<Bytes, (f64, f64)>; 3]>::default());
     for (info, top) in tops {

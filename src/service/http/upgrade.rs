@@ -4,7 +4,6 @@ use axum::{body::Body, http::StatusCode, response::Response};
 
 use super::{
     answers::{json, plain_error},
-    authorized::Authorized,
     parse::ApiError,
     ranges::read,
 };
@@ -12,15 +11,15 @@ use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
     client::Failure,
     env::Env,
-    front::Front,
+    front::{Admin, Viewer},
     wire::StoreInfo,
 };
 
-pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
     answer(versions(&front).await)
 }
 
-pub(super) async fn finish<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+pub(super) async fn finish<E: Env>(front: Admin<E>, body: Body) -> Response {
     let finished = async {
         let UpgradeCommand::Finish {} = read(&front, body).await?;
         let mut upgrade = versions(&front).await?;
@@ -32,8 +31,7 @@ pub(super) async fn finish<E: Env>(Authorized(front): Authorized<E>, body: Body)
             return Err(ApiError::bad("", why));
         }
         if upgrade.cluster_version < upgrade.newest_version {
-            front.audit(&"finish the upgrade");
-            front.router.upgrade().finish();
+            front.finish_upgrade();
             upgrade.finishing = true;
         }
         Ok(upgrade)
@@ -45,9 +43,9 @@ fn answer(upgrade: Result<Upgrade, ApiError>) -> Response {
     upgrade.map_or_else(|error| plain_error(&error), |upgrade| json(StatusCode::OK, &upgrade))
 }
 
-async fn versions<E: Env>(front: &Front<E>) -> Result<Upgrade, ApiError> {
-    let status = front.router.status().await;
-    let Some(version) = front.router.known_version().filter(|_| status.fresh) else {
+async fn versions<E: Env>(front: &Viewer<E>) -> Result<Upgrade, ApiError> {
+    let status = front.cluster_status().await;
+    let Some(version) = front.cluster_version().filter(|_| status.fresh) else {
         return Err(Failure::NotNow("Prophet does not answer; see `matrixkv ctl status`".into()).into());
     };
     let node = |store: &StoreInfo| UpgradedNode {
@@ -58,9 +56,9 @@ async fn versions<E: Env>(front: &Front<E>) -> Result<Upgrade, ApiError> {
         holds: store.labelled_version(StoreInfo::HOLDS).is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
-    let newest_version = nodes.iter().map(|node| node.build).fold(front.router.upgrade().build().0, u16::max);
+    let newest_version = nodes.iter().map(|node| node.build).fold(front.status.upgrade.build().0, u16::max);
     let asks = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES).is_some() && !store.state.is_gone();
-    let is_asked = front.router.upgrade().is_finishing() || status.stores.iter().any(asks);
+    let is_asked = front.status.upgrade.is_finishing() || status.stores.iter().any(asks);
     let finishing = is_asked && version.0 < newest_version;
     Ok(Upgrade { cluster_version: version.0, newest_version, finishing, nodes, error: String::new() })
 }

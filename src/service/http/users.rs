@@ -1,31 +1,20 @@
 //! `/users`: the users of the cluster, for administrators.
 
-use std::time::Duration;
-
 use axum::{body::Body, http::StatusCode, response::Response};
 use strum::VariantNames;
 
 use super::{
-    answers::{json, plain_error, refused},
-    authorized::Authorized,
-    bodies::read_command,
+    answers::{done, json},
+    bodies::read_json,
     parse::ApiError,
-    request::json::cause,
 };
 use crate::{
-    api::{
-        Outcome,
-        users::{self, Change, Users},
-    },
-    client::Failure,
-    env::{Env, within},
+    api::users::{self, Change, Users},
+    env::Env,
+    front::Admin,
     probe::probe_each,
     types::{Grant, Role, User},
-    wire::{ProphetReply, ProphetRequest},
 };
-
-/// The interval at which this node is asked whether it knows of a change.
-const POLL: Duration = Duration::from_millis(10);
 
 impl From<&User> for users::User {
     fn from(user: &User) -> users::User {
@@ -42,46 +31,19 @@ impl From<&User> for users::User {
     }
 }
 
-pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    match front.router.ask_prophet_for(ProphetRequest::Users { known: None }).await {
-        Ok(ProphetReply::Users(users)) => {
-            let users = users.unwrap_or_default().iter().map(users::User::from).collect();
-            json(StatusCode::OK, &Users { users, error: String::new() })
-        }
-        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
-        Err(failure) => refused(&failure),
-    }
+pub(super) async fn show<E: Env>(front: Admin<E>) -> Result<Response, ApiError> {
+    let users = front.users().await?.iter().map(users::User::from).collect();
+    Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
 /// 200 says that the change is decided, and that this node knows it. Other nodes hear of it within seconds.
-pub(super) async fn change<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let body = match read_command(&front, body).await {
-        Ok(body) => body,
-        Err(error) => return plain_error(&error),
-    };
-    let change =
-        serde_json::from_slice(&body).map_err(|error| format!("the body is not a command: {}", cause(&body, &error)));
-    let (command, (name, user)) = match change.and_then(|change: Change| Ok((<&str>::from(&change), asked(change)?))) {
-        Ok(change) => change,
-        Err(why) => return plain_error(&ApiError::bad("", why)),
-    };
-    front.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
-    let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
-    match front.router.ask_prophet_for(request).await {
-        Ok(ProphetReply::Accepted) => {
-            probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
-            let known = async {
-                front.access.stale.notify_one();
-                while !front.access.knows(&name, user.as_ref()) {
-                    front.env.sleep(POLL).await;
-                }
-            };
-            within(&front.env, front.limits.request_deadline, known).await;
-            json(StatusCode::OK, &Outcome::default())
-        }
-        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
-        Err(failure) => refused(&failure),
-    }
+pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let change: Change = read_json(&front, body, "the body is not a command").await?;
+    let command = <&str>::from(&change);
+    let (name, user) = asked(change).map_err(|why| ApiError::bad("", why))?;
+    front.change_user(name, user).await?;
+    probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
+    Ok(done())
 }
 
 /// The name of a user, and what it is to be; `None` if it is to be removed.

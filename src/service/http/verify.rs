@@ -2,50 +2,44 @@
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
-use super::{
-    answers::{json, plain_error, refused},
-    authorized::Authorized,
-    parse::ApiError,
-    ranges::read,
-};
+use super::{answers::json, parse::ApiError, ranges::read};
 use crate::{
     api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
     client::Failure,
-    coordinator::verify::Verifier,
     env::Env,
-    front::Front,
+    front::{Admin, Front, Viewer},
     types::{ClusterVersion, ShardId},
-    wire::{DiskReport, DiskRequest, Fate, StoreInfo},
+    wire::{DiskReport, Fate, StoreInfo},
 };
 
-pub(super) async fn progress<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    answer(&front, DiskRequest::Report).await
+pub(super) async fn progress<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
+    demand_version(&front)?;
+    Ok(answer(&front, front.disk_reports().await).await)
 }
 
-pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let (request, action) = match read(&front, body).await {
-        Ok(Verify { delete_lost: false }) => (DiskRequest::Verify, "verify all data"),
-        Ok(Verify { delete_lost: true }) => (DiskRequest::Discard, "delete the keys with lost values"),
-        Err(error) => return plain_error(&error),
-    };
-    front.audit(&action);
-    answer(&front, request).await
+pub(super) async fn begin<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
+    let Verify { delete_lost } = read(&front, body).await?;
+    demand_version(&front)?;
+    Ok(answer(&front, front.verify(delete_lost).await).await)
 }
 
-async fn answer<E: Env>(front: &Front<E>, request: DiskRequest) -> Response {
-    if front.router.lacks(ClusterVersion::REPAIRS) {
+fn demand_version<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
+    if front.lacks(ClusterVersion::REPAIRS) {
         let why = "some nodes run a build without /verify, or hold the upgrade open";
-        return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", why));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "", why));
     }
-    if !front.router.knows(ClusterVersion::REPAIRS) {
-        return refused(&Failure::NotNow("this node has not heard of Prophet yet".into()));
+    if !front.knows(ClusterVersion::REPAIRS) {
+        return Err(Failure::NotNow("this node has not heard of Prophet yet".into()).into());
     }
-    let verifier = Verifier::new(front.router.clone());
-    let mut stores: Vec<_> = verifier.reports(request).await.into_iter().map(of_store).collect();
+    Ok(())
+}
+
+async fn answer<E: Env>(front: &Viewer<E>, reports: Vec<(StoreInfo, Option<DiskReport>)>) -> Response {
+    let mut stores: Vec<_> = reports.into_iter().map(of_store).collect();
     stores.sort_by_key(|store| store.store_id);
     let mut replicas = None;
     if stores.iter().all(|store| store.state != ScrubState::Reading) {
-        let found = verifier.compare().await;
+        let found = front.compare_replicas().await;
         let [different, undecided] = [found.different, found.undecided].map(numbers);
         replicas = Some(Compared { equal: found.equal.len(), different, undecided });
     }

@@ -64,7 +64,7 @@ impl Write {
         check_key_bytes(name, key.len(), &front.limits)?;
         let write = self.of_try(&key, &edit, self.conditions.first_try(), 0);
         let write = match &self.session {
-            Some(session) => write.in_session(session.sequence(&front.caller, front.env.unix_time())?),
+            Some(session) => write.in_session(session.sequence(front.caller(), front.env.unix_time())?),
             None => write,
         };
         let _in_flight = front.admit(write.name()).map_err(|full| ApiError::overloaded(name, &full))?;

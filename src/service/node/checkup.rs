@@ -32,12 +32,12 @@ impl<E: Env> Parts<E> {
         let notes = [
             self.env.is_protected().then(Checkup::protected_mode),
             self.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
-            self.router.gate().why_closed().map(|why| Note::NoWritesYet.entry(&why)),
-            self.router.gate().is_shutting_down().then(|| Note::ShuttingDown.entry("")),
-            self.router.rejoin().lack().map(|lack| Note::NotRejoined.entry(&lack)),
-            self.router.rejoin().is_out_of_service().then(|| Note::NotReady.entry("")),
-            self.router.gate().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
-            self.access.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
+            self.status.why_no_writes().map(|why| Note::NoWritesYet.entry(&why)),
+            self.status.is_stopping().then(|| Note::ShuttingDown.entry("")),
+            self.status.rejoin.lack().map(|lack| Note::NotRejoined.entry(&lack)),
+            self.status.rejoin.is_out_of_service().then(|| Note::NotReady.entry("")),
+            self.status.other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
+            self.status.doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.config.is_alone().then(|| Note::Alone.entry("")),
             self.config.console_address().map(|address| Note::Console.entry(&address)),
         ];

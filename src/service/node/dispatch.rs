@@ -329,7 +329,7 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ScanCursor(cursor)) => {
-                let response = Response::ScanCursor(self.parts.router.own_cursor(cursor));
+                let response = Response::ScanCursor(self.parts.cursors.own(self.parts.router.store(), cursor));
                 self.parts.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::LongHolds) => {
@@ -441,7 +441,9 @@ impl<E: Env> Dispatcher<E> {
             Request::Top => drop(reply.send(self.parts.top())),
             Request::Telemetry(cursor) => drop(reply.send(self.parts.telemetry(&cursor))),
             Request::Works(id) => drop(reply.send(Response::Works(self.parts.transactions.works_on(id)))),
-            Request::ScanCursor(cursor) => drop(reply.send(Response::ScanCursor(self.parts.router.own_cursor(cursor)))),
+            Request::ScanCursor(cursor) => {
+                drop(reply.send(Response::ScanCursor(self.parts.cursors.own(self.parts.router.store(), cursor))))
+            }
             Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.transactions.own_long_holds()))),
             Request::Cut(cut, step) => transactions::step_cut(&self.parts, ReplyTo::Local(reply), cut, step),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),

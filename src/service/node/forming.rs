@@ -32,7 +32,7 @@ pub(super) async fn wait<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> 
         () = has_been_replicated(&parts) => probe!(Founding, "a new node hears from a peer that its cluster takes writes"),
     }
     end_forming(&parts.env, &parts.engine).await?;
-    parts.router.gate().open();
+    parts.status.take_writes();
     log::info!("the cluster is replicated, and this node takes writes");
     Ok(())
 }
@@ -45,7 +45,7 @@ async fn is_replicated<E: Env>(parts: &Parts<E>) {
             if planted(Bug::WriteUnreplicated) {
                 return;
             }
-            parts.router.gate().close(&lack);
+            parts.status.refuse_writes(&lack);
         }
         parts.env.sleep(PAUSE).await;
     }

@@ -109,7 +109,7 @@ impl<E: Env> ProphetTask<E> {
     fn report_wait(&self, why: String, logged: &mut String) {
         if why != *logged {
             log::info!(why, "not a member of Prophet yet");
-            self.parts.access.explain_wait(&why);
+            self.parts.status.explain_wait(&why);
             *logged = why;
         }
     }
@@ -270,7 +270,7 @@ impl<E: Env> ProphetTask<E> {
         folder.record.membership = Membership::Member(id);
         folder.save(&self.parts.env).await?;
         self.parts.identity.set_cluster(cluster);
-        self.parts.access.explain_wait("it is a member of Prophet, and registers its store");
+        self.parts.status.explain_wait("it is a member of Prophet, and registers its store");
         Ok(())
     }
 }

@@ -68,7 +68,7 @@ impl<E: Env> HeartbeatClient<E> {
                 self.parts.config.prophet.prophet_node && self.parts.identity.get().cluster.is_none();
             if let (Err(why), false) = (&answer, has_other_reason) {
                 let role = peer_list::why_no_member(&self.parts.config).unwrap_or_default();
-                self.parts.access.explain_wait(&format!("it cannot register with Prophet yet: {why}{role}"));
+                self.parts.status.explain_wait(&format!("it cannot register with Prophet yet: {why}{role}"));
             }
             match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
@@ -135,7 +135,7 @@ impl<E: Env> HeartbeatClient<E> {
         // A new folder has no version to hold, and Prophet would refuse the first one.
         if !store.is_none() {
             let version = self.parts.address_book.lock().expect("no holder panics").version;
-            self.parts.router.upgrade().mark(&mut info, version);
+            self.parts.status.upgrade.mark(&mut info, version);
         }
         info
     }
@@ -169,7 +169,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.parts.address_book.lock().expect("no holder panics").follow(&orders);
                     self.learn_version(orders.version).await?;
                     self.parts.router.hear_of_stores(&orders.stores);
-                    self.parts.router.upgrade().hear(&orders.stores);
+                    self.parts.status.upgrade.hear(&orders.stores);
                     self.raise_folder(orders.folder).await?;
                     self.parts.inboxes.to_store(store::Input::StoreOrders(orders));
                 }

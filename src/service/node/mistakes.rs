@@ -5,12 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{folder::unlisted_member, parts::Parts, peer_list};
-use crate::{
-    env::Env,
-    health::JOIN_CLUSTERS,
-    log,
-    router::{OtherClusters, Standing},
-};
+use crate::{env::Env, health::JOIN_CLUSTERS, log, router::Standing, status::OtherClusters};
 
 /// The pause between two rounds of questions: while something is in doubt, and otherwise.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -29,11 +24,11 @@ pub(super) async fn watch_peers<E: Env>(parts: Arc<Parts<E>>) {
         let own = peer_list::standing(&parts, false);
         heard.add(&own, answers.into_iter().flatten().flatten().collect());
         let others = heard.other_clusters(&own);
-        if let Some(others) = others.as_ref().filter(|_| others != parts.router.gate().other_clusters()) {
+        if let Some(others) = others.as_ref().filter(|_| others != parts.status.other_clusters()) {
             log::error!("{}; {JOIN_CLUSTERS}", others.what);
         }
         let is_calm = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
-        parts.router.gate().set_other_clusters(others);
+        parts.status.set_other_clusters(others);
         doubt(&parts, "founder", heard.lost_founder(&own).as_deref());
         parts.env.sleep(if is_calm { CALM_PAUSE } else { PAUSE }).await;
     }
@@ -41,7 +36,7 @@ pub(super) async fn watch_peers<E: Env>(parts: Arc<Parts<E>>) {
 
 /// Records or withdraws a doubt, and logs a new one.
 pub(super) fn doubt<E: Env>(parts: &Parts<E>, topic: &'static str, doubt: Option<&str>) {
-    if parts.access.doubt(topic, doubt)
+    if parts.status.doubt(topic, doubt)
         && let Some(doubt) = doubt
     {
         log::warn!("{doubt}");

@@ -41,7 +41,7 @@ pub(super) fn standing<E: Env>(parts: &Parts<E>, had_cluster: bool) -> Standing 
         peers: peers.clone(),
         cluster_id: identity.cluster.0,
         had_cluster,
-        takes_writes: !peers.is_empty() && parts.router.gate().why_closed().is_none(),
+        takes_writes: !peers.is_empty() && parts.status.why_no_writes().is_none(),
         node: identity.node.0,
         incarnation: identity.incarnation.0,
     }

@@ -9,7 +9,7 @@ use crate::{
     coordinator::health::HealthChecker,
     env::{Channel, Env},
     log,
-    router::Rejoined,
+    status::Rejoined,
     types::ClusterVersion,
     wire::{Forward, Forwarded, Request, Response, StoreInfo},
 };
@@ -21,7 +21,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Looks whenever a request asks, until the condition holds.
 pub(super) async fn watch<E: Env>(parts: Arc<Parts<E>>) {
-    let (rejoin, checker) = (parts.router.rejoin(), HealthChecker::new(parts.router.clone()));
+    let (rejoin, checker) = (&parts.status.rejoin, HealthChecker::new(parts.router.clone()));
     loop {
         rejoin.wanted().await;
         let (own, diagnosis) = (parts.identity.get().store, checker.diagnose().await);

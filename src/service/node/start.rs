@@ -87,7 +87,7 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
             }
         }
         () = stop.raised() => {
-            node.parts.router.gate().begin_shutdown();
+            node.parts.status.begin_shutdown();
             if !delay.is_zero() {
                 log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
                 // A node that has failed serves no client.
@@ -146,13 +146,13 @@ impl<E: Env> Node<E> {
             discovery_urls(&config),
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
-        router.upgrade().begin(build, config.hold_upgrade);
+        router.node().upgrade.begin(build, config.hold_upgrade);
         let is_forming = folder.is_forming;
         if is_forming {
-            router.gate().close(forming::NOT_JOINED);
+            router.node().refuse_writes(forming::NOT_JOINED);
         }
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
-        let access = Arc::new(Access::new(&config.security, folder.known_users()));
+        let access = Arc::new(Access::new(&config.security, folder.known_users()).of(router.node().clone()));
         let metrics = Arc::<Metrics>::default();
         let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
@@ -160,6 +160,8 @@ impl<E: Env> Node<E> {
         let disk_state = DiskState::new(folder.prophet.clone());
         let parts = Arc::new(Parts {
             access,
+            status: router.node().clone(),
+            cursors: Arc::default(),
             policy: Mutex::new(folder.policy.clone()),
             policy_question: AsyncMutex::new(()),
             versions: LastVersions::new(folder.address_book.versions.clone(), issuers),
@@ -194,7 +196,7 @@ impl<E: Env> Node<E> {
         let (discovery, discovered) = watch::channel(Discovery::default());
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
         let front = Front::over(env.clone(), services, &limits);
-        let layer = etcd::layer(&front, &parts.config);
+        let layer = etcd::layer(&front, &parts.router, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
         let disowned = parts.config.disown_incarnation;
         let (own, last, allowed) = (parts.identity.get(), parts.versions.clone(), parts.network.allowed().clone());
@@ -228,13 +230,13 @@ impl<E: Env> Node<E> {
         }
         parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
         let (done, served) = mpsc::channel(1);
-        let config = parts.config.clone();
+        let (config, cursors) = (parts.config.clone(), parts.cursors.clone());
         let started = super::first_clients::wait(parts.clone(), stop.clone());
         parts.env.spawn("clients", async move {
             started.await;
             let redis = async {
                 if let Some((listener, bound)) = redis_listener.zip(config.redis_addr.as_deref()) {
-                    redis::serve(front.clone(), listener, bound, &config).await;
+                    redis::serve(front.clone(), listener, bound, &config, cursors).await;
                 }
             };
             let etcd = async {
@@ -332,8 +334,8 @@ async fn start_prophet<E: Env>(
 /// Logs that the node is ready.
 async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
     let began = env.now();
-    let is_stray = || router.gate().check_peers().is_some_and(|check| check.is_needed);
-    while router.ready().is_err() || router.gate().why_closed().is_some() || is_stray() {
+    let is_stray = || router.node().check_peers().is_some_and(|check| check.is_needed);
+    while router.ready().is_err() || router.node().why_no_writes().is_some() || is_stray() {
         env.sleep(LOOK_WHETHER_READY).await;
     }
     log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));

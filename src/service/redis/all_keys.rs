@@ -116,15 +116,14 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
 
 /// `FLUSHDB`: removes the keys that the caller may write.
 pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
-    if front.router.knows(ClusterVersion::RANGES) {
+    if front.knows(ClusterVersion::RANGES) {
         return front.delete_all().await.map(|()| Reply::OK);
     }
     flush_key_by_key(front).await
 }
 
 async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
-    let mut front = front.clone();
-    front.caller = front.caller.writer()?;
+    let front = front.as_writer()?;
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);
     let partly = |failure: Failure| Failure::Unknown(format!("some keys are removed: {failure}"));
     while let Some(start) = next {

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use super::{outage::OutageDetector, resp::Reply, slot::Clock};
+use super::{resp::Reply, slot::Clock};
 use crate::{
     budget::{Full, Pool, Share},
     client::Failure,
     env::{Env, within},
-    front::{Front, InFlight},
+    front::{Front, InFlight, OutageDetector},
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
@@ -137,7 +137,7 @@ impl<E: Env> Batch<E> {
 
     /// Whether all nodes know transactions. Before that only those on one key work.
     pub fn has_transactions(&self) -> bool {
-        self.front.router.knows(ClusterVersion::TRANSACTIONS)
+        self.front.knows(ClusterVersion::TRANSACTIONS)
     }
 
     /// Counts the hits and misses in the reply to `GET` or `MGET`.

@@ -85,7 +85,7 @@ impl Arrived {
 
     /// Takes the requests that are there, as many as run together.
     fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
-        let is_known = front.caller.demand(Role::Client).is_ok();
+        let is_known = front.caller().demand(Role::Client).is_ok();
         let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
         // The request after `AUTH` has the limits of the user.
         let requests_max = if is_known { PIPELINE_MAX.get() } else { 1 };
@@ -135,7 +135,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         }
         probe!(
             Protocols,
-            session.has_token() && matches!(front.caller, Caller::Stranger(_)),
+            session.has_token() && matches!(front.caller(), Caller::Stranger(_)),
             "the user of an open Redis connection is removed"
         );
         arrived.bytes = session.queued_memory();
@@ -224,5 +224,5 @@ fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<
         Skip::NoMemory => Failure::NotNow(Full.to_string()),
     };
     session.note_failure(name, &failure);
-    Err(batch.error(&batch.front.caller.demand(Role::Client).err().unwrap_or(failure)))
+    Err(batch.error(&batch.front.caller().demand(Role::Client).err().unwrap_or(failure)))
 }

@@ -31,7 +31,7 @@ impl Database {
             front.count_redis(RedisEvent::SelectRefused);
             log::warn!(
                 from = front.client_address(),
-                user = front.caller.name(),
+                user = front.caller().name(),
                 "a Redis client selects a database other than 0, and may go on in database 0; set its database to 0"
             );
         }

@@ -25,7 +25,7 @@ use crate::{
 impl<E: Env> Batch<E> {
     /// Runs commands on keys, and combines their replies.
     pub async fn on_keys(&self, on_keys @ (keys, combine): &OnKeys) -> Result<Held, Halt> {
-        keys.iter().try_for_each(|(key, command)| self.front.caller.demand_key(key, command.is_read()))?;
+        keys.iter().try_for_each(|(key, command)| self.front.caller().demand_key(key, command.is_read()))?;
         check_parts(keys, &self.front.limits).map_err(Failure::Invalid)?;
         if keys.len() > 1
             && let Some(held) = Box::pin(self.at_one_moment(on_keys)).await?
@@ -72,7 +72,7 @@ impl<E: Env> Batch<E> {
         self.front.count_redis(RedisEvent::NotAtomic);
         log::warn!(
             from = self.front.client_address(),
-            user = self.front.caller.name(),
+            user = self.front.caller().name(),
             command,
             "a Redis command runs one key at a time and is not atomic; {advice}"
         );

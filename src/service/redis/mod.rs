@@ -1,5 +1,5 @@
 //! The Redis protocol (RESP 2 and 3) for strings, so that programs in every language have a client. All commands go
-//! through the router, like HTTP requests, and have the same guarantees.
+//! through the front, like HTTP requests, and have the same guarantees.
 //!
 //! Invariants:
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
@@ -14,6 +14,7 @@
 mod all_keys;
 mod batch;
 mod connection;
+mod cursors;
 mod database;
 mod decimal;
 mod draft;
@@ -27,7 +28,6 @@ mod name;
 mod observe;
 mod on_key;
 mod other_types;
-mod outage;
 mod output;
 mod parse;
 mod port;
@@ -41,4 +41,4 @@ mod socket;
 mod together;
 mod transaction;
 
-pub use port::serve;
+pub(crate) use self::{cursors::Cursors, port::serve};

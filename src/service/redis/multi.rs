@@ -77,7 +77,7 @@ impl Watch {
     /// Watches further keys. A key that is watched already keeps its first state.
     pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Failure> {
         let keys = || keys.iter().map(stored);
-        keys().try_for_each(|key| batch.front.caller.demand_key(&key, true))?;
+        keys().try_for_each(|key| batch.front.caller().demand_key(&key, true))?;
         let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
         for (key, seen) in self.see(new, batch).await.map_err(Halt::into_failure)? {
             let found = seen.found.map(|found| Found { value: Bytes::new(), ..found });

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     env::Env,
     front::Front,
-    router::lock,
+    mutex::lock,
     types::Instant,
     wire::{SlowRequest, number},
 };
@@ -113,7 +113,6 @@ pub(super) fn slowlog<E: Env>(args: &[Bytes], front: &Front<E>) -> Reply {
     let count = match (&word_of(&args[0])[..], args.get(1).map(|count| number(count))) {
         ("LEN", _) => return Reply::Number(front.slow_requests().len() as i64),
         ("RESET", _) => {
-            front.audit(&"forget the slow requests");
             front.forget_slow_requests();
             return Reply::OK;
         }

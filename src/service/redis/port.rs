@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{connection, info::Stats, outage::OutageDetector, script::Scripts, sentinel::Addresses, session::Shared};
+use super::{connection, cursors::Cursors, info::Stats, script::Scripts, sentinel::Addresses, session::Shared};
 use crate::{
     config::Config,
     env::{Env, Raise},
-    front::{Front, accept},
+    front::{Front, OutageDetector, accept},
     log,
     metrics::RedisEvent,
 };
@@ -15,11 +15,17 @@ use crate::{
 const BIND_PAUSE: Duration = Duration::from_secs(1);
 
 /// Serves the Redis protocol until the node stops. `bound` is the address of `listener`.
-pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &str, config: &Config) {
+pub(crate) async fn serve<E: Env>(
+    front: Front<E>,
+    mut listener: E::Listener,
+    bound: &str,
+    config: &Config,
+    cursors: Arc<Cursors>,
+) {
     let addresses = Addresses::new(bound, &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
     let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
     let (outages, scripts, connections) = (OutageDetector::default(), Scripts::default(), Default::default());
-    let shared = Arc::new(Shared { outages, scripts, addresses, stats, connections });
+    let shared = Arc::new(Shared { outages, cursors, scripts, addresses, stats, connections });
     loop {
         let closing = Raise::new();
         let run =
@@ -32,10 +38,10 @@ pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &s
                 closing.raise();
                 return accepting.await;
             }
-            () = shared.outages.wait_for_outage(&front.router) => {}
+            () = shared.outages.wait_for_outage(&front) => {}
             () = &mut accepting => unreachable!("connections are accepted until the port closes"),
         }
-        front.router.set_redis_closed(true);
+        front.status.set_cut_off(true);
         // The listener goes first: a client whose connection ends must not get another one here.
         drop(accepting);
         closing.raise();
@@ -46,14 +52,14 @@ pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &s
             () = front.stop.raised() => return,
             listener = reopen(&front, &shared.outages, bound) => listener,
         };
-        front.router.set_redis_closed(false);
+        front.status.set_cut_off(false);
         log::info!("the Redis port is open again");
     }
 }
 
 async fn reopen<E: Env>(front: &Front<E>, outages: &OutageDetector, address: &str) -> E::Listener {
     loop {
-        outages.wait_for_service(&front.router).await;
+        outages.wait_for_service(front).await;
         match front.env.listen_to_redis(address).await {
             Ok(listener) => return listener,
             Err(error) => log::error!(%error, "the Redis port cannot be opened again; free its address"),

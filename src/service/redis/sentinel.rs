@@ -81,7 +81,7 @@ pub(super) async fn sentinel<E: Env>(args: &[Bytes], addresses: &Addresses, fron
 }
 
 async fn serves<E: Env>(front: &Front<E>) -> bool {
-    !front.stop.is_raised() && front.router.ready().is_ok() && front.router.check_service().await.trouble.is_none()
+    !front.stop.is_raised() && front.serves().await
 }
 
 fn master(address: &Address, serves: bool) -> Reply {

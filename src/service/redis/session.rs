@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
+    cursors::{Cursors, ScanPosition},
     database::Database,
     empty_key,
     glob::Pattern,
@@ -14,7 +15,6 @@ use super::{
     multi::{Queue, Watch},
     name::Name,
     observe::{self, Connections, Listed},
-    outage::OutageDetector,
     parse::{Command, SYNTAX, shown, unknown, word_of},
     resp::Reply,
     script::Scripts,
@@ -27,9 +27,9 @@ use crate::{
     budget::{Full, Share},
     client::Failure,
     env::Env,
-    front::Front,
+    front::{Front, OutageDetector},
+    mutex::lock,
     planted::{Bug, planted},
-    router::{ScanPosition, lock},
     types::Role,
     wire::number,
 };
@@ -42,6 +42,7 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
 /// The state that all connections share.
 pub(super) struct Shared {
     pub outages: OutageDetector,
+    pub cursors: Arc<Cursors>,
     pub scripts: Scripts,
     pub addresses: Addresses,
     pub stats: Stats,
@@ -102,7 +103,7 @@ impl<E: Env> Session<E> {
     /// The node, for the user of this connection.
     pub fn front(&self) -> Front<E> {
         if planted(Bug::KeepLogin) {
-            let is_logged_in = self.has_token() && matches!(self.front.caller, Caller::User(_));
+            let is_logged_in = self.has_token() && matches!(self.front.caller(), Caller::User(_));
             if is_logged_in {
                 return self.front.clone();
             }
@@ -237,7 +238,7 @@ impl<E: Env> Session<E> {
             return Ok(Reply::Error("ERR this is HTTP, and the port takes the Redis protocol".into()).into());
         }
         if !matches!(name, Name::Auth | Name::Hello | Name::Quit | Name::Reset) {
-            batch.front.caller.demand(Role::Client)?;
+            batch.front.caller().demand(Role::Client)?;
         }
         match name {
             Name::Exec if self.is_queueing() => self.exec(batch).await,
@@ -265,7 +266,7 @@ impl<E: Env> Session<E> {
             Name::Info => info::info(args, &batch.front, stats, scripts).await,
             Name::Sentinel => sentinel::sentinel(args, addresses, &batch.front).await,
             Name::Client if word_of(&args[0]) == "LIST" => {
-                batch.front.caller.demand(Role::Admin)?;
+                batch.front.caller().demand(Role::Admin)?;
                 self.publish(&batch.front, 0);
                 connections.list(&args[1..], batch.front.env.now())
             }
@@ -274,7 +275,7 @@ impl<E: Env> Session<E> {
                 lock(&self.listed).info(self.id, batch.front.env.now())
             }
             Name::Slowlog => {
-                batch.front.caller.demand(Role::Admin)?;
+                batch.front.caller().demand(Role::Admin)?;
                 observe::slowlog(args, &batch.front)
             }
             _ => self.without_keys(name, args),
@@ -313,7 +314,7 @@ impl<E: Env> Session<E> {
                 if let Command::OnKeys(_, command) = command {
                     command
                         .uses()
-                        .try_for_each(|(key, key_use)| batch.front.caller.demand_key(key, !key_use.may_write))?;
+                        .try_for_each(|(key, key_use)| batch.front.caller().demand_key(key, !key_use.may_write))?;
                 }
             }
             return Ok(Reply::NilList.into());
@@ -439,7 +440,7 @@ impl<E: Env> Session<E> {
         }
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
         let token = Token::new(secret, name);
-        let caller = self.front.access.caller(Some(&token));
+        let caller = self.front.for_token(Some(&token)).caller().clone();
         if !matches!(caller, Caller::Stranger(_)) {
             // The first user may be added while this connection is open.
             self.token = Some(token);
@@ -509,9 +510,9 @@ impl<E: Env> Session<E> {
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
     async fn scan(&self, batch: &Batch<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Held, Halt> {
         let invalid = |why: &str| Failure::Invalid(why.into());
-        let router = &batch.front.router;
+        let cursors = &self.shared.cursors;
         let cursor = number(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;
-        let start = router.resolve_cursor(cursor).await;
+        let start = cursors.resolve(&batch.front, cursor).await;
         let start = start.ok_or(invalid("this node does not know the cursor (any more); begin with 0 again"))?;
         let (mut pattern, mut count, mut is_string) = (None, 10, true);
         let (pairs, rest) = options.as_chunks::<2>();
@@ -535,7 +536,7 @@ impl<E: Env> Session<E> {
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
         let mut memory = Share::default();
         batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;
-        let next = next.map_or(0, |key| router.issue_cursor(ScanPosition { key, restarts: start.restarts }));
+        let next = next.map_or(0, |key| cursors.issue(&batch.front, ScanPosition { key, restarts: start.restarts }));
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
         Ok(Held { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }

@@ -106,7 +106,7 @@ impl<E: Env> Batch<E> {
     /// Gives the list of the replies. That is nil, and nothing is changed, if a watched key was written.
     pub async fn transact(&self, transaction: &Transaction) -> Result<Held, Halt> {
         let mut keys = transaction.keys();
-        keys.iter().try_for_each(|(key, key_use)| self.front.caller.demand_key(key, !key_use.may_write))?;
+        keys.iter().try_for_each(|(key, key_use)| self.front.caller().demand_key(key, !key_use.may_write))?;
         keys.retain(|key, _| is_storable(key, &self.front.limits));
         if keys.len() > KEYS_MAX {
             let why = format!("nothing is done: a transaction has {} keys; {KEYS_MAX} are valid", keys.len());
@@ -161,12 +161,11 @@ impl<E: Env> Batch<E> {
                 }
                 let write = write_of(key, change);
                 // Clients react badly to the unknown outcome of a script, see `Session::stop_fallback`.
-                let is_done =
-                    if transaction.calls().next().is_some() && self.front.router.knows(ClusterVersion::SESSIONS) {
-                        self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
-                    } else {
-                        self.in_time(false, self.write_if(version, write)).await?
-                    };
+                let is_done = if transaction.calls().next().is_some() && self.front.knows(ClusterVersion::SESSIONS) {
+                    self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
+                } else {
+                    self.in_time(false, self.write_if(version, write)).await?
+                };
                 if is_done {
                     return Ok(outcome.replies);
                 }

@@ -10,9 +10,10 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::{Router, lock};
+use super::Router;
 use crate::{
     env::{Env, within},
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
     threshold::{Threshold, threshold},

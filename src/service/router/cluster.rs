@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Router, State, lock};
+use super::{Router, State};
 use crate::{
     env::{Channel, Env, within},
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::{CallError, Router, lock};
+use super::{CallError, Router};
 use crate::{
     env::Env,
+    mutex::lock,
     types::{ShardRoute, StoreId},
     wire::{Forwarded, Response},
 };

@@ -10,18 +10,16 @@
 mod address_book;
 mod admission;
 mod cluster;
-mod cursors;
 mod detours;
 mod discovery;
-mod gate;
 mod late;
 mod leaders;
 mod piggyback;
 mod pings;
 mod prophet;
+mod prophet_calls;
 mod ranges;
 mod ready;
-mod rejoin;
 mod reserved;
 mod rotation;
 mod routes;
@@ -31,7 +29,6 @@ mod silence;
 mod slow;
 mod successor;
 pub(crate) mod txn;
-mod upgrade;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,24 +37,31 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
+
+use crate::{
+    client::Failure,
+    env::{Backoff, Channel, Env},
+    mutex::lock,
+    planted::{Bug, planted},
+    probe::probe,
+    status::NodeStatus,
+    types::{ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId},
+    wire::{DataReply, DataRequest, Forwarded, Op, RangeAnswer, Refusal, Response},
+};
+
 pub use address_book::AddressBook;
 use admission::Admission;
 pub(crate) use admission::Origin;
 pub use cluster::ClusterStatus;
-use cursors::Cursors;
-pub(crate) use cursors::ScanPosition;
 use detours::Detours;
 pub use discovery::{Discovery, Standing};
 pub(crate) use discovery::{fetch_members, fetch_standing};
-use futures_util::FutureExt;
-use gate::Gate;
-pub(crate) use gate::OtherClusters;
 use late::Try;
 use piggyback::Piggyback;
 use pings::Pings;
 pub use prophet::ProphetClient;
-pub use ready::Check;
-pub(crate) use rejoin::{Rejoin, Rejoined};
+pub(crate) use prophet_calls::KnownOperators;
 pub(crate) use reserved::{part_before, part_inside, reaches_reserved};
 use rotation::Rotation;
 pub use routes::RouteCache;
@@ -66,21 +70,8 @@ pub(crate) use scans::{LIST_BYTES, Listed, join_pages, no_page};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};
-use upgrade::Upgrade;
 
-pub use crate::api::recovery::Fate;
-#[doc(hidden)]
-pub use crate::coordinator::recovery::Preview;
-use crate::{
-    client::Failure,
-    env::{Backoff, Channel, Env},
-    planted::{Bug, planted},
-    probe::probe,
-    types::{ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId},
-    wire::{DataReply, DataRequest, Forwarded, Op, ProphetReply, ProphetRequest, RangeAnswer, Refusal, Response},
-};
-
-pub use crate::wire::Answer;
+pub use crate::{status::Check, wire::Answer};
 
 /// A read waits at most this long for one store before it tries another one too.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
@@ -134,9 +125,6 @@ struct State {
     /// Whether routes are being asked for.
     refreshing: bool,
     unlogged: Unlogged,
-    cursors: Cursors,
-    /// Whether the Redis port is closed because this node could serve no shard.
-    is_redis_closed: bool,
     /// Whether the range of the etcd layer is known to be reserved. It stays so for good.
     is_reserved: bool,
 }
@@ -153,9 +141,7 @@ pub struct Router<E: Env> {
     rng: Arc<Mutex<Rng>>,
     piggyback: Arc<Piggyback>,
     admission: Admission,
-    gate: Arc<Gate>,
-    rejoin: Arc<Rejoin>,
-    upgrade: Arc<Upgrade>,
+    node: Arc<NodeStatus>,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
     tick: Duration,
@@ -210,9 +196,7 @@ impl<E: Env> Router<E> {
             rng,
             piggyback: Arc::default(),
             admission: Admission::default(),
-            gate: Arc::default(),
-            rejoin: Arc::default(),
-            upgrade: Arc::default(),
+            node: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
@@ -238,16 +222,9 @@ impl<E: Env> Router<E> {
         &self.piggyback
     }
 
-    pub(crate) fn gate(&self) -> &Gate {
-        &self.gate
-    }
-
-    pub(crate) fn rejoin(&self) -> &Rejoin {
-        &self.rejoin
-    }
-
-    pub(crate) fn upgrade(&self) -> &Upgrade {
-        &self.upgrade
+    /// The state of this node.
+    pub(crate) fn node(&self) -> &Arc<NodeStatus> {
+        &self.node
     }
 
     /// Locks the address book. Most methods of the router lock it too, so drop the guard before calling one.
@@ -319,6 +296,12 @@ impl<E: Env> Router<E> {
         )))
     }
 
+    /// Refuses a write while the cluster is new and not yet replicated.
+    #[inline]
+    pub(crate) fn demand_writable(&self) -> Result<(), Failure> {
+        self.node.why_no_writes().map_or(Ok(()), |why| Err(Failure::NotNow(why)))
+    }
+
     /// Refuses a request before this node has a store.
     pub(crate) fn demand_store(&self) -> Result<(), Failure> {
         if self.store().is_none() { Err(Failure::NotNow(NOT_REGISTERED.into())) } else { Ok(()) }
@@ -349,7 +332,7 @@ impl<E: Env> Router<E> {
         retry_time: Duration,
     ) -> Result<(Answer, bool), Failure> {
         if !op.is_read() {
-            self.gate.pass_write()?;
+            self.demand_writable()?;
         }
         self.demand_version(op.since())?;
         if self.piggyback.hurry() {
@@ -411,20 +394,6 @@ impl<E: Env> Router<E> {
                 }
             }
             tries.count += 1;
-        }
-    }
-
-    /// Sends a request to Prophet's leader.
-    pub async fn ask_prophet_for(&self, request: ProphetRequest) -> Result<ProphetReply, Failure> {
-        // Settings and operators pass: the cluster may need them to become replicated.
-        if matches!(request, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_)) {
-            self.gate.pass_write()?;
-        }
-        match self.prophet.ask(request).await {
-            Ok(ProphetReply::Refused(why)) => Err(Failure::Invalid(why)),
-            Ok(ProphetReply::Unknown(why)) => Err(Failure::Unknown(format!("{why}: it may have been decided"))),
-            Ok(ProphetReply::Later(why)) | Err(why) => Err(Failure::NotNow(why)),
-            Ok(reply) => Ok(reply),
         }
     }
 
@@ -632,8 +601,4 @@ fn unsure(op: &Op, why: String) -> Next {
     } else {
         Next::Failed(Failure::Unknown(format!("the outcome is unknown: {why}")))
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder panics")
 }

@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, lock};
+use super::Router;
 use crate::{
     env::{Channel, Env},
     metrics::Samples,
+    mutex::lock,
     types::{ClusterVersion, Instant, StoreId},
     wire::{Request, StoreState},
 };

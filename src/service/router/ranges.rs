@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use super::{Answer, PAUSE_MAX, PAUSE_MIN, Router, lock};
+use super::{Answer, PAUSE_MAX, PAUSE_MIN, Router};
 use crate::{
     client::Failure,
     env::{Backoff, Env},
+    mutex::lock,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{MergeRefusal, Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
+    wire::{MergeRefusal, Op, ProphetRequest, RangeAnswer, RangeOp},
 };
 
 /// Shards that one request asks at once.
@@ -85,9 +86,8 @@ impl<E: Env> Router<E> {
 
     /// Asks Prophet for leave to merge at `key`. Its refusal is final only if the shard does not show it to be stale.
     async fn may_merge(&self, key: &[u8]) -> Result<(), Failure> {
-        let why = match self.ask_prophet_for(ProphetRequest::MayMerge(key.to_vec())).await {
-            Ok(ProphetReply::Accepted) => return Ok(()),
-            Ok(_) => return Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
+        let why = match self.command_prophet(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(()) => return Ok(()),
             Err(Failure::Invalid(why)) => why,
             Err(failure) => return Err(failure),
         };

@@ -9,9 +9,11 @@ use std::{
 
 use futures_util::future::select_ok;
 
-use super::{Router, State, lock};
+use super::{Router, State};
 use crate::{
     env::{Env, within},
+    mutex::lock,
+    status::{Check, NO_SERVICE},
     types::ShardRoute,
     wire::{Op, StoreInfo},
 };
@@ -20,19 +22,6 @@ use crate::{
 const READ_PATIENCE: Duration = Duration::from_millis(800);
 /// Shards that are read for that, at most.
 const READS_MAX: usize = 8;
-
-const NO_SERVICE: &str = "no shard can be read through this node";
-
-/// One thing that was looked at.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
-    /// The subject.
-    pub name: &'static str,
-    /// Whether the node is not ready without it.
-    pub is_needed: bool,
-    /// The problem, if there is one.
-    pub trouble: Option<String>,
-}
 
 impl<E: Env> Router<E> {
     /// Everything that may be wrong with this node, needed or not.
@@ -77,18 +66,11 @@ impl<E: Env> Router<E> {
 
     /// Whether this node can serve any shard. A voter of its own that knows a leader shows that; otherwise it reads.
     pub async fn check_service(&self) -> Check {
-        if self.gate.is_shutting_down() {
-            return Check { name: "shutdown", is_needed: true, trouble: Some("this node is shutting down".into()) };
-        }
-        if let Some(why) = self.gate.why_closed() {
-            return Check { name: "replication", is_needed: true, trouble: Some(why) };
+        if let Some(failed) = self.node.failed_check() {
+            return failed;
         }
         let keys = {
             let state = lock(&self.state);
-            // A client that waits for a ready node must find all its ports open.
-            if state.is_redis_closed {
-                return Check { name: "shards", is_needed: true, trouble: Some(NO_SERVICE.into()) };
-            }
             if state.hears_a_leader() == Some(true) {
                 return Check { name: "shards", is_needed: true, trouble: None };
             }
@@ -146,11 +128,6 @@ impl<E: Env> Router<E> {
     /// The least time that a follower waits for its leader.
     pub(crate) fn election_timeout(&self) -> Duration {
         self.election_timeout
-    }
-
-    /// The node is not ready while its Redis port is closed.
-    pub(crate) fn set_redis_closed(&self, is_closed: bool) {
-        lock(&self.state).is_redis_closed = is_closed;
     }
 
     /// Whether this node can pass requests on; else why not.

@@ -2,10 +2,11 @@
 
 use matrixkv_etcd::rows::{RESERVATION, RESERVED};
 
-use super::{Answer, Router, lock, no_page};
+use super::{Answer, Router, no_page};
 use crate::{
     client::Failure,
     env::Env,
+    mutex::lock,
     types::KeyRange,
     wire::{Edit, Op, When, Write},
 };

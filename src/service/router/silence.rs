@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, State, lock};
+use super::{Router, State};
 use crate::{
     env::{Channel, Env},
+    mutex::lock,
     probe::probe,
     types::{ClusterVersion, Instant, PeerRole, ShardRoute, StoreId},
     wire::{Forwarded, Op},

@@ -3,13 +3,13 @@
 use std::{borrow::Cow, collections::VecDeque, time::Duration};
 
 use tracing::field::display;
-
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Origin, Router, lock};
+use super::{Origin, Router};
 use crate::{
     env::Env,
     log,
+    mutex::lock,
     types::{Instant, StoreId},
     wire::{Op, SlowTries},
 };

@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Router, lock};
+use super::Router;
 use crate::{
     env::Env,
+    mutex::lock,
     types::{ClusterVersion, Instant, ShardId, StoreId},
     wire::{DataReply, DataRequest, Forwarded, Op, Response, TxnOp},
 };

@@ -4,10 +4,11 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 
-use super::{Origin, Router, lock};
+use super::{Origin, Router};
 use crate::{
     client::Failure,
     env::Env,
+    mutex::lock,
     types::{Instant, ShardId},
     wire::{Answer, Op, TxnAnswer, TxnOp},
 };

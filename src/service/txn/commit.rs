@@ -13,9 +13,10 @@ use super::{
 use crate::{
     client::Failure,
     env::{Env, within},
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::{lock, txn::unexpected},
+    router::txn::unexpected,
     types::{ClusterVersion, Instant},
     wire::{Holder, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };

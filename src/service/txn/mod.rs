@@ -27,7 +27,8 @@ use crate::{
     config::Limits,
     env::Env,
     metrics::Metrics,
-    router::{Router, lock},
+    mutex::lock,
+    router::Router,
     types::{ClusterVersion, Incarnation, Instant},
     wire::{KeyUse, Program, TxnOp, WriteId},
 };

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::{Transactions, overdue::Target};
 use crate::{
     env::{Channel, Env},
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::lock,
     wire::{Holder, LongHold, Request, Response, TxnId},
 };
 

@@ -22,9 +22,10 @@ use super::active::ActiveTries;
 use crate::{
     client::Failure,
     env::Env,
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::{Router, lock, txn::unexpected},
+    router::{Router, txn::unexpected},
     threshold::{Threshold, threshold},
     types::ClusterVersion,
     wire::{Change, Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use crate::{
     client::Failure,
     env::{Env, within},
-    router::{Router, lock},
+    mutex::lock,
+    router::Router,
     types::{Instant, ShardId},
     wire::{Op, Read, ReadDetail, TxnOp},
 };

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::Watches;
 use crate::{
     env::Env,
-    router::lock,
+    mutex::lock,
     types::{ClusterId, ClusterVersion, Incarnation, NodeToken, StoreId},
     wire::{Forwarded, Response},
 };

@@ -11,10 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{
-    api::watch::Event,
-    router::{LIST_BYTES, lock},
-};
+use crate::{api::watch::Event, mutex::lock, router::LIST_BYTES};
 
 /// The end of the line `data`.
 const DATA_END: &str = "}\n";

@@ -15,7 +15,7 @@ use super::long_values::{LongValue, LongValues};
 use crate::{
     api::watch::{Code, Event},
     config::Limits,
-    router::lock,
+    mutex::lock,
     types::KeyRange,
     wire::{Changed, Found, Happened, Span},
 };

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::{
     cursor::*,
-    hub::parts,
     queue::{Entry, Gap, Item, Memory},
     revisions::*,
     *,

@@ -15,18 +15,20 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use pieces::{KnownCuts, Pieces};
 
 use crate::{
     client::Failure,
     config::Limits,
     env::{Backoff, Channel, Env},
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::{Router, lock},
+    router::Router,
     types::{ClusterVersion, KeyRange},
     wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Lifetime, Request, Response},
 };
+
+use pieces::{KnownCuts, Pieces};
 
 /// The time for a store to name its pieces.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -10,10 +10,8 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
-use crate::{
-    env::{Env, within},
-    router::Router,
-};
+use super::Front;
+use crate::env::{Env, within};
 
 /// The interval between two looks for signs of an outage, and between the reads that test for one.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -26,7 +24,7 @@ const OUTAGE_MIN: Duration = Duration::from_secs(3);
 
 /// Detects outages. A healthy node sends nothing for that, so its shards can become quiet.
 #[derive(Default)]
-pub(super) struct OutageDetector {
+pub(crate) struct OutageDetector {
     /// Whether a command has failed for lack of service since the last look.
     has_failed: AtomicBool,
     /// Whether a shard has answered a command since the last look.
@@ -43,13 +41,14 @@ impl OutageDetector {
     }
 
     /// Resolves when no shard has answered for longer than an election takes.
-    pub async fn wait_for_outage<E: Env>(&self, router: &Router<E>) {
+    pub async fn wait_for_outage<E: Env>(&self, front: &Front<E>) {
+        let router = &front.router;
         let timeout = OUTAGE_MIN.max(router.election_timeout() * ELECTION_TIMEOUTS);
         loop {
             router.env().sleep(CHECK_EVERY).await;
             let is_suspect = self.has_failed.swap(false, Ordering::Relaxed) || router.seems_isolated();
             let has_served = self.has_served.swap(false, Ordering::Relaxed);
-            if is_suspect && !has_served && within(router.env(), timeout, self.wait_for_service(router)).await.is_none()
+            if is_suspect && !has_served && within(router.env(), timeout, self.wait_for_service(front)).await.is_none()
             {
                 return;
             }
@@ -57,7 +56,8 @@ impl OutageDetector {
     }
 
     /// Resolves when a shard answers.
-    pub async fn wait_for_service<E: Env>(&self, router: &Router<E>) {
+    pub async fn wait_for_service<E: Env>(&self, front: &Front<E>) {
+        let router = &front.router;
         // Reads overlap, so that a lost one delays nothing. Their timeout limits their number.
         let mut reads = FuturesUnordered::new();
         while !self.has_served.swap(false, Ordering::Relaxed) {

@@ -14,8 +14,11 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::{Check, lock};
-use crate::env::{Env, within};
+use super::Check;
+use crate::{
+    env::{Env, within},
+    mutex::lock,
+};
 
 /// The time for which a request waits for the next look. A kubelet waits for one second by default.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(700);

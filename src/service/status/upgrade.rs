@@ -6,9 +6,9 @@
 
 use std::sync::Mutex;
 
-use super::lock;
 use crate::{
     log,
+    mutex::lock,
     planted::{Bug, planted},
     probe::probe,
     types::ClusterVersion,
@@ -78,7 +78,7 @@ impl Upgrade {
         let finishes = |store: &StoreInfo| store.labelled_version(StoreInfo::FINISHES) == Some(state.build);
         if state.phase == Phase::Holding && stores.iter().any(|store| !store.state.is_gone() && finishes(store)) {
             probe!(Upgrades, "a node ends its hold of an upgrade");
-            log::info!("an administrator finishes the upgrade: this node holds it no longer");
+            log::info!(target: "matrixkv::router::upgrade", "an administrator finishes the upgrade: this node holds it no longer");
             state.phase = Phase::Open;
         }
     }

@@ -1,0 +1,165 @@
+//! The commands of a caller with the role admin. Each one that changes the cluster is logged and put on the timeline.
+
+use std::{ops::Deref, time::Duration};
+
+use bytes::Bytes;
+
+use super::{Front, viewer::Viewer};
+use crate::{
+    client::Failure,
+    config::ClusterSettings,
+    coordinator::verify::Verifier,
+    env::{Env, within},
+    planted::{Bug, planted},
+    types::{Role, StoreId, User},
+    wire::{AdminRequest, CutId, DiskReport, DiskRequest, Exported, HeldView, Op, ProphetRequest, StoreInfo},
+};
+
+/// The interval at which this node is asked whether it knows of a change.
+const POLL: Duration = Duration::from_millis(10);
+/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
+const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A caller that may change the cluster.
+pub(crate) struct Admin<E: Env>(Viewer<E>);
+
+impl<E: Env> Deref for Admin<E> {
+    type Target = Viewer<E>;
+
+    fn deref(&self) -> &Viewer<E> {
+        &self.0
+    }
+}
+
+/// The users and the settings of a cluster.
+pub(crate) struct ClusterMetadata {
+    pub users: Vec<User>,
+    pub settings: ClusterSettings,
+    /// Whether Prophet has just said so. Otherwise they are as this node has heard them last.
+    pub is_fresh: bool,
+}
+
+impl<E: Env> Admin<E> {
+    /// Refuses a caller without the role.
+    pub fn new(front: Front<E>) -> Result<Admin<E>, Failure> {
+        front.caller.demand(Role::Admin)?;
+        Ok(Admin(Viewer::new(front)?))
+    }
+
+    /// Makes `key` the first one of a new shard. A boundary that is not pinned may be merged away.
+    pub async fn split(&self, key: Bytes, pins: bool) -> Result<(), Failure> {
+        let purpose = if pins { "" } else { " ahead of a load" };
+        self.audit(&format!("split at {:?}{purpose}", String::from_utf8_lossy(&key)));
+        self.execute(Op::Split { key, pins }).await.map(drop)
+    }
+
+    /// Merges the shard that begins at `key` into the one before it.
+    pub async fn merge(&self, key: Bytes) -> Result<(), Failure> {
+        self.audit(&format!("merge at {:?}", String::from_utf8_lossy(&key)));
+        self.measured("merge", self.router.merge(key)).await
+    }
+
+    /// Success says that the command is decided, and begins.
+    pub async fn operate(&self, request: AdminRequest) -> Result<(), Failure> {
+        // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
+        let waits = matches!(request, AdminRequest::RemoveMember(_));
+        let waits = if planted(Bug::RemoveMemberEarly) { false } else { waits };
+        if waits {
+            self.router.demand_writable()?;
+        }
+        self.audit_as(&request, &in_words(request));
+        self.router.command_prophet(ProphetRequest::Admin(request)).await
+    }
+
+    pub async fn set(&self, key: String, value: String) -> Result<(), Failure> {
+        self.audit(&format!("set {key} to {value}"));
+        self.router.command_prophet(ProphetRequest::SetSetting { key, value }).await?;
+        // This node keeps the change for a recovery of Prophet.
+        self.access.stale.notify_one();
+        Ok(())
+    }
+
+    pub async fn users(&self) -> Result<Vec<User>, Failure> {
+        Ok(self.router.users().await?.unwrap_or_default())
+    }
+
+    /// Puts or removes the user `name`, and waits until this node knows it. Other nodes hear of it within seconds.
+    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<(), Failure> {
+        self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
+        let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
+        self.router.command_prophet(request).await?;
+        self.access.stale.notify_one();
+        let known = async {
+            while !self.access.knows(&name, user.as_ref()) {
+                self.env.sleep(POLL).await;
+            }
+        };
+        within(&self.env, self.limits.request_deadline, known).await;
+        Ok(())
+    }
+
+    /// A page of the shard that has `from`, from a view of that shard or from a cut of all shards.
+    pub async fn export_page(
+        &self,
+        from: Bytes,
+        view: Option<HeldView>,
+        cut: Option<CutId>,
+        bytes_max: u32,
+    ) -> Result<Exported, Failure> {
+        if from.is_empty() && view.is_none() {
+            self.audit(&"export all keys");
+        }
+        match cut {
+            Some(cut) => self.export_in(cut, from, bytes_max).await,
+            None => self.export(from, view, bytes_max).await,
+        }
+    }
+
+    /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
+    pub async fn metadata(&self) -> Result<ClusterMetadata, Failure> {
+        let asking = async { (self.router.users().await, self.router.settings().await) };
+        let (users, settings, is_fresh) = match within(&self.env, PROPHET_PATIENCE, asking).await {
+            Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
+            _ => (self.access.users(), self.router.known_settings(), false),
+        };
+        let Some((users, settings)) = users.zip(settings) else {
+            return Err(Failure::NotNow("Prophet does not answer, and this node has not heard the settings".into()));
+        };
+        Ok(ClusterMetadata { users, settings, is_fresh })
+    }
+
+    /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.
+    pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Failure> {
+        self.audit(&format!("recover Prophet without {lost:?}"));
+        self.recovery.recover_prophet(lost, stores).await
+    }
+
+    /// Ends the hold of an upgrade on all nodes.
+    pub fn finish_upgrade(&self) {
+        self.audit(&"finish the upgrade");
+        self.status.upgrade.finish();
+    }
+
+    /// Lets all stores read their data, or with `deletes_lost` delete the keys whose values are lost.
+    pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
+        let (request, action) = match deletes_lost {
+            true => (DiskRequest::Discard, "delete the keys with lost values"),
+            false => (DiskRequest::Verify, "verify all data"),
+        };
+        self.audit(&action);
+        Verifier::new(self.router.clone()).reports(request).await
+    }
+}
+
+fn in_words(request: AdminRequest) -> String {
+    match request {
+        AdminRequest::TransferLeader(shard, store) => format!("let {store} lead {shard}"),
+        AdminRequest::AddReplica(shard, store) => format!("add a replica of {shard} on {store}"),
+        AdminRequest::RemoveReplica(shard, store) => format!("remove the replica of {shard} on {store}"),
+        AdminRequest::Drain(store) => format!("drain {store}"),
+        AdminRequest::Undrain(store) => format!("undrain {store}"),
+        AdminRequest::RemoveStore(store) => format!("remove {store}"),
+        AdminRequest::GiveUp(store) => format!("give up {store}"),
+        AdminRequest::RemoveMember(member) => format!("remove Prophet's member {}", member.0),
+    }
+}

@@ -1,0 +1,94 @@
+//! The facts about this node that any caller may learn. None of them shows a key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::Front;
+use crate::{
+    env::{Channel, Env},
+    status::Check,
+    types::{ClusterId, ClusterVersion, StoreId},
+    wire::{Request, Response},
+};
+
+/// The time for the issuer of a cursor to answer.
+const ISSUER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<E: Env> Front<E> {
+    /// Whether all nodes know what this version has added.
+    pub(crate) fn knows(&self, version: ClusterVersion) -> bool {
+        self.router.knows(version)
+    }
+
+    /// Whether the cluster is known to have a version below this one.
+    pub(crate) fn lacks(&self, version: ClusterVersion) -> bool {
+        self.router.lacks(version)
+    }
+
+    /// The version of the cluster; `None` until Prophet has told this node.
+    pub(crate) fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.router.known_version()
+    }
+
+    /// This node's store; none before it is registered.
+    pub(crate) fn store(&self) -> StoreId {
+        self.router.store()
+    }
+
+    /// This node's cluster; none before its store runs.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.router.cluster()
+    }
+
+    pub(crate) fn random_below(&self, end: u64) -> u64 {
+        self.router.rng().below(end)
+    }
+
+    /// Whether this node can serve some shard.
+    pub(crate) async fn serves(&self) -> bool {
+        self.router.ready().is_ok() && self.router.check_service().await.trouble.is_none()
+    }
+
+    /// All checks of readiness. With `is_strict`, the node must also have rejoined its cluster since its start.
+    pub(crate) async fn readiness(&self, is_strict: bool) -> Vec<Check> {
+        let is_ready = |checks: &[Check]| !checks.iter().any(Check::fails);
+        let mut checks = self.router.checks();
+        if let Some((trouble, why)) = checks[0].trouble.as_mut().zip(self.access.reason_to_wait()) {
+            *trouble += &format!(": {why}");
+        }
+        if is_ready(&checks) {
+            checks.push(self.router.check_service().await);
+        }
+        checks.extend(self.status.check_peers());
+        if is_strict {
+            checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
+        }
+        // The reason to wait has the doubts already.
+        if let Some(doubts) = self.status.doubts().filter(|_| self.access.reason_to_wait().is_none()) {
+            match checks.iter_mut().filter(|check| check.is_needed).find_map(|check| check.trouble.as_mut()) {
+                Some(trouble) => *trouble += &format!("; {doubts}"),
+                None => checks.push(Check { name: "configuration", is_needed: false, trouble: Some(doubts) }),
+            }
+        }
+        checks
+    }
+
+    /// Asks the stores that may have issued a cursor of Redis's `SCAN` for its key. A scan from that key checks rights.
+    pub(crate) async fn ask_for_cursor(&self, number: u64, may_be_issuer: impl Fn(StoreId) -> bool) -> Option<Bytes> {
+        let addresses: Vec<_> = {
+            let address_book = self.router.address_book();
+            let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
+            issuers.filter(|store| !store.state.is_gone()).map(|store| store.client_address.clone()).collect()
+        };
+        let (rpc, mut calls) = (self.router.rpc(), Vec::new());
+        for address in &addresses {
+            calls.push(rpc.call(Channel::Client, address, Request::ScanCursor(number), rpc.patience(ISSUER_TIMEOUT)));
+        }
+        join_all(calls).await.into_iter().find_map(|answer| match answer {
+            Ok(Response::ScanCursor(key)) => key,
+            _ => None,
+        })
+    }
+}

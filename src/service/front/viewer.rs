@@ -1,0 +1,81 @@
+//! The state of the cluster, for a caller with the role viewer.
+
+use std::{collections::BTreeSet, ops::Deref};
+
+use super::Front;
+use crate::{
+    client::Failure,
+    config::ClusterSettings,
+    coordinator::{
+        health::HealthChecker,
+        recovery::Preview,
+        verify::{Comparison, Verifier},
+    },
+    env::Env,
+    router::{ClusterStatus, KnownOperators},
+    types::{ReplicaId, Role, ShardId, ShardRoute},
+    wire::{DiskReport, DiskRequest, StoreInfo},
+};
+
+/// A caller that may look at the cluster.
+#[derive(Clone)]
+pub(crate) struct Viewer<E: Env>(Front<E>);
+
+impl<E: Env> Deref for Viewer<E> {
+    type Target = Front<E>;
+
+    fn deref(&self) -> &Front<E> {
+        &self.0
+    }
+}
+
+impl<E: Env> Viewer<E> {
+    /// Refuses a caller without the role.
+    pub fn new(front: Front<E>) -> Result<Viewer<E>, Failure> {
+        front.caller.demand(Role::Viewer)?;
+        Ok(Viewer(front))
+    }
+
+    /// The cluster: from Prophet if it answers soon, otherwise as it was last known.
+    pub async fn cluster_status(&self) -> ClusterStatus {
+        self.0.router.status().await
+    }
+
+    /// The shards with a replica on this node, and the replicas out of service.
+    pub async fn local_shards(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
+        self.0.router.local().await
+    }
+
+    /// Diagnoses, and the telemetry of all nodes.
+    pub fn checker(&self) -> &HealthChecker<E> {
+        &self.0.health
+    }
+
+    pub async fn settings(&self) -> Result<ClusterSettings, Failure> {
+        self.0.router.settings().await
+    }
+
+    pub async fn operators(&self) -> Result<KnownOperators, Failure> {
+        self.0.router.operators().await
+    }
+
+    /// The reasons for the present state of a shard.
+    pub async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Failure> {
+        self.0.router.explain(shard).await
+    }
+
+    /// The result that giving up these nodes would have; `None` in a cluster with older builds.
+    pub async fn preview_recovery(&self, lost: &[String]) -> Result<Option<Preview>, Failure> {
+        self.0.recovery.preview(lost).await
+    }
+
+    /// The report of each store on its disk.
+    pub async fn disk_reports(&self) -> Vec<(StoreInfo, Option<DiskReport>)> {
+        Verifier::new(self.0.router.clone()).reports(DiskRequest::Report).await
+    }
+
+    /// Compares the hashes of the replicas of each shard.
+    pub async fn compare_replicas(&self) -> Comparison {
+        Verifier::new(self.0.router.clone()).compare().await
+    }
+}

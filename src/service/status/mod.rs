@@ -1,0 +1,180 @@
+//! The state of this node. Its tasks report facts here, and ports, probes and `ctl status` read the one [`State`] that
+//! follows from them, so they cannot disagree.
+
+mod rejoin;
+mod upgrade;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+pub(crate) use self::rejoin::Rejoined;
+use self::{rejoin::Rejoin, upgrade::Upgrade};
+use crate::{health::JOIN_CLUSTERS, mutex::lock};
+
+/// The trouble of a node that is [`State::CutOff`].
+pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
+
+/// The state of a node. Where several apply, it is the first of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    /// It got SIGTERM. It serves until `shutdown-delay` is over, so that load balancers can notice.
+    Stopping,
+    /// Its cluster is new and not yet replicated, so it refuses writes, for this reason.
+    Starting(String),
+    /// No shard has answered it for longer than an election takes.
+    CutOff,
+    Serving,
+}
+
+/// One thing that was looked at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Check {
+    /// The subject.
+    pub name: &'static str,
+    /// Whether the node is not ready without it.
+    pub is_needed: bool,
+    /// The problem, if there is one.
+    pub trouble: Option<String>,
+}
+
+impl Check {
+    /// Whether the node is not ready because of it.
+    pub(crate) fn fails(&self) -> bool {
+        self.is_needed && self.trouble.is_some()
+    }
+}
+
+/// The hosts among `peers` that belong to other clusters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OtherClusters {
+    /// A sentence that names them.
+    pub what: String,
+    /// Whether they are most of the list. Then this node may be the stray one.
+    pub are_most: bool,
+}
+
+/// All that a node knows of its own state.
+#[derive(Default)]
+pub(crate) struct NodeStatus {
+    is_stopping: AtomicBool,
+    /// Whether `why_no_writes` has a reason. Each write looks at this, and takes no lock.
+    is_starting: AtomicBool,
+    why_no_writes: Mutex<Option<String>>,
+    is_cut_off: AtomicBool,
+    other_clusters: Mutex<Option<OtherClusters>>,
+    /// The reason why it has not joined its cluster yet, if there is a more exact one than a new folder.
+    why_not_joined: Mutex<Option<Arc<str>>>,
+    /// The likely mistakes of its start, by topic.
+    doubts: Mutex<BTreeMap<&'static str, String>>,
+    pub rejoin: Rejoin,
+    pub upgrade: Upgrade,
+}
+
+impl NodeStatus {
+    pub fn state(&self) -> State {
+        if self.is_stopping() {
+            State::Stopping
+        } else if let Some(why) = self.why_no_writes() {
+            State::Starting(why)
+        } else if self.is_cut_off() {
+            State::CutOff
+        } else {
+            State::Serving
+        }
+    }
+
+    /// The check of `/ready` that fails because of the state, if one does.
+    pub fn failed_check(&self) -> Option<Check> {
+        let (name, trouble) = match self.state() {
+            State::Stopping => ("shutdown", "this node is shutting down".into()),
+            State::Starting(why) => ("replication", why),
+            State::CutOff => ("shards", NO_SERVICE.into()),
+            State::Serving => return None,
+        };
+        Some(Check { name, is_needed: true, trouble: Some(trouble) })
+    }
+
+    pub fn begin_shutdown(&self) {
+        self.is_stopping.store(true, Relaxed);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Relaxed)
+    }
+
+    /// Writes are refused, since the new cluster lacks this.
+    pub fn refuse_writes(&self, lack: &str) {
+        *lock(&self.why_no_writes) = Some(format!("the cluster takes writes once it is replicated, and {lack}"));
+        self.is_starting.store(true, Relaxed);
+    }
+
+    /// Writes pass from now on.
+    pub fn take_writes(&self) {
+        *lock(&self.why_no_writes) = None;
+        self.is_starting.store(false, Relaxed);
+    }
+
+    /// The reason why writes are refused, if they are.
+    #[inline]
+    pub fn why_no_writes(&self) -> Option<String> {
+        if self.is_starting.load(Relaxed) { lock(&self.why_no_writes).clone() } else { None }
+    }
+
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        self.is_cut_off.store(is_cut_off, Relaxed);
+    }
+
+    pub fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Relaxed)
+    }
+
+    pub fn set_other_clusters(&self, others: Option<OtherClusters>) {
+        *lock(&self.other_clusters) = others;
+    }
+
+    pub fn other_clusters(&self) -> Option<OtherClusters> {
+        lock(&self.other_clusters).clone()
+    }
+
+    /// The check of `/ready` that fails beside other clusters. Clients of one service would get different answers.
+    pub fn check_peers(&self) -> Option<Check> {
+        let OtherClusters { what, are_most } = self.other_clusters()?;
+        Some(Check { name: "peers", is_needed: are_most, trouble: Some(format!("{what}; {JOIN_CLUSTERS}")) })
+    }
+
+    /// Clients get this reason while the node has not joined its cluster.
+    pub fn explain_wait(&self, why: &str) {
+        *lock(&self.why_not_joined) = Some(why.into());
+    }
+
+    /// That reason, with the doubts.
+    pub fn why_not_joined(&self) -> Arc<str> {
+        let why = lock(&self.why_not_joined).clone();
+        let why = why.unwrap_or_else(|| "its folder is new, and it waits for a majority of Prophet".into());
+        match self.doubts() {
+            Some(doubts) => format!("{why}; {doubts}").into(),
+            None => why,
+        }
+    }
+
+    /// Records or withdraws a likely mistake of the node's start. Returns whether that is news.
+    pub fn doubt(&self, topic: &'static str, doubt: Option<&str>) -> bool {
+        let mut doubts = lock(&self.doubts);
+        let before = match doubt {
+            Some(doubt) => doubts.insert(topic, doubt.to_owned()),
+            None => doubts.remove(topic),
+        };
+        before.as_deref() != doubt
+    }
+
+    /// All such mistakes, each with its remedy.
+    pub fn doubts(&self) -> Option<String> {
+        let doubts: Vec<_> = lock(&self.doubts).values().cloned().collect();
+        (!doubts.is_empty()).then(|| doubts.join("; "))
+    }
+}
