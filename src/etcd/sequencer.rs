@@ -18,7 +18,7 @@ use matrixkv_base::{
     log,
     planted::{Bug, planted},
     probe::probe,
-    types::Instant,
+    types::{Attempts, Instant},
     wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
 };
 use prost::Message;
@@ -265,11 +265,11 @@ impl<'a> Sequencer<'a> {
     }
 
     async fn swap_head(&self, program: Program, next_row: &Bytes) -> Result<(), Status> {
-        let mut may_be_done = false;
+        let mut attempts = Attempts::default();
         for _ in 0..COMMIT_TRIES {
             match self.keyspace.host().transact(program.clone()).await {
                 Ok(ran) if ran.is_then => return Ok(()),
-                Ok(_) if !may_be_done => {
+                Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
                     return Err(deposed());
                 }
@@ -278,8 +278,8 @@ impl<'a> Sequencer<'a> {
                     probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
                     return if is_own { Ok(()) } else { Err(Status::TIMED_OUT) };
                 }
-                Err(status) if status == Status::TIMED_OUT => may_be_done = true,
-                Err(status) if !may_be_done => return Err(status),
+                Err(status) if status == Status::TIMED_OUT => attempts.note(true),
+                Err(status) if !attempts.may_have_happened() => return Err(status),
                 Err(_) => break,
             }
         }

@@ -12,8 +12,8 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 
 use crate::{
-    client::Failure,
     config::SecurityConfig,
+    error::{Cause, Error},
     probe::probe,
     status::NodeStatus,
     types::{KeyRange, Role, User},
@@ -169,12 +169,12 @@ impl Caller {
     }
 
     /// Whether the caller has this role.
-    pub fn demand(&self, role: Role) -> Result<(), Failure> {
+    pub fn demand(&self, role: Role) -> Result<(), Error> {
         self.check(|user| user.role >= role, || format!("this needs the role {role:?}").to_lowercase())
     }
 
     /// Whether the caller may send `op`.
-    pub fn demand_op(&self, op: &Op) -> Result<(), Failure> {
+    pub fn demand_op(&self, op: &Op) -> Result<(), Error> {
         match op {
             // They concern the keys of others too.
             Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
@@ -185,7 +185,7 @@ impl Caller {
     }
 
     /// Whether the caller may read `key`, or else write it.
-    pub(crate) fn demand_key(&self, key: &[u8], is_read: bool) -> Result<(), Failure> {
+    pub(crate) fn demand_key(&self, key: &[u8], is_read: bool) -> Result<(), Error> {
         match is_read {
             true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
             false => self.check(|user| user.may_write(key), || "this key may not be written".into()),
@@ -193,7 +193,7 @@ impl Caller {
     }
 
     /// This caller without its grants that only read. It is denied if it may write no key.
-    pub(crate) fn writer(&self) -> Result<Caller, Failure> {
+    pub(crate) fn writer(&self) -> Result<Caller, Error> {
         let may_write = |user: &User| user.role == Role::Admin || user.grants.iter().any(|grant| grant.may_write);
         self.check(may_write, || "no key may be written".into())?;
         let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
@@ -202,26 +202,28 @@ impl Caller {
     }
 
     /// The parts of `range` that the caller may read, ascending.
-    pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+    pub(crate) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable(&range)))
     }
 
-    fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Failure> {
+    fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Error> {
         match self.user()? {
             Some(user) if !allows(user) => {
                 probe!(Users, "a user is denied a request");
-                Err(Failure::Denied(format!("{}, by the user {:?}", why(), user.name)))
+                Err(Error::denied(format!("{}, by the user {:?}", why(), user.name)))
             }
             _ => Ok(()),
         }
     }
 
     /// The user; `None` if every client may do everything.
-    fn user(&self) -> Result<Option<&User>, Failure> {
+    fn user(&self) -> Result<Option<&User>, Error> {
         match self {
             Caller::Anonymous => Ok(None),
-            Caller::TooEarly(why) => Err(Failure::NotNow(format!("this node is starting: {why}. {IF_IT_LASTS}"))),
-            Caller::Stranger(why) => Err(Failure::Unauthenticated((*why).into())),
+            Caller::TooEarly(why) => {
+                Err(Error::new(Cause::Starting, format!("this node is starting: {why}. {IF_IT_LASTS}")))
+            }
+            Caller::Stranger(why) => Err(Error::new(Cause::Unauthenticated, *why)),
             Caller::User(user) => Ok(Some(user)),
         }
     }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{client::Failure, config::Limits};
+use crate::{
+    config::Limits,
+    error::{Cause, Error},
+};
 
 /// Bytes. Shorter answers need not be counted: their connection needs more memory.
 pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
@@ -63,11 +66,9 @@ pub(crate) struct Share(Option<OwnedSemaphorePermit>);
 #[error("the node has no memory for more requests now (limits.memory-max)")]
 pub struct Full;
 
-impl Full {
-    /// The error behind `failure`, if it is this one. Programs match on all variants of [`Failure`], so that type
-    /// cannot get one for it.
-    pub(crate) fn behind(failure: &Failure) -> Option<Full> {
-        matches!(failure, Failure::NotNow(why) if *why == Full.to_string()).then_some(Full)
+impl From<Full> for Error {
+    fn from(full: Full) -> Error {
+        Error::new(Cause::NoMemory, full.to_string())
     }
 }
 

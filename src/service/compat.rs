@@ -9,16 +9,41 @@ use crate::{
     config::Limits,
     coordinator::{health::HealthChecker, recovery::RecoveryCoordinator},
     env::{Env, Signal},
+    error::{Cause, Error},
     front::{Front, Services},
     metrics::Metrics,
     router::Router,
-    wire::{Health, ProphetReply, ProphetRequest},
+    types::KeyRange,
+    wire::{Answer, Health, Op, ProphetReply, ProphetRequest},
 };
 
+/// An error as the variant that the Rust client would make of it.
+fn failure(error: Error) -> Failure {
+    let variant = match error.cause() {
+        _ if error.is_unknown() => Failure::Unknown,
+        _ if error.is_transient() => Failure::NotNow,
+        Cause::Unauthenticated => Failure::Unauthenticated,
+        Cause::Denied => Failure::Denied,
+        _ => Failure::Invalid,
+    };
+    variant(error.to_string())
+}
+
 impl<E: Env> Router<E> {
+    /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
+    pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
+        self.send(op).await.map_err(failure)
+    }
+
+    /// The rows from `range.start` on: at most `rows_max` rows and about `bytes_max` bytes.
+    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+        let page = self.rows(range, rows_max, bytes_max).await.map_err(failure)?;
+        Ok(Answer::Rows { rows: page.rows, next: page.next })
+    }
+
     /// Sends a request to Prophet's leader.
     pub async fn ask_prophet_for(&self, request: ProphetRequest) -> Result<ProphetReply, Failure> {
-        self.send_to_prophet(request).await
+        self.send_to_prophet(request).await.map_err(failure)
     }
 
     /// The health of the cluster.
@@ -28,7 +53,7 @@ impl<E: Env> Router<E> {
 
     /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.
     pub async fn recover_prophet(&self, lost: &[String]) -> Result<(), Failure> {
-        RecoveryCoordinator::new(self.clone()).recover_prophet(lost, None).await
+        RecoveryCoordinator::new(self.clone()).recover_prophet(lost, None).await.map_err(failure)
     }
 }
 

@@ -22,6 +22,8 @@ mod compat;
 mod coordinator;
 pub mod env;
 #[cfg(feature = "server")]
+pub mod error;
+#[cfg(feature = "server")]
 mod etcd;
 #[cfg(feature = "server")]
 pub mod front;
@@ -29,12 +31,12 @@ pub mod front;
 pub mod http;
 #[cfg(feature = "server")]
 pub mod metrics;
-#[cfg(feature = "server")]
 mod mutex;
 #[cfg(feature = "server")]
 pub mod node;
 #[cfg(feature = "server")]
 pub mod redis;
+mod released;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod router;

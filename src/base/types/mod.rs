@@ -1,5 +1,6 @@
 //! Plain values that all modules use: ids, peers, key ranges, epochs, shards, time, users and random numbers.
 
+mod attempts;
 mod epoch;
 mod fact;
 mod id;
@@ -12,6 +13,7 @@ mod time;
 mod user;
 mod version;
 
+pub use attempts::Attempts;
 pub use epoch::Epoch;
 pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};

@@ -285,7 +285,7 @@ pub enum Refusal {
 }
 
 /// Begins the text of a refusal for a full disk, in all releases.
-const DISK_FULL: &str = "the disk of ";
+pub(super) const DISK_FULL: &str = "the disk of ";
 
 // `remote = "Self"` makes the derived code inherent functions, which these two call.
 impl Serialize for Refusal {
@@ -299,21 +299,13 @@ impl Serialize for Refusal {
 
 impl<'de> Deserialize<'de> for Refusal {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Refusal, D::Error> {
-        Ok(match Refusal::deserialize(deserializer)? {
-            Refusal::Overloaded(why) if why.starts_with(DISK_FULL) => Refusal::DiskFull(why),
-            other => other,
-        })
+        Refusal::deserialize(deserializer).map(Refusal::with_full_disk)
     }
 }
 
 impl Refusal {
     /// The words in each [`Refusal::Lost`], by which a client of HTTP knows that a retry is in vain.
     pub const LOST: &str = "is damaged on all its replicas";
-
-    /// The [`Refusal::Lost`] in the error of an HTTP answer, which has no other field for it.
-    pub fn parse_lost(error: &str) -> Option<Refusal> {
-        error.contains(Self::LOST).then(|| Refusal::Lost(error.to_owned()))
-    }
 
     /// The disk of `store` has only so many bytes `available`.
     pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {

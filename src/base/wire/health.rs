@@ -22,10 +22,90 @@ pub enum Severity {
     Notice,
 }
 
+/// The kind of a [`Problem`]. Programs see its name, so a variant keeps its name and its meaning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum ProblemCode {
+    /// Too few replicas of some shards are in service to read or write them.
+    ShardsUnavailable,
+    /// Some shards have no leader.
+    ShardsLeaderless,
+    /// Some shards have too few replicas, although no store with a replica is missing.
+    FewReplicas,
+    /// Some shards have too few replicas, since stores are missing or behind.
+    ReplicasMissing,
+    /// Prophet's leader is new, and waits for heartbeats.
+    ProphetNew,
+    /// Prophet has no leader that answers.
+    NoProphet,
+    /// A node does not answer.
+    NodeSilent,
+    /// A node runs with another data folder, and its old store still has replicas.
+    NodeReplaced,
+    /// A member of Prophet does not answer.
+    MemberSilent,
+    /// A member of Prophet does not follow its leader.
+    MemberApart,
+    /// A member of Prophet has no vote yet.
+    MemberJoining,
+    /// One node cannot reach or hear another one.
+    LinkBroken,
+    /// The cluster depends on a single node.
+    SinglePoint,
+    /// A disk is full.
+    DiskFull,
+    /// Replicas are quarantined.
+    Quarantined,
+    /// A store is being drained.
+    Draining,
+    /// A store is slow.
+    SlowStore,
+    /// No replica has a sound copy of some values.
+    ValuesLost,
+    /// Values are damaged on one disk.
+    ValuesDamaged,
+    /// A file is damaged.
+    FileDamaged,
+    /// A node has set damaged files aside.
+    FilesAside,
+    /// Damage was found and repaired.
+    DamageRepaired,
+    /// A certificate ends soon, or has ended.
+    Certificate,
+    /// A new cluster takes no writes yet.
+    NoWritesYet,
+    /// A node shuts down.
+    Stopping,
+    /// A data folder does not survive a restart.
+    VolatileData,
+    /// Some peers belong to other clusters.
+    OtherClusters,
+    /// A setting or the configuration of a node is probably wrong.
+    Configuration,
+    /// A node refuses public addresses, since it has no certificates.
+    ProtectedMode,
+    /// The replicas are not spread over zones as the labels ask.
+    Zones,
+    /// Transactions have locked keys for too long.
+    LongLocks,
+    /// One key gets most requests of its shard.
+    HotKey,
+    /// An upgrade waits for nodes with an older build.
+    UpgradeWaits,
+    /// An upgrade is held open.
+    UpgradeHeld,
+    /// Any other problem that Prophet has found by heartbeats. It sends only the texts.
+    #[default]
+    Other,
+}
+
 /// A problem of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Problem {
+    /// Its kind. It does not travel between nodes, since releases have no field for it.
+    #[serde(skip)]
+    pub code: ProblemCode,
     /// Its urgency.
     pub severity: Severity,
     /// The trouble.

@@ -24,6 +24,7 @@ mod nodes;
 mod program;
 mod prophet;
 mod range;
+mod released;
 mod replay;
 mod shared;
 mod snapshot;
@@ -48,7 +49,7 @@ pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal, 
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
-pub use health::{Health, Oversight, Problem, Severity};
+pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
 pub use key::{Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};

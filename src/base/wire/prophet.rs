@@ -174,16 +174,11 @@ pub enum MergeRefusal {
 
 impl MergeRefusal {
     /// All releases with merges send and recognize this text.
-    const NO_BOUNDARY: &str = "key: no border between two shards is there";
+    pub(super) const NO_BOUNDARY: &str = "key: no border between two shards is there";
 
     /// The refusal for a key inside `shard`.
     pub fn no_boundary(shard: ShardId) -> ProphetReply {
         ProphetReply::Refused(format!("{}; it is in {shard}", Self::NO_BOUNDARY))
-    }
-
-    /// The reason with this text.
-    pub fn parse(why: &str) -> MergeRefusal {
-        if why.starts_with(Self::NO_BOUNDARY) { MergeRefusal::NoBoundary } else { MergeRefusal::Other }
     }
 }
 
@@ -393,12 +388,6 @@ impl<'a> OperatorOutcome<'a> {
             Self::Replaced => "replaced by another one",
             Self::Cancelled(text) => text,
         }
-    }
-
-    /// The outcome with this text.
-    pub fn parse(text: &'a str) -> Self {
-        let mut known = [Self::Done, Self::Overtaken, Self::Replaced].into_iter();
-        known.find(|outcome| outcome.text() == text).unwrap_or(Self::Cancelled(text))
     }
 }
 

@@ -171,8 +171,8 @@ impl<'de> Visitor<'de> for AnyForm {
 
 /// A shard has refused a number of a session, because it may have executed that number before.
 ///
-/// The refusal travels as the text of an invalid request, since programs match on all variants of the client's
-/// `Failure`. [`Self::parse`] recovers it, so the text must stay as it is.
+/// The refusal travels between nodes as the text of an invalid request, as all releases send
+/// it. [`Self::parse`] recovers it, so the text must stay as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleNumber {
     /// The lowest number that the shard would have executed.
@@ -180,13 +180,8 @@ pub struct StaleNumber {
 }
 
 impl StaleNumber {
-    const TEXT: &str = "client-session: this attempt changed nothing, since its number is acknowledged, expired or \
+    pub(super) const TEXT: &str = "client-session: this attempt changed nothing, since its number is acknowledged, expired or \
                         that of another request; the next valid number is ";
-
-    /// The refusal with this text, if it is one.
-    pub fn parse(text: &str) -> Option<StaleNumber> {
-        Some(StaleNumber { next: text.strip_prefix(Self::TEXT)?.parse().ok()? })
-    }
 }
 
 impl fmt::Display for StaleNumber {

@@ -19,8 +19,9 @@ use crate::{
     cli::out::print_line,
     client::http::Answer,
     env::Env,
-    health::{ProblemKind, REDUNDANT},
+    health::REDUNDANT,
     types::Instant,
+    wire::ProblemCode,
 };
 
 /// The interval at which the cluster is looked at.
@@ -127,9 +128,7 @@ pub(super) async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], 
 
 /// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
 fn judge_health(health: Status, replicas: usize) -> Option<String> {
-    let is_known = |Problem { what, remedy, .. }: &Problem| {
-        replicas < health.replicas && ProblemKind::parse(what, remedy) == ProblemKind::FewReplicas
-    };
+    let is_known = |problem: &Problem| replicas < health.replicas && problem.is(ProblemCode::FewReplicas);
     let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
     problems.find(|problem| !is_known(problem)).map(|problem| problem.what.clone())
 }

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use comfy_table::Table;
 use serde::Serialize;
 
 use super::End;
@@ -15,10 +14,12 @@ use crate::{
         users::Users,
     },
     etcd_layer::rows::is_reserved_key,
-    health::ProblemKind,
     text::printable,
     types::KeyRange,
+    wire::ProblemCode,
 };
+
+use comfy_table::Table;
 
 /// An answer as text, and the end of its command.
 pub(super) struct Shown {
@@ -107,10 +108,7 @@ pub(super) fn can_stop(status: Status, node: &str) -> Shown {
 
 /// The notices about zones. They forbid nothing, but matter to one who takes nodes away.
 pub(super) fn zones(status: &Status) -> impl Iterator<Item = String> {
-    let notices = status
-        .problems
-        .iter()
-        .filter(|problem| ProblemKind::parse(&problem.what, &problem.remedy) == ProblemKind::Zones);
+    let notices = status.problems.iter().filter(|problem| problem.is(ProblemCode::Zones));
     notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))
 }
 

@@ -6,14 +6,14 @@ use std::{
 };
 
 use super::{
-    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, ProblemKind, RollCall, ShardCounts, list,
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, code_by_words, list,
     shards::Seen,
 };
 use crate::{
     config::ClusterSettings,
     planted::{Bug, planted},
     types::{KeyRange, ShardId, StoreId, brief},
-    wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, Severity, StoreInfo},
+    wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
 
 /// Of a longer key only the ends are shown.
@@ -77,6 +77,10 @@ impl Diagnosis {
 
     /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.
     pub fn add_heartbeats(&mut self, health: Health) {
+        let mut health = health;
+        for problem in &mut health.problems {
+            problem.code = code_by_words(&problem.what, &problem.remedy);
+        }
         self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
     }
 
@@ -90,10 +94,9 @@ impl Diagnosis {
         let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
         let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
         if self.is_alone_on_purpose() {
-            health
-                .problems
-                .retain(|problem| ProblemKind::parse(&problem.what, &problem.remedy) != ProblemKind::FewReplicas);
+            health.problems.retain(|problem| problem.code != ProblemCode::FewReplicas);
             health.problems.push(Problem {
+                code: ProblemCode::SinglePoint,
                 severity: Severity::Notice,
                 what: "this cluster is a single node, so its data have no second copy".into(),
                 since_ms: None,
@@ -117,6 +120,7 @@ impl Diagnosis {
         let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
         let (shards, store) = (list(&shards), oldest.id.store);
         Some(Problem {
+            code: ProblemCode::LongLocks,
             severity: Severity::Outage,
             what: format!("transactions have locked keys of {shards} for too long; {store} began the oldest"),
             since_ms: Some(oldest.age.as_millis() as u64),
@@ -251,6 +255,7 @@ fn notice_of_hot_key(HotKey { key, shard, per_second }: &HotKey) -> Problem {
         _ => format!("\"{}\"", brief(key)),
     };
     Problem {
+        code: ProblemCode::HotKey,
         severity: Severity::Notice,
         what: format!("the key {name} is hot: it gets about {per_second} requests a second, most of those to {shard}"),
         since_ms: None,

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use super::{RollCall, list};
 use crate::{
     types::{ShardId, StoreId, brief},
-    wire::{DiskReport, Fate, Problem, Severity},
+    wire::{DiskReport, Fate, Problem, ProblemCode, Severity},
 };
 
 const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
 
-fn problem(severity: Severity, what: String, under_way: &str, remedy: String) -> Problem {
-    Problem { severity, what, since_ms: None, under_way: under_way.into(), remedy }
+fn problem(code: ProblemCode, severity: Severity, what: String, under_way: &str, remedy: String) -> Problem {
+    Problem { code, severity, what, since_ms: None, under_way: under_way.into(), remedy }
 }
 
 fn quoted<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
@@ -42,7 +42,13 @@ impl RollCall {
         for (shard, key) in stopped {
             let what = format!("{shard} has stopped: a write needs the value of {}, which is lost", quoted([&key[..]]));
             let remedy = format!("{DELETE_LOST} lets it go on as if that key were missing");
-            problems.push(problem(Severity::Outage, what, "nothing, since no replica has a copy", remedy));
+            problems.push(problem(
+                ProblemCode::ValuesLost,
+                Severity::Outage,
+                what,
+                "nothing, since no replica has a copy",
+                remedy,
+            ));
         }
         if !lost.is_empty() {
             let what = format!("the values of {} are damaged on all their replicas", quoted(lost));
@@ -51,7 +57,13 @@ impl RollCall {
             if self.disks.values().any(|disk| disk.has_files_aside) {
                 remedy += "; first look for them in the files that were set aside, with `matrixkv inspect --rows`";
             }
-            problems.push(problem(Severity::Outage, what, "requests that need these values fail", remedy));
+            problems.push(problem(
+                ProblemCode::ValuesLost,
+                Severity::Outage,
+                what,
+                "requests that need these values fail",
+                remedy,
+            ));
         }
         problems
     }
@@ -64,7 +76,7 @@ fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
         let what = format!("{name} has {} damaged values, such as those of {}", disk.damaged, quoted(sought));
         let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
                       errors of their disks";
-        problem(Severity::Risk, what, "it fetches them from other replicas", remedy.into())
+        problem(ProblemCode::ValuesDamaged, Severity::Risk, what, "it fetches them from other replicas", remedy.into())
     })
 }
 
@@ -75,7 +87,7 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
                      refilled, once the other nodes have verified a majority without it";
     let remedy = "bring all other nodes into service, and delete lost keys; docs/disasters.md has what to do if several \
                   nodes have damaged files";
-    Some(problem(Severity::Risk, what, under_way, remedy.into()))
+    Some(problem(ProblemCode::FileDamaged, Severity::Risk, what, under_way, remedy.into()))
 }
 
 fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
@@ -85,7 +97,7 @@ fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
                   much is free";
     disk.drops_entries.then(|| {
         let what = format!("{name} drops the entries of its leaders: less than half of its disk-reserve is free");
-        problem(Severity::Risk, what, under_way, remedy.into())
+        problem(ProblemCode::DiskFull, Severity::Risk, what, under_way, remedy.into())
     })
 }
 
@@ -95,8 +107,9 @@ fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
         let what = format!("{name} keeps files that it has set aside, since {why}");
         let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; remove `damaged-*` from its \
                       data folder when you need them no more";
-        return Some(problem(Severity::Notice, what, "", remedy.into()));
+        return Some(problem(ProblemCode::DamageRepaired, Severity::Notice, what, "", remedy.into()));
     }
+    let code = if disk.has_files_aside { ProblemCode::FilesAside } else { ProblemCode::DamageRepaired };
     let (what, under_way) = if disk.has_files_aside {
         (format!("{name} has set damaged files aside"), "they are removed when the cluster is healthy and verified")
     } else if disk.repaired > 0 {
@@ -105,5 +118,5 @@ fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
         return None;
     };
     let remedy = format!("if damage keeps coming, its disk is failing: `matrixkv ctl drain {}`", disk.store.0);
-    Some(problem(Severity::Notice, what, under_way, remedy))
+    Some(problem(code, Severity::Notice, what, under_way, remedy))
 }

@@ -10,6 +10,7 @@ mod nodes;
 mod outage_log;
 mod places;
 mod rejoin;
+mod released;
 mod roll_call;
 mod shards;
 mod upgrade;
@@ -19,14 +20,17 @@ use std::{
     time::Duration,
 };
 
+use crate::{
+    types::{Peer, Shard, ShardId, StoreId},
+    wire::{Health, Problem, ProblemCode, Severity, StoreInfo, StoreState},
+};
+
+use self::released::LinkFailure;
 pub use self::{
     diagnosis::Diagnosis,
     outage_log::OutageLog,
+    released::code_by_words,
     roll_call::{Answer, MemberAnswer, RollCall},
-};
-use crate::{
-    types::{Peer, Shard, ShardId, StoreId},
-    wire::{Health, Problem, Severity, StoreInfo, StoreState},
 };
 
 /// A list names at most this many nodes.
@@ -48,44 +52,6 @@ const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
 
 /// Ends the problem of shards with too few replicas, unless the names of missing stores follow.
 const IN_SERVICE: &str = "replicas in service";
-
-/// The problems on which `ctl` branches. A [`Problem`] reaches it as text, also from older nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProblemKind {
-    /// Shards have fewer replicas than wanted, although no store with a replica is missing.
-    FewReplicas,
-    /// A notice about zones.
-    Zones,
-    /// Any other problem.
-    Other,
-}
-
-impl ProblemKind {
-    /// The kind of the problem with these texts.
-    pub fn parse(what: &str, remedy: &str) -> ProblemKind {
-        if remedy.ends_with(ZONES_HELP) {
-            ProblemKind::Zones
-        } else if what.ends_with(IN_SERVICE) {
-            ProblemKind::FewReplicas
-        } else {
-            ProblemKind::Other
-        }
-    }
-}
-
-/// The reason why a node cannot reach an address. A checkup carries it as text, also from older nodes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LinkFailure {
-    /// A node answers there that has a new data folder, and is no store yet.
-    NewFolder,
-    Other,
-}
-
-impl LinkFailure {
-    fn parse(why: &str) -> LinkFailure {
-        if why.ends_with(NEW_FOLDER) { LinkFailure::NewFolder } else { LinkFailure::Other }
-    }
-}
 
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
@@ -308,6 +274,7 @@ impl Observed {
             )
         };
         (*count > 0).then(|| Problem {
+            code: ProblemCode::ShardsUnavailable,
             severity: Severity::Outage,
             what,
             // The last store that went took the majority along.
@@ -320,6 +287,7 @@ impl Observed {
     fn leaderless(&self) -> Option<Problem> {
         let Troubled { count, first, .. } = &self.shards.leaderless;
         first.map(|first| Problem {
+            code: ProblemCode::ShardsLeaderless,
             severity: Severity::Outage,
             what: format!("{count} of {} shards have no leader", self.shards.all),
             since_ms: None,
@@ -333,6 +301,7 @@ impl Observed {
             Leader::Acts { .. } => return None,
             Leader::Waits => {
                 return Some(Problem {
+                    code: ProblemCode::ProphetNew,
                     severity: Severity::Notice,
                     what: "Prophet's leader is new, and still lacks heartbeats of some stores and shards".into(),
                     since_ms: None,
@@ -353,6 +322,7 @@ impl Observed {
             (", although most of its members do".into(), "if it lasts, look into the logs of its members")
         };
         Some(Problem {
+            code: ProblemCode::NoProphet,
             severity: Severity::Risk,
             what: format!("Prophet does not answer{what}"),
             since_ms: silence.map(millis),
@@ -388,9 +358,11 @@ impl Observed {
         } else {
             String::new()
         };
+        let code = if missing.is_empty() { ProblemCode::FewReplicas } else { ProblemCode::ReplicasMissing };
         let on =
             if missing.is_empty() { String::new() } else { format!(": missing are those on {}", self.names(missing)) };
         (*count > 0).then(|| Problem {
+            code,
             severity: Severity::Risk,
             what: format!("{count} of {} shards have fewer than {wanted} {IN_SERVICE}{on}", self.shards.all),
             since_ms: self.silences(missing).max(),
@@ -411,6 +383,7 @@ impl Observed {
         };
         if let Some(new) = self.successor(store.info.id) {
             return (replicas > 0).then(|| Problem {
+                code: ProblemCode::NodeReplaced,
                 severity: Severity::Risk,
                 what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
                 since_ms: None,
@@ -427,6 +400,7 @@ impl Observed {
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
         Some(Problem {
+            code: ProblemCode::NodeSilent,
             severity,
             what: format!("{name} does not answer{}", cause.map_or_else(String::new, |why| format!(" at {why}"))),
             since_ms: silence.map(millis),
@@ -448,6 +422,7 @@ impl Observed {
         let (all, needed) = (self.members.len(), self.members.len() / 2 + 1);
         if answering < needed {
             return Some(Problem {
+                code: ProblemCode::MemberSilent,
                 severity: Severity::Risk,
                 what: format!("{name}, a member of Prophet, does not answer this node"),
                 since_ms: None,
@@ -456,6 +431,7 @@ impl Observed {
             });
         }
         Some(Problem {
+            code: ProblemCode::MemberSilent,
             severity: Severity::Risk,
             what: format!("{name}, a member of Prophet, does not answer"),
             since_ms: silence.map(millis),
@@ -481,6 +457,7 @@ impl Observed {
             let drain =
                 if with_space >= wanted { format!("`matrixkv ctl drain {}`", info.id.0) } else { "add nodes".into() };
             Problem {
+                code: ProblemCode::DiskFull,
                 severity: Severity::Risk,
                 what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
                 since_ms: None,
@@ -505,6 +482,7 @@ impl Observed {
 
 fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
     (*quarantined > 0).then(|| Problem {
+        code: ProblemCode::Quarantined,
         severity: Severity::Risk,
         what: format!("replicas on {} are quarantined: {quarantined}", info.full_name()),
         since_ms: None,
@@ -521,6 +499,7 @@ fn draining(ObservedStore { info, replicas, .. }: &ObservedStore) -> Option<Prob
         left => (format!("{left} replicas are left"), String::new()),
     };
     (info.state == StoreState::Draining).then(|| Problem {
+        code: ProblemCode::Draining,
         severity: Severity::Notice,
         what: format!("{} is being drained", info.full_name()),
         since_ms: None,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     types::{ShardId, StoreId},
-    wire::{Checkup, Note, Problem, Severity},
+    wire::{Checkup, Note, Problem, ProblemCode, Severity},
 };
 
 /// A certificate is named so long before it expires.
@@ -19,8 +19,8 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 const CHECK_NETWORK: &str = "check its advertised addresses, its certificate and the network between these nodes";
 
-fn problem(severity: Severity, what: String, remedy: &str) -> Problem {
-    Problem { severity, what, since_ms: None, under_way: String::new(), remedy: remedy.into() }
+fn problem(code: ProblemCode, severity: Severity, what: String, remedy: &str) -> Problem {
+    Problem { code, severity, what, since_ms: None, under_way: String::new(), remedy: remedy.into() }
 }
 
 impl RollCall {
@@ -75,7 +75,7 @@ impl RollCall {
                 }
                 LinkFailure::Other => CHECK_NETWORK,
             };
-            Some(problem(Severity::Risk, what, remedy))
+            Some(problem(ProblemCode::LinkBroken, Severity::Risk, what, remedy))
         });
         unreached.collect()
     }
@@ -96,7 +96,7 @@ impl RollCall {
                 others.filter(|(other, _)| shares(*other)).map(|(other, _)| self.name(*other)).collect();
             (!others.is_empty()).then(|| format!("{} does not hear {}", self.name(checkup.id), list(&others)))
         });
-        unheard.map(|what| problem(Severity::Risk, what, CHECK_NETWORK))
+        unheard.map(|what| problem(ProblemCode::LinkBroken, Severity::Risk, what, CHECK_NETWORK))
     }
 
     fn name(&self, store: StoreId) -> String {
@@ -110,12 +110,18 @@ impl RollCall {
         }
         let apart = self.members.iter().filter(|(_, answer, _)| *answer == MemberAnswer::Apart).map(|(member, ..)| {
             let what = format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
-            problem(Severity::Risk, what, "if it lasts, check its peer URL and the network, and look into its log")
+            problem(
+                ProblemCode::MemberApart,
+                Severity::Risk,
+                what,
+                "if it lasts, check its peer URL and the network, and look into its log",
+            )
         });
         let is_voter = |node: &Checkup| self.members.iter().any(|(member, ..)| member.node == node.node);
         let severity = if self.members.len() < REDUNDANT { Severity::Risk } else { Severity::Notice };
         let joining = nodes.iter().filter(|node| node.runs_prophet && !is_voter(node)).map(|node| {
             problem(
+                ProblemCode::MemberJoining,
                 severity,
                 format!("{} is joining Prophet, and has no vote yet", node.name),
                 "if it lasts, look into its log",
@@ -134,7 +140,7 @@ impl RollCall {
         } else {
             return None;
         };
-        Some(problem(Severity::Notice, what, ""))
+        Some(problem(ProblemCode::SinglePoint, Severity::Notice, what, ""))
     }
 }
 
@@ -144,7 +150,12 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
         left @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", left / 60)),
         left => (Severity::Notice, format!("expires in {} days", left / 86_400)),
     };
-    Some(problem(severity, format!("the certificate of {name} {end}"), "renew it, see docs/security.md"))
+    Some(problem(
+        ProblemCode::Certificate,
+        severity,
+        format!("the certificate of {name} {end}"),
+        "renew it, see docs/security.md",
+    ))
 }
 
 /// The remarks of nodes on themselves. Nodes with the same one share a problem.
@@ -161,18 +172,24 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
             let names = list(&Vec::from_iter(names));
             problems.push(match note {
                 Note::NoWritesYet => problem(
+                    ProblemCode::NoWritesYet,
                     Severity::Risk,
                     format!("writes through {names} are refused: {text}"),
                     "if it lasts, start all peers, and see the other problems",
                 ),
-                Note::ShuttingDown => problem(Severity::Risk, format!("a shutdown has begun on {names}"), ""),
+                Note::ShuttingDown => {
+                    problem(ProblemCode::Stopping, Severity::Risk, format!("a shutdown has begun on {names}"), "")
+                }
                 Note::VolatileData => problem(
+                    ProblemCode::VolatileData,
                     Severity::Notice,
                     format!("the data folder of {names} {text}"),
                     "to keep the data, give dir-data a disk or a named volume, one node after the other",
                 ),
-                Note::OtherClusters => problem(Severity::Risk, format!("on {names}: {text}"), JOIN_CLUSTERS),
-                Note::Doubt => problem(Severity::Notice, format!("on {names}: {text}"), ""),
+                Note::OtherClusters => {
+                    problem(ProblemCode::OtherClusters, Severity::Risk, format!("on {names}: {text}"), JOIN_CLUSTERS)
+                }
+                Note::Doubt => problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), ""),
                 Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console => continue,
             });
         }
@@ -187,5 +204,5 @@ fn protected(nodes: &[&Checkup]) -> Option<Problem> {
     let what =
         format!("protected mode on {}: only loopback and private addresses may connect", list(&Vec::from_iter(&names)));
     let remedy = "nothing on a network that you trust; otherwise add certificates, see docs/security.md";
-    (!names.is_empty()).then(|| problem(Severity::Notice, what, remedy))
+    (!names.is_empty()).then(|| problem(ProblemCode::ProtectedMode, Severity::Notice, what, remedy))
 }

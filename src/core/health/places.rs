@@ -6,11 +6,11 @@ use super::{RollCall, ZONES_HELP, list, shards::Seen};
 use crate::{
     config::ClusterSettings,
     types::{ShardId, StoreId},
-    wire::{Problem, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
+    wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
 };
 
-fn notice(what: String, remedy: String) -> Problem {
-    Problem { severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }
+fn notice(code: ProblemCode, what: String, remedy: String) -> Problem {
+    Problem { code, severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }
 }
 
 impl RollCall {
@@ -38,7 +38,7 @@ impl RollCall {
         Some(Problem {
             since_ms: Some(slow.since.as_millis() as u64),
             under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
-            ..notice(format!("{name} has a {slow}"), remedy.into())
+            ..notice(ProblemCode::SlowStore, format!("{name} has a {slow}"), remedy.into())
         })
     }
 
@@ -50,7 +50,10 @@ impl RollCall {
         if !settings.prefer_leaders.is_empty() && !self.in_use().any(|info| settings.prefers(&info.labels)) {
             whats.push(format!("no store in use has the labels of prefer-leaders, {:?}", settings.prefer_leaders));
         }
-        whats.into_iter().map(|what| notice(what, "correct it with `matrixkv ctl config set`".into())).collect()
+        whats
+            .into_iter()
+            .map(|what| notice(ProblemCode::Configuration, what, "correct it with `matrixkv ctl config set`".into()))
+            .collect()
     }
 
     /// Stores that lack the first of the location labels, or shards that would not survive the loss of one such place.
@@ -63,13 +66,17 @@ impl RollCall {
         let unlabelled: Vec<_> = self.in_use().filter(|info| place(info.id).is_none()).map(|info| &info.name).collect();
         if !unlabelled.is_empty() {
             let what = format!("location-labels has the label {label:?}, which is not set on {}", list(&unlabelled));
-            return Some(notice(what, relabel));
+            return Some(notice(ProblemCode::Zones, what, relabel));
         }
         let mut spellings = BTreeMap::new();
         for value in self.in_use().filter_map(|info| place(info.id)) {
             let first = *spellings.entry(value.trim().to_lowercase()).or_insert(value);
             if first != value {
-                return Some(notice(format!("{first:?} and {value:?} count as two values of {label:?}"), relabel));
+                return Some(notice(
+                    ProblemCode::Zones,
+                    format!("{first:?} and {value:?} count as two values of {label:?}"),
+                    relabel,
+                ));
             }
         }
         let majority_in = |seen: &Seen| {
@@ -85,7 +92,11 @@ impl RollCall {
                 "{count} of {all} shards have half or more of their voters in one {label}, and stop without it: {}",
                 list(&places)
             );
-            notice(what, format!("keep stores in use with three or more values of the label {label:?}; {ZONES_HELP}"))
+            notice(
+                ProblemCode::Zones,
+                what,
+                format!("keep stores in use with three or more values of the label {label:?}; {ZONES_HELP}"),
+            )
         })
     }
 }

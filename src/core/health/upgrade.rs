@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Contact, Observed, ObservedStore};
-use crate::wire::{Problem, Severity, StoreInfo};
+use crate::wire::{Problem, ProblemCode, Severity, StoreInfo};
 
 impl Observed {
     /// Nodes with an older build than the others.
@@ -18,6 +18,7 @@ impl Observed {
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.names(&older);
         (!older.is_empty()).then(|| Problem {
+            code: ProblemCode::UpgradeWaits,
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build waits for {behind}"),
             since_ms: None,
@@ -31,6 +32,7 @@ impl Observed {
         let holding: BTreeSet<_> =
             self.stores.values().filter(|store| holds(store)).map(|store| store.info.id).collect();
         (!holding.is_empty()).then(|| Problem {
+            code: ProblemCode::UpgradeHeld,
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build is held open by {}", self.names(&holding)),
             since_ms: None,

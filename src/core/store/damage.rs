@@ -22,7 +22,7 @@ use crate::{
 const STALLS_MAX: usize = 64;
 
 /// Stands between an error and the shard whose turn has met it.
-const BLAME: &str = ", in a turn of shard-";
+pub const BLAME: &str = ", in a turn of shard-";
 
 /// Names the shard in the error of a damaged page, for [`Store::avoid_damaged_pages`] after the next start.
 #[cold]
@@ -103,10 +103,10 @@ impl Damage {
 }
 
 impl Store {
-    /// Makes a witness of each replica that has met a damaged page. `errors` has those of earlier runs, a line each.
-    pub fn avoid_damaged_pages(&mut self, errors: &str) {
-        for shard in errors.lines().filter_map(|line| line.rsplit_once(BLAME)?.1.parse().ok()) {
-            self.make_witness(ShardId(shard));
+    /// Makes witnesses of the replicas of `shards`, which have met a damaged page in earlier runs.
+    pub fn avoid_damaged_pages(&mut self, shards: impl IntoIterator<Item = ShardId>) {
+        for shard in shards {
+            self.make_witness(shard);
         }
     }
 

@@ -43,6 +43,7 @@ mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use self::damage::BLAME;
 pub use inspect::{
     Inspection, inspect,
     rehearse::rehearse,

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::ErrorCode;
+
 /// A key with its new value.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -36,6 +38,9 @@ pub struct Written<'a> {
     pub key: &'a str,
     /// The reason why the request has failed; empty if it has not.
     pub error: &'a str,
+    /// The cause of the error, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<ErrorCode>,
     /// With the status 409: the lowest number that the session may use next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_number: Option<u64>,
@@ -52,6 +57,9 @@ pub struct Read<'a> {
     pub value: Cow<'a, str>,
     /// The reason why the request has failed; empty if it has not.
     pub error: Cow<'a, str>,
+    /// The cause of the error, if there is one.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub code: Option<ErrorCode>,
     /// Whether the key is there.
     pub found: bool,
     /// The value in base64, if it is not UTF-8.

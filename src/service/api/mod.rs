@@ -8,6 +8,7 @@
 
 pub mod batch;
 pub mod cluster;
+mod code;
 pub mod export;
 pub mod keys;
 pub mod operators;
@@ -28,6 +29,8 @@ use serde::{Deserialize, Serialize};
 
 /// The OpenAPI description of a node's HTTP address. A test generates it from these types and their comments.
 pub const OPENAPI: &str = include_str!("openapi.json");
+
+pub use code::ErrorCode;
 
 /// The answer to a command. The body of every error has this field too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ErrorCode;
+
 /// The health of a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -57,6 +59,10 @@ pub struct HotKey {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Problem {
+    /// Its kind, which keeps its meaning. Later releases may add codes, and nodes before 0.1.5 send none.
+    #[serde(default)]
+    #[cfg_attr(test, schemars(extend("examples" = <crate::wire::ProblemCode as strum::VariantNames>::VARIANTS)))]
+    pub code: String,
     /// Its urgency.
     pub severity: Severity,
     /// The trouble, with its cause.
@@ -112,6 +118,9 @@ pub struct Ready<'a> {
     pub status: &'a str,
     /// The error of the first needed check that fails; empty if the node is ready.
     pub error: &'a str,
+    /// The cause of the error, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<ErrorCode>,
     /// The checks, if the request has the parameter `verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checks: Option<Vec<Check<'a>>>,

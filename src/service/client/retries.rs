@@ -23,7 +23,7 @@ use crate::{
     api::Outcome,
     env::{Backoff, Env, within},
     probe::probe,
-    types::{ClusterVersion, Rng},
+    types::{Attempts, ClusterVersion, Rng},
     wire::StaleNumber,
 };
 
@@ -67,7 +67,7 @@ pub struct Retried {
 struct OpenWrite<'a> {
     lease: Option<Lease<'a>>,
     has_key: bool,
-    may_be_done: bool,
+    attempts: Attempts,
 }
 
 impl OpenWrite<'_> {
@@ -113,7 +113,7 @@ impl Retries {
         let open = tokio::sync::Mutex::new(OpenWrite::default());
         let try_once = || async {
             let mut open = open.lock().await;
-            if open.lease.is_none() && !open.may_be_done {
+            if open.lease.is_none() && !open.attempts.may_have_happened() {
                 let version = self.sessions.cluster_version(nodes).await?;
                 open.has_key = version >= self.keys_since;
                 if version >= ClusterVersion::SESSIONS {
@@ -122,7 +122,9 @@ impl Retries {
             }
             let mut answer = open.send(nodes, request, &key).await;
             let mut renumbered = 0;
-            while let Some(stale) = answer.as_ref().ok().and_then(stale_number).filter(|_| !open.may_be_done) {
+            while let Some(stale) =
+                answer.as_ref().ok().and_then(stale_number).filter(|_| !open.attempts.may_have_happened())
+            {
                 if renumbered == RENUMBERINGS_MAX {
                     return Err(Failure::NotNow(stale.to_string()));
                 }
@@ -133,10 +135,10 @@ impl Retries {
                 answer = open.send(nodes, request, &key).await;
             }
             let result = judge(answer);
-            if result.is_ok() && open.may_be_done && open.lease.is_none() {
+            if result.is_ok() && open.attempts.may_have_happened() && open.lease.is_none() {
                 self.retried().without_session += 1;
             }
-            open.may_be_done |= matches!(result, Err(Failure::Unknown(_)));
+            open.attempts.note(matches!(result, Err(Failure::Unknown(_))));
             result
         };
         self.run(&nodes.env, try_once).await
@@ -151,16 +153,20 @@ impl Retries {
         let began_by_wall = env.unix_time();
         // The monotonic clock stands still while this machine is suspended, and the cluster forgets meanwhile.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
-        let mut may_be_done = false;
+        let mut attempts = Attempts::default();
         let mut backoff = Backoff::new(*self.pauses.start(), *self.pauses.end());
         let mut result = try_once().await;
         loop {
-            probe!(Client, may_be_done && result.is_ok(), "the Rust client learns the outcome of a write from a copy");
+            probe!(
+                Client,
+                attempts.may_have_happened() && result.is_ok(),
+                "the Rust client learns the outcome of a write from a copy"
+            );
             let Err(failure) = result else { return result };
             let is_unknown = matches!(failure, Failure::Unknown(_));
             let may_pass = is_unknown || matches!(failure, Failure::NotNow(_));
-            let failure = if may_be_done { unknown(failure) } else { failure };
-            may_be_done = matches!(failure, Failure::Unknown(_));
+            let failure = if attempts.may_have_happened() { unknown(failure) } else { failure };
+            attempts.note(is_unknown);
             if !may_pass {
                 return Err(failure);
             }
@@ -176,7 +182,7 @@ impl Retries {
                 self.retried().after_refusal += 1;
             }
             // With a long time-out a copy could wait for its connection until the first try is forgotten.
-            result = match may_be_done {
+            result = match attempts.may_have_happened() {
                 true => within(env, PERIOD_MAX.max(self.period) - spent, try_once()).await.unwrap_or(Err(failure)),
                 false => try_once().await,
             };

@@ -6,10 +6,7 @@
 //!   and [`Retried::without_session`] counts it;
 //! - a command, which no session covers, is never sent again after a try that may have happened.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
 use serde::de::DeserializeOwned;
 
@@ -20,12 +17,14 @@ use super::{
     program::failure,
     retries::Retries,
 };
-pub use super::{request::Request, retries::Retried};
 use crate::{
     env::Env,
+    mutex::lock,
     planted::{Bug, planted},
-    types::ClusterVersion,
+    types::{Attempts, ClusterVersion},
 };
+
+pub use super::{request::Request, retries::Retried};
 
 /// The pause between the tries of a bench. A backoff would count as a part of each failover that it measures.
 const BENCH_PAUSE: Duration = Duration::from_millis(2);
@@ -92,12 +91,14 @@ impl<E: Env> Tool<E> {
 
     /// Repeats a write of one key in a session, until it is done or refused for good. The answer covers all tries.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        let may_be_done = AtomicBool::new(false);
+        let attempts = Mutex::new(Attempts::default());
         let judge = |answer| match final_answer(answer) {
             // Only a shard's verdict is remembered in the session. Any other refusal leaves the earlier try open.
-            Ok(refusal) if may_be_done.load(Relaxed) && !matches!(refusal.status, 200 | 412) => Err(failure(&refusal)),
+            Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
+                Err(failure(&refusal))
+            }
             result => {
-                may_be_done.fetch_or(matches!(result, Err(Failure::Unknown(_))), Relaxed);
+                lock(&attempts).note(matches!(result, Err(Failure::Unknown(_))));
                 result
             }
         };

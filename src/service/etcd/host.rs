@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use matrixkv_etcd::{Code, Host, Node, Pending, Permit, Pool, RowPage, Status};
+use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Status};
 
+use super::error::status_of;
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     front::Front,
-    router::{Answer, CallError, Origin, Router, no_page},
+    router::{CallError, Origin, Router, Scanned},
     types::{ClusterVersion, Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, Forwarded, Op, Program, Ran, Response, ScanDetail},
+    wire::{EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail},
 };
 
 pub(super) struct NodeHost<E: Env> {
@@ -23,14 +24,6 @@ pub(super) struct NodeHost<E: Env> {
 impl<E: Env> NodeHost<E> {
     pub fn new(front: Front<E>, router: Router<E>) -> Self {
         NodeHost { front, router }
-    }
-}
-
-fn status_of(failure: Failure) -> Status {
-    match failure {
-        Failure::Unknown(_) => Status::TIMED_OUT,
-        Failure::NotNow(why) => Status::unavailable(why),
-        failure => Status::new(Code::FAILED_PRECONDITION, format!("matrixkv: {failure}")),
     }
 }
 
@@ -81,24 +74,16 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn reserve(&self) -> Pending<'_, ()> {
-        let failed =
-            |failure| if let Failure::Unknown(why) = failure { Status::unavailable(why) } else { status_of(failure) };
-        async move { self.front.reserve_range().await.map_err(failed) }.boxed()
+        // The reservation is no write of the client, so that write has not happened.
+        async move { self.front.reserve_range().await.map_err(|error| status_of(error.without_effect())) }.boxed()
     }
 
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        let value = |answer: Result<Answer, Failure>| match answer.map_err(status_of)? {
-            Answer::Found(found, _) => Ok(found.map(|found| found.value)),
-            _ => Err(Status::unavailable("a read got a reply of an unexpected type")),
-        };
-        self.router.execute(Op::get(key)).map(value).boxed()
+        self.router.get(key).map(|value| value.map_err(status_of)).boxed()
     }
 
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
-        let rows = |answer: Result<Answer, Failure>| match answer.map_err(status_of)? {
-            Answer::Rows { rows, next } => Ok((rows, next)),
-            _ => Err(status_of(no_page())),
-        };
+        let rows = |page: Result<Scanned, Error>| page.map(|page| (page.rows, page.next)).map_err(status_of);
         self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
     }
 

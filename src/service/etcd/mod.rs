@@ -1,6 +1,7 @@
 //! The API of etcd on a node. The crate `matrixkv-etcd` has the protocol and the layer, and this module gives it the
 //! node's router, users and port.
 
+mod error;
 mod host;
 mod peer;
 

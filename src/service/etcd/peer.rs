@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use matrixkv_etcd::{Code, Peer, Pending, Permit, Status};
+use matrixkv_etcd::{Peer, Pending, Permit, Status};
 
+use super::error::error_of;
 use crate::{
     access::{Caller, Token},
-    client::Failure,
     env::Env,
     front::{FirstUsers, Front},
     types::ClusterVersion,
@@ -100,20 +100,10 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
     ) -> Pending<'a, Bytes> {
         async move {
             let mut failed = None;
-            let call = call.map(|outcome| outcome.map_err(|status| outcome_of(failed.insert(status))));
+            let call = call.map(|outcome| outcome.map_err(|status| error_of(failed.insert(status))));
             let outcome = self.0.measured_with(kind, key, bytes, call).await;
             outcome.map_err(|_| failed.expect("the call has left it"))
         }
         .boxed()
-    }
-}
-
-/// The failure as which the metrics count `status`.
-fn outcome_of(status: &Status) -> Failure {
-    match status.code {
-        _ if *status == Status::TIMED_OUT => Failure::Unknown(String::new()),
-        Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => Failure::NotNow(String::new()),
-        Code::PERMISSION_DENIED | Code::UNAUTHENTICATED => Failure::Denied(String::new()),
-        _ => Failure::Invalid(String::new()),
     }
 }

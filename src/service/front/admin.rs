@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{Front, viewer::Viewer};
 use crate::{
-    client::Failure,
     config::ClusterSettings,
     coordinator::verify::Verifier,
     env::{Env, within},
+    error::{Cause, Error},
     planted::{Bug, planted},
     types::{Role, StoreId, User},
     wire::{AdminRequest, CutId, DiskReport, DiskRequest, Exported, HeldView, Op, ProphetRequest, StoreInfo},
@@ -41,26 +41,26 @@ pub(crate) struct ClusterMetadata {
 
 impl<E: Env> Admin<E> {
     /// Refuses a caller without the role.
-    pub fn new(front: Front<E>) -> Result<Admin<E>, Failure> {
+    pub fn new(front: Front<E>) -> Result<Admin<E>, Error> {
         front.caller.demand(Role::Admin)?;
         Ok(Admin(Viewer::new(front)?))
     }
 
     /// Makes `key` the first one of a new shard. A boundary that is not pinned may be merged away.
-    pub async fn split(&self, key: Bytes, pins: bool) -> Result<(), Failure> {
+    pub async fn split(&self, key: Bytes, pins: bool) -> Result<(), Error> {
         let purpose = if pins { "" } else { " ahead of a load" };
         self.audit(&format!("split at {:?}{purpose}", String::from_utf8_lossy(&key)));
         self.execute(Op::Split { key, pins }).await.map(drop)
     }
 
     /// Merges the shard that begins at `key` into the one before it.
-    pub async fn merge(&self, key: Bytes) -> Result<(), Failure> {
+    pub async fn merge(&self, key: Bytes) -> Result<(), Error> {
         self.audit(&format!("merge at {:?}", String::from_utf8_lossy(&key)));
         self.measured("merge", self.router.merge(key)).await
     }
 
     /// Success says that the command is decided, and begins.
-    pub async fn operate(&self, request: AdminRequest) -> Result<(), Failure> {
+    pub async fn operate(&self, request: AdminRequest) -> Result<(), Error> {
         // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
         let waits = matches!(request, AdminRequest::RemoveMember(_));
         let waits = if planted(Bug::RemoveMemberEarly) { false } else { waits };
@@ -71,7 +71,7 @@ impl<E: Env> Admin<E> {
         self.router.command_prophet(ProphetRequest::Admin(request)).await
     }
 
-    pub async fn set(&self, key: String, value: String) -> Result<(), Failure> {
+    pub async fn set(&self, key: String, value: String) -> Result<(), Error> {
         self.audit(&format!("set {key} to {value}"));
         self.router.command_prophet(ProphetRequest::SetSetting { key, value }).await?;
         // This node keeps the change for a recovery of Prophet.
@@ -79,12 +79,12 @@ impl<E: Env> Admin<E> {
         Ok(())
     }
 
-    pub async fn users(&self) -> Result<Vec<User>, Failure> {
+    pub async fn users(&self) -> Result<Vec<User>, Error> {
         Ok(self.router.users().await?.unwrap_or_default())
     }
 
     /// Puts or removes the user `name`, and waits until this node knows it. Other nodes hear of it within seconds.
-    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<(), Failure> {
+    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<(), Error> {
         self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
         let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
         self.router.command_prophet(request).await?;
@@ -105,7 +105,7 @@ impl<E: Env> Admin<E> {
         view: Option<HeldView>,
         cut: Option<CutId>,
         bytes_max: u32,
-    ) -> Result<Exported, Failure> {
+    ) -> Result<Exported, Error> {
         if from.is_empty() && view.is_none() {
             self.audit(&"export all keys");
         }
@@ -116,20 +116,23 @@ impl<E: Env> Admin<E> {
     }
 
     /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
-    pub async fn metadata(&self) -> Result<ClusterMetadata, Failure> {
+    pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
         let asking = async { (self.router.users().await, self.router.settings().await) };
         let (users, settings, is_fresh) = match within(&self.env, PROPHET_PATIENCE, asking).await {
             Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
             _ => (self.access.users(), self.router.known_settings(), false),
         };
         let Some((users, settings)) = users.zip(settings) else {
-            return Err(Failure::NotNow("Prophet does not answer, and this node has not heard the settings".into()));
+            return Err(Error::new(
+                Cause::NoProphet,
+                "Prophet does not answer, and this node has not heard the settings",
+            ));
         };
         Ok(ClusterMetadata { users, settings, is_fresh })
     }
 
     /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.
-    pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Failure> {
+    pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {
         self.audit(&format!("recover Prophet without {lost:?}"));
         self.recovery.recover_prophet(lost, stores).await
     }

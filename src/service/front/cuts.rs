@@ -2,16 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{
-    Front,
-    subject::{Subject, answer_bytes},
-};
+use super::{Front, subject::Subject};
 use crate::{
-    client::Failure,
     env::Env,
-    router::join_pages,
+    error::{Cause, Error},
+    router::{Origin, Scanned, join_pages},
     types::{ClusterVersion, Incarnation, KeyRange, Role, StoreId},
-    wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op, encoded_bytes},
+    wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, encoded_bytes},
 };
 
 /// The pages of a cut need no view of their own.
@@ -19,14 +16,14 @@ const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnat
 
 impl<E: Env> Front<E> {
     /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
-    pub async fn cut(&self) -> Result<CutId, Failure> {
+    pub async fn cut(&self) -> Result<CutId, Error> {
         self.caller.demand(Role::Client)?;
         let is_admin = self.caller.demand(Role::Admin).is_ok();
         self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), is_admin)).await
     }
 
     /// Ends a cut, so that the stores free its views. Only an administrator ends the cut of another user.
-    pub async fn end_cut(&self, cut: CutId) -> Result<(), Failure> {
+    pub async fn end_cut(&self, cut: CutId) -> Result<(), Error> {
         self.caller.demand(Role::Client)?;
         let name = self.caller.name();
         // The ids of older builds name no owner.
@@ -36,7 +33,7 @@ impl<E: Env> Front<E> {
             if self.cuts.is_over(cut).await {
                 return Ok(());
             }
-            return Err(Failure::Denied(format!("the cut of another user may not be ended, by the user {name:?}")));
+            return Err(Error::denied(format!("the cut of another user may not be ended, by the user {name:?}")));
         }
         self.cuts.end(cut);
         Ok(())
@@ -49,12 +46,12 @@ impl<E: Env> Front<E> {
         range: KeyRange,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Scanned, Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
             let scan = self.scan_parts(cut, parts, rows_max, bytes_max);
-            let page = self.measured_on("scan", Subject::default(), answer_bytes, scan).await?;
+            let page = self.measured_on("scan", Subject::default(), Scanned::bytes, scan).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok(page);
             }
@@ -67,7 +64,7 @@ impl<E: Env> Front<E> {
         mut parts: Vec<KeyRange>,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Scanned, Error> {
         let page = |range, rows_max, bytes_max| async move {
             let CutPage { rows, next, .. } = self.cuts.page(cut, range, rows_max, bytes_max).await?;
             Ok((rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))).collect(), next))
@@ -83,7 +80,7 @@ impl<E: Env> Front<E> {
         range: KeyRange,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<(Answer, Option<CutId>), Failure> {
+    ) -> Result<(Scanned, Option<CutId>), Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
@@ -104,30 +101,33 @@ impl<E: Env> Front<E> {
         parts: Vec<KeyRange>,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<(Answer, Option<CutId>), Failure> {
+    ) -> Result<(Scanned, Option<CutId>), Error> {
         let scan = async {
             if let [only] = &parts[..] {
-                let op = Op::scan(only.clone(), rows_max as u32, bytes_max as u32);
-                if let whole @ Answer::Rows { next: None, .. } = self.router.execute(op).await? {
+                let (rows_max, bytes_max) = (rows_max as u32, bytes_max as u32);
+                let page = self.router.page(Origin::default(), only.clone(), rows_max, bytes_max, ScanDetail::Values);
+                if let whole @ Scanned { next: None, .. } = page.await? {
                     return Ok((whole, None));
                 }
             } else if parts.is_empty() {
-                return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
+                return Ok((Scanned::default(), None));
             }
             let cut = self.cuts.begin(range, self.caller.name(), false).await?;
             let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
-            if let Ok(Answer::Rows { next: Some(_), .. }) = page {
+            if let Ok(Scanned { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
             }
             self.cuts.end(cut);
             // The caller has named no cut, so its request is not wrong.
-            page.map(|page| (page, None)).map_err(|failure| Failure::NotNow(failure.to_string()))
+            page.map(|page| (page, None)).map_err(|error| {
+                if error.is_transient() { error } else { Error::new(Cause::Unavailable, error.to_string()) }
+            })
         };
-        self.measured_on("scan", Subject::default(), |(rows, _)| answer_bytes(rows), scan).await
+        self.measured_on("scan", Subject::default(), |(page, _)| page.bytes(), scan).await
     }
 
     /// A page of the shard that had `from` in the cut, with lifetimes. Its `next` names no view.
-    pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Failure> {
+    pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let CutPage { rows: found, next, end } = self
             .measured_on("export", Subject::default(), encoded_bytes, self.cuts.page(cut, range, u32::MAX, bytes_max))

@@ -4,14 +4,14 @@ use bytes::Bytes;
 
 use super::{Front, subject::Subject};
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     wire::{Program, Ran},
 };
 
 impl<E: Env> Front<E> {
     /// Runs a program on the rows of the layer. It is no request of a client, and the layer keeps the limits itself.
-    pub(crate) async fn transact_for_layer(&self, program: Program) -> Result<Ran, Failure> {
+    pub(crate) async fn transact_for_layer(&self, program: Program) -> Result<Ran, Error> {
         self.router.demand_store()?;
         self.transactions.run(&self.transactions.prepare(program, None, |_, _| Ok(()))?).await
     }
@@ -22,8 +22,8 @@ impl<E: Env> Front<E> {
         kind: &'static str,
         key: Bytes,
         bytes: usize,
-        request: impl Future<Output = Result<Bytes, Failure>>,
-    ) -> impl Future<Output = Result<Bytes, Failure>> {
+        request: impl Future<Output = Result<Bytes, Error>>,
+    ) -> impl Future<Output = Result<Bytes, Error>> {
         self.measured_on(kind, Subject(key, bytes), Bytes::len, request)
     }
 

@@ -4,7 +4,14 @@ use futures_util::FutureExt;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Front, subject::Subject};
-use crate::{access::Caller, client::Failure, env::Env, router::Origin, types::Instant, wire::SlowRequest};
+use crate::{
+    access::Caller,
+    env::Env,
+    error::{Cause, Error},
+    router::Origin,
+    types::Instant,
+    wire::SlowRequest,
+};
 
 /// Measures a request until it is dropped: that may happen early, because the client has gone.
 struct Timed<'a, E: Env> {
@@ -16,14 +23,14 @@ struct Timed<'a, E: Env> {
 }
 
 impl<E: Env> Timed<'_, E> {
-    fn end<T>(mut self, result: &Result<T, Failure>, bytes: fn(&T) -> usize) {
+    fn end<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
         self.subject.1 += result.as_ref().map_or(0, bytes);
         self.outcome = match result {
             Ok(_) => "done",
-            Err(Failure::Invalid(_)) => "invalid",
-            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
-            Err(Failure::NotNow(_)) => "refused",
-            Err(Failure::Unknown(_)) => "unknown",
+            Err(error) if error.is_unknown() => "unknown",
+            Err(error) if error.is_transient() => "refused",
+            Err(error) if matches!(error.cause(), Cause::Unauthenticated | Cause::Denied) => "denied",
+            Err(_) => "invalid",
         };
     }
 
@@ -65,8 +72,8 @@ impl<E: Env> Front<E> {
     pub fn measured<T>(
         &self,
         kind: &'static str,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> impl Future<Output = Result<T, Failure>> {
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
         self.measured_on(kind, Subject::default(), |_| 0, request)
     }
 
@@ -76,8 +83,8 @@ impl<E: Env> Front<E> {
         kind: &'static str,
         mut subject: Subject,
         bytes: fn(&T) -> usize,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> impl Future<Output = Result<T, Failure>> {
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> impl Future<Output = Result<T, Error>> {
         if self.is_secret(&subject.0) {
             subject.0.clear();
         }

@@ -20,16 +20,16 @@ use super::{
 use crate::{
     access::{Access, Caller, Token},
     budget::Budget,
-    client::Failure,
     config::Limits,
     coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator},
     env::{Env, Signal},
+    error::{Cause, Error},
     etcd_layer::rows::is_reserved_key,
     log,
     metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
     probe::probe,
-    router::{Answer, Router},
+    router::{self, Answer, Router, Scanned},
     status::NodeStatus,
     txn::Transactions,
     types::{ClusterVersion, KeyRange, brief},
@@ -122,6 +122,12 @@ pub enum Overloaded {
     Client(usize),
 }
 
+impl From<Overloaded> for Error {
+    fn from(overloaded: Overloaded) -> Error {
+        Error::new(Cause::Overloaded, overloaded.to_string())
+    }
+}
+
 impl<E: Env> Front<E> {
     /// The front of a node with these services.
     pub(crate) fn over(env: E, services: Services<E>, limits: &Limits) -> Front<E> {
@@ -186,7 +192,7 @@ impl<E: Env> Front<E> {
     }
 
     /// As the same caller, without the grants that only read. It is denied if it may write no key.
-    pub(crate) fn as_writer(&self) -> Result<Front<E>, Failure> {
+    pub(crate) fn as_writer(&self) -> Result<Front<E>, Error> {
         Ok(Front { caller: self.caller.writer()?, ..self.clone() })
     }
 
@@ -220,19 +226,14 @@ impl<E: Env> Front<E> {
         self.metrics.redis(event);
     }
 
-    /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
-    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
-        self.scan_for(ScanDetail::Values, range, rows_max, bytes_max).await
-    }
-
-    /// As [`Self::scan`], with keys alone or only their count if `detail` says so.
-    pub(crate) async fn scan_for(
+    /// The rows from `range.start` on that the caller may read, or their keys alone, or their count.
+    pub(crate) async fn scan(
         &self,
         detail: ScanDetail,
         range: KeyRange,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Scanned, Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
@@ -250,7 +251,7 @@ impl<E: Env> Front<E> {
         parts: Vec<KeyRange>,
         rows_max: usize,
         bytes_max: usize,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Scanned, Error> {
         let mut parts = parts.into_iter();
         probe!(
             Protocols,
@@ -258,33 +259,33 @@ impl<E: Env> Front<E> {
             "a scan is limited to the prefixes of its user"
         );
         let Some(first) = parts.next() else {
-            return Ok(Answer::Rows { rows: Vec::new(), next: None }.reduced_to(detail));
+            return Ok(Scanned::default());
         };
         let subject = Subject(first.start.clone().into(), 0);
         let scan = self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail);
-        let mut page = self.measured_on("scan", subject, answer_bytes, scan).await?;
-        if let Answer::Rows { next: next @ None, .. } | Answer::Counted { next: next @ None, .. } = &mut page {
-            *next = parts.next().map(|part| part.start.into());
+        let mut page = self.measured_on("scan", subject, Scanned::bytes, scan).await?;
+        if page.next.is_none() {
+            page.next = parts.next().map(|part| part.start.into());
         }
         Ok(page)
     }
 
     /// Deletes the keys of `range`, if the caller may write them all.
-    pub(crate) async fn delete_range(&self, range: KeyRange) -> Result<(), Failure> {
+    pub(crate) async fn delete_range(&self, range: KeyRange) -> Result<(), Error> {
         if !range.without(self.caller.writer()?.readable(range.clone())?).is_empty() {
             let name = self.caller.name();
-            return Err(Failure::Denied(format!("not all keys of this range may be written, by the user {name:?}")));
+            return Err(Error::denied(format!("not all keys of this range may be written, by the user {name:?}")));
         }
         self.delete_ranges(&[range]).await
     }
 
     /// Deletes all keys that the caller may write.
-    pub(crate) async fn delete_all(&self) -> Result<(), Failure> {
+    pub(crate) async fn delete_all(&self) -> Result<(), Error> {
         let ranges = self.caller.writer()?.readable(KeyRange::all())?;
         self.delete_ranges(&ranges).await
     }
 
-    async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+    async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         for KeyRange { start, end } in ranges {
             let (user, start, end) = (self.caller.name(), brief(start), brief(end));
             log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
@@ -294,30 +295,24 @@ impl<E: Env> Front<E> {
     }
 
     /// Begins a watch. Every write that is sent after this has returned becomes an event.
-    pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
+    pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Error> {
         let (caller, token) = (self.caller.clone(), self.token.clone());
         let subscriber = Subscriber { caller, token, watchers: self.client.watchers.clone() };
         self.measured("watch", self.watches.begin(subscriber, start, ids)).await
     }
 
     /// Reads a key: `None` where it is missing.
-    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Failure>> {
-        self.execute(Op::Read(read)).map(|result| match result? {
-            Answer::Found(found, _) => Ok(found),
-            _ => Err(Failure::NotNow("a read got a reply of an unexpected type".into())),
-        })
+    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Error>> {
+        self.execute(Op::Read(read)).map(|answer| router::found(answer?))
     }
 
     /// Changes a key.
-    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Failure>> {
-        self.execute(Op::Write(write)).map(|result| match result? {
-            Answer::Written(written) => Ok(written),
-            _ => Err(Failure::Unknown("a write got a reply of an unexpected type".into())),
-        })
+    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Error>> {
+        self.execute(Op::Write(write)).map(|answer| router::written(answer?))
     }
 
     /// Sends `op` to the shard of its key.
-    pub async fn execute(&self, mut op: Op) -> Result<Answer, Failure> {
+    pub async fn execute(&self, mut op: Op) -> Result<Answer, Error> {
         self.caller.demand_op(&op)?;
         if let Op::Write(Write { id: Some(id), .. }) = &mut op {
             *id = self.own_id(*id);
@@ -340,21 +335,14 @@ impl<E: Env> Front<E> {
     }
 
     /// A page of the shard that has `from`, see [`Op::Export`].
-    pub(super) async fn export(
-        &self,
-        from: Bytes,
-        view: Option<HeldView>,
-        bytes_max: u32,
-    ) -> Result<Exported, Failure> {
+    pub(super) async fn export(&self, from: Bytes, view: Option<HeldView>, bytes_max: u32) -> Result<Exported, Error> {
         let wants_lifetimes = self.router.knows(ClusterVersion::REPORTS);
-        match self.send(Op::Export { from, view, bytes_max, wants_lifetimes }).await? {
-            Answer::Exported(page) => self.exported(page).await,
-            _ => Err(Failure::NotNow("an export got a reply of an unexpected type".into())),
-        }
+        let answer = self.send(Op::Export { from, view, bytes_max, wants_lifetimes }).await?;
+        self.exported(router::exported(answer)?).await
     }
 
-    fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
-        self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.execute_for(self.origin(), op))
+    fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Error>> {
+        self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.send_for(self.origin(), op))
     }
 
     /// The metrics of the node as text.

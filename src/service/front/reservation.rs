@@ -10,18 +10,17 @@ use bytes::Bytes;
 
 use super::Front;
 use crate::{
-    client::Failure,
     env::{Env, within},
+    error::{Cause, Error},
     etcd_layer::rows::{RESERVATION, RESERVED},
     planted::{Bug, planted},
-    router::no_page,
     types::{ClusterVersion, KeyRange},
-    wire::{Answer, Change, Lifetime, Op},
+    wire::{Change, Lifetime, Op},
 };
 
 impl<E: Env> Front<E> {
     /// Reserves the range, unless clients have keys in it.
-    pub(crate) async fn reserve_range(&self) -> Result<(), Failure> {
+    pub(crate) async fn reserve_range(&self) -> Result<(), Error> {
         self.router.demand_version(ClusterVersion::ETCD)?;
         if self.router.is_known_reserved() {
             return Ok(());
@@ -29,27 +28,27 @@ impl<E: Env> Front<E> {
         // This scan only spares the lock, which would hold up the owner of a key at each refused call.
         if self.has_no_keys_from(RESERVED.to_vec()).await? {
             let reserved = within(&self.env, self.limits.request_deadline, Box::pin(self.reserve_if_empty())).await;
-            reserved
-                .ok_or_else(|| Failure::NotNow("the keys for the API of etcd were not reserved in time".into()))??;
+            reserved.ok_or_else(|| {
+                Error::new(Cause::Unavailable, "the keys for the API of etcd were not reserved in time")
+            })??;
         }
         // The keys that a scan has found may be those of the layer, if another node was faster.
         if self.router.is_reserved().await? {
             return Ok(());
         }
-        Err(Failure::Invalid(
-            "the API of etcd needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it"
-                .into(),
+        Err(Error::invalid(
+            "the API of etcd needs all keys that begin with 17 bytes 0xff, and the cluster has such a key: move it",
         ))
     }
 
-    async fn reserve_if_empty(&self) -> Result<(), Failure> {
+    async fn reserve_if_empty(&self) -> Result<(), Error> {
         let _turn = self.reserving.lock().await;
         if self.router.is_reserved().await? {
             return Ok(());
         }
         let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION));
         if planted(Bug::ReserveWithoutLock) {
-            return self.router.execute(Op::set(key, value)).await.map(drop);
+            return self.router.send(Op::set(key, value)).await.map(drop);
         }
         let holding = self.hold_for_layer(key.clone()).await?;
         // A scan of the locked row would wait for this very lock.
@@ -59,10 +58,7 @@ impl<E: Env> Front<E> {
         Ok(())
     }
 
-    async fn has_no_keys_from(&self, start: Vec<u8>) -> Result<bool, Failure> {
-        match self.router.scan(KeyRange { start, end: Vec::new() }, 1, 1 << 10).await? {
-            Answer::Rows { rows, .. } => Ok(rows.is_empty()),
-            _ => Err(no_page()),
-        }
+    async fn has_no_keys_from(&self, start: Vec<u8>) -> Result<bool, Error> {
+        Ok(self.router.rows(KeyRange { start, end: Vec::new() }, 1, 1 << 10).await?.rows.is_empty())
     }
 }

@@ -7,28 +7,24 @@
 
 use super::Front;
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     etcd_layer::rows::is_reserved_key,
-    router::{part_before, part_inside, reaches_reserved},
+    router::{PARTLY_DELETED, Scanned, part_before, part_inside, reaches_reserved},
     types::{KeyRange, Role},
-    wire::{Answer, Exported},
+    wire::Exported,
 };
 
 /// Whether a page of a range that reaches the reserved one may show something of it.
-fn has_reached(page: &Answer) -> bool {
-    match page {
-        Answer::Rows { rows, next } => {
-            rows.last().map(|(key, _)| key).into_iter().chain(next).any(|key| is_reserved_key(key))
-        }
-        Answer::Counted { next, .. } => next.as_deref().is_none_or(is_reserved_key),
-        _ => false,
-    }
+fn has_reached(page: &Scanned) -> bool {
+    // A count has no rows, so without a next key it does not say where its keys end.
+    let may_count_it = page.rows.is_empty() && page.count > 0 && page.next.is_none();
+    may_count_it || page.rows.last().map(|(key, _)| key).into_iter().chain(&page.next).any(|key| is_reserved_key(key))
 }
 
 impl<E: Env> Front<E> {
     /// Lets an administrator's tool scan and export the range, and run transactions in it.
-    pub(crate) fn for_etcd_rows(mut self) -> Result<Front<E>, Failure> {
+    pub(crate) fn for_etcd_rows(mut self) -> Result<Front<E>, Error> {
         self.caller.demand(Role::Admin)?;
         self.has_etcd_rows = true;
         Ok(self)
@@ -36,7 +32,7 @@ impl<E: Env> Front<E> {
 
     /// The parts of `range` that the caller may read, ascending. They still reach into the reserved range while this
     /// node has not learnt of the reservation.
-    pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+    pub(super) fn readable(&self, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         let parts = self.caller.readable(range)?;
         Ok(if self.has_etcd_rows { parts } else { self.router.without_reserved(parts) })
     }
@@ -52,17 +48,17 @@ impl<E: Env> Front<E> {
     }
 
     /// Whether a `page` of a scan that [`Self::is_exposed`] must be read again. The scan then ends before the range.
-    pub(super) async fn must_hide(&self, is_exposed: bool, page: &Answer) -> Result<bool, Failure> {
+    pub(super) async fn must_hide(&self, is_exposed: bool, page: &Scanned) -> Result<bool, Error> {
         if is_exposed && has_reached(page) { Box::pin(self.router.is_reserved()).await } else { Ok(false) }
     }
 
     /// Makes a request that names a key of the range, unless that is reserved. The future is boxed, so that those of
     /// all other requests stay small.
-    pub(super) fn guarded<T, F: Future<Output = Result<T, Failure>>>(
+    pub(super) fn guarded<T, F: Future<Output = Result<T, Error>>>(
         &self,
         may_write: bool,
         request: impl FnOnce() -> F,
-    ) -> impl Future<Output = Result<T, Failure>> {
+    ) -> impl Future<Output = Result<T, Error>> {
         Box::pin(async move {
             if self.has_etcd_rows {
                 if may_write {
@@ -77,14 +73,14 @@ impl<E: Env> Front<E> {
             // keeps the reservation from hiding an acknowledged write, see `super::reservation`.
             match self.router.demand_unreserved().await {
                 Ok(()) => result,
-                Err(failure) if may_write => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),
+                Err(failure) if may_write => Err(failure.may_have_happened()),
                 Err(failure) => Err(failure),
             }
         })
     }
 
     /// `page` as if all keys ended before the range, if that is reserved.
-    pub(super) async fn exported(&self, mut page: Exported) -> Result<Exported, Failure> {
+    pub(super) async fn exported(&self, mut page: Exported) -> Result<Exported, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let goes_on_inside = page.next.as_ref().is_some_and(|(key, _)| is_reserved_key(key));
         let ends_inside = is_reserved_key(&page.end);
@@ -106,11 +102,9 @@ impl<E: Env> Front<E> {
     }
 
     /// Deletes the keys of ascending `ranges`, but no row of the etcd layer.
-    pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+    pub(super) async fn delete_unreserved(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before))).await?;
         let Some(inside) = ranges.last().and_then(part_inside) else { return Ok(()) };
-        self.router.delete_unless_reserved(inside).await.map_err(|failure| {
-            Failure::Unknown(format!("a part of the keys may be deleted; a repetition finishes it: {failure}"))
-        })
+        self.router.delete_unless_reserved(inside).await.map_err(|error| error.after_part(PARTLY_DELETED))
     }
 }

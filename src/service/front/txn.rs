@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::{Front, subject::Subject};
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     etcd_layer::rows::is_reserved_key,
     txn::Locks,
     types::ClusterVersion,
@@ -24,7 +24,7 @@ pub struct Holding<E: Env> {
 
 impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
-    pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
+    pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
         let id = id.map(|id| self.own_id(id));
         let run = self.transactions.prepare(program, id, |program, uses| self.check_program(program, uses))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
@@ -36,14 +36,14 @@ impl<E: Env> Front<E> {
         send().await
     }
 
-    fn check_program(&self, program: &Program, uses: &[(&Bytes, KeyUse)]) -> Result<(), Failure> {
+    fn check_program(&self, program: &Program, uses: &[(&Bytes, KeyUse)]) -> Result<(), Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)))?;
         program.value_lengths().try_for_each(|bytes| self.transactions.check_value(bytes))?;
         self.transactions.check_writes(program.bytes())
     }
 
     /// Reads keys at one moment. The flag of a key asks for its value.
-    pub async fn look(&self, keys: BTreeMap<Bytes, bool>) -> Result<BTreeMap<Bytes, Seen>, Failure> {
+    pub async fn look(&self, keys: BTreeMap<Bytes, bool>) -> Result<BTreeMap<Bytes, Seen>, Error> {
         self.check_keys(keys.keys().map(|key| (key, false)))?;
         let keys = Vec::from_iter(keys);
         let subject = Subject(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
@@ -53,10 +53,10 @@ impl<E: Env> Front<E> {
     }
 
     /// Holds keys, and reads them. It waits for those that other transactions hold.
-    pub async fn hold(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<Holding<E>, Failure> {
+    pub async fn hold(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<Holding<E>, Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)))?;
         if uses.is_empty() {
-            return Err(Failure::Invalid("a transaction locks at least one key".into()));
+            return Err(Error::invalid("a transaction locks at least one key"));
         }
         let uses = Vec::from_iter(uses);
         let subject = Subject(uses[0].0.clone(), 0);
@@ -68,8 +68,8 @@ impl<E: Env> Front<E> {
     }
 
     /// As [`Self::hold`], for one row of the etcd layer that is to be written. It is no request of a client.
-    pub(super) async fn hold_for_layer(&self, key: Bytes) -> Result<Holding<E>, Failure> {
-        Program::check_key(&key, self.limits.key_bytes_max).map_err(Failure::Invalid)?;
+    pub(super) async fn hold_for_layer(&self, key: Bytes) -> Result<Holding<E>, Error> {
+        Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
         self.router.demand_store()?;
         let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
         Ok(Holding { front: self.clone(), locks })
@@ -82,7 +82,7 @@ impl<E: Env> Front<E> {
         version: Option<u64>,
         revision: u64,
         Write { key, edit, lifetime, .. }: Write,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, Error> {
         self.check_keys([(&key, true)].into_iter())?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, lifetime)];
@@ -96,15 +96,12 @@ impl<E: Env> Front<E> {
     }
 
     /// Checks keys, each with whether it may be written.
-    fn check_keys<'a>(
-        &self,
-        mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
-    ) -> Result<(), Failure> {
+    fn check_keys<'a>(&self, mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone) -> Result<(), Error> {
         keys.clone().try_for_each(|(key, may_write)| self.caller.demand_key(key, !may_write))?;
         if keys.len() > KEYS_MAX {
-            return Err(Failure::Invalid(format!("a transaction has {} keys; {KEYS_MAX} are valid", keys.len())));
+            return Err(Error::invalid(format!("a transaction has {} keys; {KEYS_MAX} are valid", keys.len())));
         }
-        keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Failure::Invalid)?;
+        keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
         self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
         self.router.demand_store()
     }
@@ -117,7 +114,7 @@ impl<E: Env> Holding<E> {
     }
 
     /// Makes the changes, and releases all keys. Success also shows that the holds have lasted until now.
-    pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Failure> {
+    pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         self.front.measured("txn", self.front.transactions.commit(self.locks, changes)).await
     }
 }

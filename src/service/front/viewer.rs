@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, ops::Deref};
 
 use super::Front;
 use crate::{
-    client::Failure,
     config::ClusterSettings,
     coordinator::{
         health::HealthChecker,
@@ -12,6 +11,7 @@ use crate::{
         verify::{Comparison, Verifier},
     },
     env::Env,
+    error::Error,
     router::{ClusterStatus, KnownOperators},
     types::{ReplicaId, Role, ShardId, ShardRoute},
     wire::{DiskReport, DiskRequest, StoreInfo},
@@ -31,7 +31,7 @@ impl<E: Env> Deref for Viewer<E> {
 
 impl<E: Env> Viewer<E> {
     /// Refuses a caller without the role.
-    pub fn new(front: Front<E>) -> Result<Viewer<E>, Failure> {
+    pub fn new(front: Front<E>) -> Result<Viewer<E>, Error> {
         front.caller.demand(Role::Viewer)?;
         Ok(Viewer(front))
     }
@@ -51,21 +51,21 @@ impl<E: Env> Viewer<E> {
         &self.0.health
     }
 
-    pub async fn settings(&self) -> Result<ClusterSettings, Failure> {
+    pub async fn settings(&self) -> Result<ClusterSettings, Error> {
         self.0.router.settings().await
     }
 
-    pub async fn operators(&self) -> Result<KnownOperators, Failure> {
+    pub async fn operators(&self) -> Result<KnownOperators, Error> {
         self.0.router.operators().await
     }
 
     /// The reasons for the present state of a shard.
-    pub async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Failure> {
+    pub async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         self.0.router.explain(shard).await
     }
 
     /// The result that giving up these nodes would have; `None` in a cluster with older builds.
-    pub async fn preview_recovery(&self, lost: &[String]) -> Result<Option<Preview>, Failure> {
+    pub async fn preview_recovery(&self, lost: &[String]) -> Result<Option<Preview>, Error> {
         self.0.recovery.preview(lost).await
     }
 

@@ -8,10 +8,11 @@ use axum::{
 };
 use http_body_util::BodyExt;
 
-use super::{answers::plain_error, bodies::hold_with, parse::ApiError, request::head::is_read, serve::Handler};
+use super::{answers::plain_error, bodies::hold_with, error::ApiError, request::head::is_read, serve::Handler};
 use crate::{
     budget::{Full, Pool},
     env::{Env, within},
+    error::{Cause, Error},
     front::Front,
 };
 
@@ -31,7 +32,7 @@ pub(super) async fn answer<E: Env>(front: &Front<E>, app: &App, mut request: Req
         path if path.starts_with("/ui") || !is_read(request.method()) => Ok(app.answer(request).await),
         _ => view(&front.budget.views, app, request).await,
     };
-    answer.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    answer.unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
 }
 
 async fn page<E: Env>(front: &Front<E>, app: &App, request: Request) -> Result<Response, Full> {
@@ -53,7 +54,7 @@ async fn view(views: &Pool, app: &App, request: Request) -> Result<Response, Ful
 async fn console(consoles: &Pool, app: &App, request: Request) -> Response {
     let Ok(place) = consoles.take(1) else {
         let why = format!("{} consoles are open on this node", consoles.size());
-        return plain_error(&ApiError::overloaded("", &why));
+        return plain_error(&Error::new(Cause::Overloaded, why).into());
     };
     let keeping_place = move |frame| {
         let _place = &place;

@@ -8,17 +8,14 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::Serialize;
 
-use super::parse::ApiError;
+use super::error::ApiError;
 use crate::{
     api::{
         Outcome,
         keys::{Read, Written},
     },
-    client::{
-        Failure,
-        route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
-    },
-    wire::StaleNumber,
+    client::route_hint::{ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
+    error::Error,
 };
 
 /// Bytes that are enough for most answers without a value.
@@ -30,10 +27,11 @@ pub(super) fn exact(bytes: &[u8]) -> Option<String> {
 }
 
 /// The answer to a write, or to a read that failed.
-pub(super) fn answer_data<T>(key: &str, result: Result<T, Failure>, is_read: bool) -> Response {
-    match result.map_err(ApiError::from) {
-        Ok(_) => json(StatusCode::OK, &Written { key, error: "", next_number: None }),
-        Err(error) => failed(key, error.status, &error.error, is_read),
+pub(super) fn answer_data<T>(key: &str, result: Result<T, Error>, is_read: bool) -> Response {
+    match result {
+        Ok(_) => json(StatusCode::OK, &Written { key, error: "", code: None, next_number: None }),
+        Err(error) if is_read => get_error(&ApiError::of(key, error)),
+        Err(error) => plain_error(&ApiError::of(key, error)),
     }
 }
 
@@ -47,7 +45,7 @@ pub(super) fn unmet(version: Option<u64>) -> String {
 pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> Response {
     match status {
         StatusCode::NOT_MODIFIED => status.into_response(),
-        _ => without_value(key, status, &unmet(version), version.is_some()),
+        _ => without_value(&ApiError::new(status, key, unmet(version)), version.is_some()),
     }
 }
 
@@ -68,20 +66,15 @@ pub(super) fn tag_of(version: u64) -> String {
     format!("\"{version}\"")
 }
 
-fn failed(key: &str, status: StatusCode, error: &str, is_read: bool) -> Response {
-    if is_read {
-        return without_value(key, status, error, false);
-    }
-    json(status, &Written { key, error, next_number: StaleNumber::parse(error).map(|stale| stale.next) })
-}
-
-fn without_value(key: &str, status: StatusCode, error: &str, found: bool) -> Response {
-    json(status, &Read { key: key.into(), value: "".into(), error: error.into(), found, value_base64: None })
+fn without_value(ApiError { status, code, key, error, .. }: &ApiError, found: bool) -> Response {
+    let (key, error) = (key.into(), error.into());
+    json(*status, &Read { key, value: "".into(), error, code: Some(*code), found, value_base64: None })
 }
 
 /// An error of anything but a read.
 pub(super) fn plain_error(error: &ApiError) -> Response {
-    failed(&error.key, error.status, &error.error, false)
+    let ApiError { status, code, key, error, next_number } = error;
+    json(*status, &Written { key, error, code: Some(*code), next_number: *next_number })
 }
 
 impl IntoResponse for ApiError {
@@ -97,7 +90,7 @@ pub(super) fn done() -> Response {
 
 /// An error of a read. It has a value and `found` as well.
 pub(super) fn get_error(error: &ApiError) -> Response {
-    failed(&error.key, error.status, &error.error, true)
+    without_value(error, false)
 }
 
 /// An answer as JSON.
@@ -116,6 +109,6 @@ pub(super) fn json_body(status: StatusCode, body: Body) -> Response {
 }
 
 /// The answer to a request of an administrator that failed.
-pub(super) fn refused(failure: &Failure) -> Response {
+pub(super) fn refused(failure: &Error) -> Response {
     plain_error(&failure.clone().into())
 }

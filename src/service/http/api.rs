@@ -27,8 +27,8 @@ use crate::{
         cluster::{Prophet, Shards, Stores},
         status::{Alive, Ready, Status, Version},
     },
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     front::{Front, Viewer},
     probe::probe_each,
 };
@@ -56,7 +56,7 @@ impl<E: Env> Api<E> {
         let path = request.uri().path();
         if self.is_for_probes && !PROBES.contains(&path) {
             let why = "too many connections (limits.connections-max, limits.connections-per-client-max)";
-            return refused(&Failure::NotNow(why.into()));
+            return refused(&Error::new(Cause::Overloaded, why));
         }
         let route = ON_KEY.iter().find(|route| route.path == path);
         match route {
@@ -212,9 +212,10 @@ async fn status<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     };
     match Status::new(&front.checker().diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
-        Err(_) if front.store().is_none() => {
-            refused(&Failure::NotNow("this node has not joined its cluster yet, so it may not know that node".into()))
-        }
+        Err(_) if front.store().is_none() => refused(&Error::new(
+            Cause::Starting,
+            "this node has not joined its cluster yet, so it may not know that node",
+        )),
         Err(error) => plain_error(&error),
     }
 }
@@ -237,7 +238,7 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: Head
         Err(error) => return plain_error(&error),
     };
     let checks = front.readiness(is_strict).await;
-    let (status, ready) = Ready::new(&checks, is_verbose);
+    let (status, ready) = Ready::new(&checks, &front.status.state(), is_verbose);
     let mut answer = json(status, &ready);
     if wants_hint(&headers) {
         add_hint(&mut answer, front.route_hint(None));

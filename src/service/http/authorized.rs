@@ -9,14 +9,15 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 
 use super::{
     answers::plain_error,
-    parse::ApiError,
+    error::ApiError,
     request::head::{self, is_read},
 };
 use crate::{
     access::{Caller, Token},
     api::export::ETCD_ROWS,
-    client::{Failure, KEY_PATH},
+    client::KEY_PATH,
     env::Env,
+    error::Error,
     front::{Admin, Front, Viewer},
     types::Role,
 };
@@ -58,7 +59,7 @@ impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
 /// The node for the sender of `request`, if the sender has the role that it needs and the route can obey its head.
 pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
     if !is_read(&request.method) && is_of_another_site(&request.headers) {
-        return Err(Failure::Denied("a page of another site may change nothing here".into()).into());
+        return Err(Error::denied("a page of another site may change nothing here").into());
     }
     let Some(role) = role(&request.method, request.uri.path()) else { return Ok(front.clone()) };
     let front = front.for_token(token(&request.headers).as_ref());
@@ -76,10 +77,10 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
 }
 
 /// Refuses a user that may write no key, for the routes whose key is not known before their body is read.
-pub(super) fn demand_writer(caller: &Caller) -> Result<(), Failure> {
+pub(super) fn demand_writer(caller: &Caller) -> Result<(), Error> {
     match caller {
         Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write) => {
-            Err(Failure::Denied(format!("this key may not be written, by the user {:?}", user.name)))
+            Err(Error::denied(format!("this key may not be written, by the user {:?}", user.name)))
         }
         _ => Ok(()),
     }

@@ -24,19 +24,19 @@ use tokio::sync::mpsc;
 use super::{
     answers::{add_hint, unmet, wants_hint},
     bodies::{Received, held, read_body},
-    parse::ApiError,
+    error::ApiError,
     request::batch::Reader,
 };
 use crate::{
     api::batch::{MEDIA_TYPE, field_bytes_max, put_bytes},
     budget::{Full, Share},
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     front::Front,
     planted::{Bug, planted},
     probe::probe,
     types::ClusterVersion,
-    wire::{Answer, Found, Judged, Op, ReadDetail, StaleNumber},
+    wire::{Answer, Found, Judged, Op, ReadDetail},
 };
 
 /// Bytes of a batch's answer that are not counted, so that short batches work while other clients fill the memory.
@@ -62,13 +62,13 @@ pub(super) async fn batch<E: Env>(front: Front<E>, head: &Parts, body: Body) -> 
     let mut line_memory = Share::default();
     let line_bytes = parts.len() * LINE_BYTES;
     let counted = front.budget.answers.resize(&mut line_memory, line_bytes.saturating_sub(FREE_BYTES));
-    counted.map_err(|full| ApiError::overloaded("", &full))?;
+    counted.map_err(|full| ApiError::of("", full))?;
     let wants_hints = wants_hint(&head.headers);
     let lines = Lines { wants_hints, free_bytes: FREE_BYTES.saturating_sub(line_bytes), ..Lines::default() };
     // The channel needs no limit, since its chunks are counted.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     front.env.spawn("batch", run(front.clone(), parts, body, lines, sender));
-    let lost = || Failure::Unknown("the outcome is unknown: the node stops".into());
+    let lost = || Error::new(Cause::Stopping, "the node stops").may_have_happened();
     let (first, is_all) = chunks.recv().await.ok_or_else(lost)?;
     probe!(Protocols, !is_all, "a batch answers some parts before the others");
     let body = if is_all {
@@ -130,7 +130,7 @@ async fn execute<E: Env>(front: &Front<E>, part: usize, op: Result<Op, ApiError>
     };
     let result = async {
         let op = op?;
-        let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded("", &full))?;
+        let _in_flight = front.admit(op.name()).map_err(|full| ApiError::of("", full))?;
         Ok(front.execute(op).await?)
     };
     Ended { part, result: result.await, key }
@@ -153,12 +153,12 @@ impl Lines {
         match result {
             Ok(Answer::Found(Some(found), _)) => match self.count(front, field_bytes_max("value", &found.value)) {
                 Ok(()) => self.found(&found),
-                Err(full) => self.failed(StatusCode::SERVICE_UNAVAILABLE, &full.to_string()),
+                Err(full) => self.failed(&ApiError::of("", full)),
             },
-            Ok(Answer::Found(None, _)) => self.failed(StatusCode::NOT_FOUND, "the key is missing"),
+            Ok(Answer::Found(None, _)) => self.failed(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing")),
             Ok(Answer::Written(written)) => self.written(written.judged),
-            Ok(_) => self.failed(StatusCode::GATEWAY_TIMEOUT, "a part got a reply of an unexpected type"),
-            Err(error) => self.failed(error.status, &error.error),
+            Ok(_) => self.failed(&Error::unexpected_reply("a part").may_have_happened().into()),
+            Err(error) => self.failed(&error),
         }
         // After the part, which has corrected this node's route if that was stale.
         if self.wants_hints
@@ -184,17 +184,19 @@ impl Lines {
         if is_done {
             self.json.extend_from_slice(br#","status":200"#);
         } else {
-            self.failed(StatusCode::PRECONDITION_FAILED, &format!("nothing was changed, since {}", unmet(version)));
+            let why = format!("nothing was changed, since {}", unmet(version));
+            self.failed(&ApiError::new(StatusCode::PRECONDITION_FAILED, "", why));
         }
         if let Some(version) = version {
             self.formatted(format_args!(r#","version":"{version}""#));
         }
     }
 
-    fn failed(&mut self, status: StatusCode, error: &str) {
+    fn failed(&mut self, ApiError { status, code, error, next_number, .. }: &ApiError) {
         self.formatted(format_args!(r#","status":{}"#, status.as_u16()));
         put_bytes(&mut self.json, "error", error.as_bytes());
-        if let Some(StaleNumber { next }) = StaleNumber::parse(error) {
+        put_bytes(&mut self.json, "code", <&str>::from(code).as_bytes());
+        if let Some(next) = next_number {
             self.formatted(format_args!(r#","next-number":{next}"#));
         }
     }

@@ -11,7 +11,8 @@ use http_body_util::BodyExt;
 use serde::de::DeserializeOwned;
 
 use super::{
-    parse::{ApiError, body_too_long},
+    error::ApiError,
+    parse::body_too_long,
     request::json::{BYTE_ORDER_MARK, cause},
 };
 use crate::{
@@ -122,7 +123,7 @@ async fn receive(mut body: Body, max: usize, budget: &Budget) -> Result<Option<R
             let (more, is_short) = (capacity - bytes.capacity(), most as u64 <= COUNTED_BYTES_MIN);
             let spare = |full| if is_short { budget.short_requests.take(more) } else { Err(full) };
             let share = budget.requests.take(more).or_else(spare);
-            shares.push(share.map_err(|full| ApiError::overloaded("", &full))?);
+            shares.push(share.map_err(|full| ApiError::of("", full))?);
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&part);

@@ -8,7 +8,8 @@ use axum::{
 use super::{
     answers::{json, plain_error, refused},
     authorized::Authorized,
-    parse::{self, ApiError},
+    error::ApiError,
+    parse,
 };
 use crate::{
     api::{Outcome, keys::Cut},
@@ -20,13 +21,12 @@ use crate::{
 
 /// `POST /cuts`.
 pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    // An older node answers so too. After a 503 a backup would wait for the end of the upgrade.
     if front.lacks(ClusterVersion::TRANSACTIONS) {
-        return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without cuts"));
+        return plain_error(&ApiError::needs_version("some nodes run a build without cuts"));
     }
     let _in_flight = match front.admit("scan") {
         Ok(in_flight) => in_flight,
-        Err(full) => return plain_error(&ApiError::overloaded("", &full)),
+        Err(full) => return plain_error(&ApiError::of("", full)),
     };
     match front.cut().await {
         Ok(cut) => {

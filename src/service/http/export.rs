@@ -11,8 +11,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use super::{
     answers::{json, plain_error, refused},
     bodies::read_body,
+    error::ApiError,
     escaped::{Escaped, Form},
-    parse::{self, ApiError},
+    parse,
     rows::{escape, unescape},
 };
 use crate::{
@@ -95,7 +96,7 @@ async fn page<E: Env>(front: &Admin<E>, asked: Result<Asked, ApiError>) -> Respo
         Ok(page) => page,
         Err(failure) => return refused(&failure),
     };
-    write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
 }
 
 fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {

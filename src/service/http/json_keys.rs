@@ -11,8 +11,9 @@ use super::{
     answers::{answer_data, tag_of, withheld},
     authorized::demand_writer,
     bodies::read_body,
+    error::ApiError,
     escaped::{Escaped, Form},
-    parse::{self, ApiError},
+    parse,
     request::conditions::Conditions,
     write::Write,
 };
@@ -53,7 +54,7 @@ async fn write<E: Env>(
     }
     // A cluster of any version knows a plain write.
     let op = Op::Write(wire::Write::plain(key, edit));
-    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(&name, &full))?;
+    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::of(&name, full))?;
     Ok(answer_data(&name, front.execute(op).await, false))
 }
 
@@ -62,7 +63,7 @@ pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Respon
     let needs_version = !conditions.are_none() || front.knows(ClusterVersion::CONDITIONS);
     let name = parse::get(&head.uri, &front.limits)?;
     let detail = if needs_version { ReadDetail::Version } else { ReadDetail::Value };
-    let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(&name, &full))?;
+    let _in_flight = front.admit("get").map_err(|full| ApiError::of(&name, full))?;
     let (version, value) = match front.read(Read { key: name.clone().into(), detail }).await {
         Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
         failed => return Ok(answer_data(&name, failed, true)),
@@ -70,7 +71,7 @@ pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Respon
     let version = version.filter(|_| needs_version);
     let mut answer = match conditions.instead(version) {
         Some(status) => withheld(&name, status, version),
-        None => found(front, &name, value).map_err(|full| ApiError::overloaded(&name, &full))?,
+        None => found(front, &name, value).map_err(|full| ApiError::of(&name, full))?,
     };
     if let Some(version) = version {
         answer.headers_mut().insert(header::ETAG, tag_of(version).try_into().expect("it has digits and quotes"));

@@ -12,7 +12,8 @@ use super::{
     answers::{add_hint, answer_data, get_error, plain_error, tag_of, wants_hint, withheld},
     authorized::{Authorized, demand_writer},
     bodies::{hold, read_body},
-    parse::{self, ApiError, TTL, check_key_bytes, check_value_bytes},
+    error::ApiError,
+    parse::{self, TTL, check_key_bytes, check_value_bytes},
     request::{conditions::Conditions, ranges},
     routing::{is_served, list},
     write::Write,
@@ -127,7 +128,7 @@ async fn get<E: Env>(
     let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
     let detail = if front.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
-    let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(name, &full))?;
+    let _in_flight = front.admit("get").map_err(|full| ApiError::of(name, full))?;
     let found = match front.read(Read { key, detail }).await {
         Ok(found) => found,
         failed => return Ok(answer_data(name, failed, false)),
@@ -143,7 +144,7 @@ async fn get<E: Env>(
         None if method == Method::HEAD => ([(header::CONTENT_LENGTH, value.len())], Bytes::new()).into_response(),
         None => {
             let answer = asked_part(name, headers, &tag, value);
-            hold(&front.budget, answer).await.map_err(|full| ApiError::overloaded(name, &full))?
+            hold(&front.budget, answer).await.map_err(|full| ApiError::of(name, full))?
         }
     };
     let ttl = millis_left.map(|millis| [(TTL, format!("{millis}ms"))]);

@@ -15,6 +15,7 @@ mod bodies;
 mod console;
 mod cuts;
 mod discovery;
+mod error;
 mod escaped;
 mod event_source;
 pub mod export;
@@ -43,7 +44,7 @@ mod write;
 
 pub use api::Api;
 pub use discovery::discovery;
-pub use parse::ApiError;
+pub use error::ApiError;
 pub use serve::serve;
 
 pub use crate::client::http as client;

@@ -10,15 +10,16 @@ use strum::VariantNames;
 use super::{
     answers::{answer_data, done, json},
     bodies::{read_body, read_json},
-    parse::{self, ApiError},
+    error::ApiError,
+    parse,
 };
 use crate::{
     api::{
         operators::{Admin as Command, Decision, Explained, Operator, Operators},
         recovery::Lost,
     },
-    client::Failure,
     env::Env,
+    error::Error,
     front::{Admin, Viewer},
     probe::probe_each,
     types::{ReplicaId, ShardId, StoreId},
@@ -69,7 +70,7 @@ pub(super) async fn operators<E: Env>(front: Viewer<E>) -> Result<Response, ApiE
 }
 
 /// The operators that Prophet's leader knows.
-pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operators, Failure> {
+pub(super) async fn known_operators<E: Env>(front: &Viewer<E>) -> Result<Operators, Error> {
     let known = front.operators().await?;
     let decision = |wire::Decision { what, age_ms }| Decision { what, age_ms };
     Ok(Operators {

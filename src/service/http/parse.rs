@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use serde_json::{Map, Value};
 
-use super::request::json;
+use super::{error::ApiError, request::json};
 use crate::{
-    client::Failure,
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{CutId, Edit, Lifetime, StaleNumber},
+    wire::{CutId, Edit, Lifetime},
 };
 
 /// The header of an answer with the rest of a lifetime.
@@ -21,45 +20,6 @@ pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 
 /// Bytes of its longest value.
 pub(super) const ID_BYTES_MAX: usize = 255;
-
-/// The reason why a request is refused before it reaches the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApiError {
-    /// The status.
-    pub status: StatusCode,
-    /// The key, where it is known.
-    pub key: String,
-    /// The mistake, and what would be valid.
-    pub error: String,
-}
-
-impl ApiError {
-    pub(super) fn new(status: StatusCode, key: &str, error: impl Into<String>) -> ApiError {
-        ApiError { status, key: key.to_owned(), error: error.into() }
-    }
-
-    pub(super) fn bad(key: &str, error: impl Into<String>) -> ApiError {
-        Self::new(StatusCode::BAD_REQUEST, key, error)
-    }
-
-    pub(super) fn overloaded(key: &str, error: &impl ToString) -> ApiError {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, key, error.to_string())
-    }
-}
-
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> ApiError {
-        let status = match failure {
-            Failure::Invalid(ref why) if StaleNumber::parse(why).is_some() => StatusCode::CONFLICT,
-            Failure::Invalid(_) => StatusCode::BAD_REQUEST,
-            Failure::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-            Failure::Denied(_) => StatusCode::FORBIDDEN,
-            Failure::NotNow(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Failure::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
-        };
-        ApiError::new(status, "", failure.to_string())
-    }
-}
 
 /// The body of `POST /set`.
 pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
@@ -301,7 +261,7 @@ mod tests {
     #[test]
     fn a_sound_set_is_taken_as_it_is() {
         for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
-            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(Bytes::new()))));
+            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(bytes::Bytes::new()))));
         }
     }
 

@@ -12,8 +12,8 @@ use super::{
     answers::{answer_data, json, plain_error},
     authorized::{Authorized, demand_writer},
     bodies::read_body,
+    error::ApiError,
     event_source,
-    parse::ApiError,
     request::{json::BYTE_ORDER_MARK, keys},
     serve::Events,
 };
@@ -37,7 +37,7 @@ pub(super) async fn watch<E: Env>(
         demand_version(&front, ClusterVersion::RANGES, "watches")?;
         let asked: Watch = if method == Method::POST { read(&front, body).await? } else { keys::watch_of(&uri)? };
         let start = keys::start(asked, &headers, &front.limits)?;
-        let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
+        let _in_flight = front.admit("watch").map_err(|full| ApiError::of("", full))?;
         let ids = if method == Method::POST { Ids::Whole } else { Ids::Bounded };
         let watcher = front.watch(start, ids).await?;
         let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
@@ -52,7 +52,7 @@ pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body:
         demand_writer(front.caller())?;
         demand_version(&front, ClusterVersion::RANGES, "deletions of ranges")?;
         let range = keys::to_delete(read(&front, body).await?, &front.limits)?;
-        let _in_flight = front.admit("delete_range").map_err(|full| ApiError::overloaded("", &full))?;
+        let _in_flight = front.admit("delete_range").map_err(|full| ApiError::of("", full))?;
         Ok::<_, ApiError>(front.delete_range(range).await?)
     };
     deleted.await.map_or_else(|error| plain_error(&error), |()| json(StatusCode::OK, &Outcome::default()))
@@ -88,14 +88,13 @@ pub(super) async fn presplit<E: Env>(front: Admin<E>, body: Body) -> Response {
     }
 }
 
-/// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
 fn demand_version<E: Env>(front: &Front<E>, version: ClusterVersion, feature: &str) -> Result<(), ApiError> {
     // A node learns the version when its store is registered. Until then its router answers 503.
     if !front.lacks(version) {
         return Ok(());
     }
     let why = format!("{feature} need {version}, which comes when all nodes run a newer build");
-    Err(ApiError::new(StatusCode::NOT_FOUND, "", why))
+    Err(ApiError::needs_version(why))
 }
 
 pub(super) async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {

@@ -7,7 +7,8 @@ use axum::{
 
 use super::{
     answers::{json, plain_error, refused},
-    parse::{self, ApiError},
+    error::ApiError,
+    parse,
 };
 use crate::{
     api::{
@@ -55,7 +56,7 @@ pub(super) async fn preview<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
     };
     match front.preview_recovery(&lost).await {
         Ok(Some(preview)) => json(StatusCode::OK, &Recovery::from(preview)),
-        Ok(None) => plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /recovery")),
+        Ok(None) => plain_error(&ApiError::needs_version("some nodes run a build without /recovery")),
         Err(failure) => refused(&failure),
     }
 }

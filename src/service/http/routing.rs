@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 
 use super::{
     answers::plain_error,
-    parse::ApiError,
+    error::ApiError,
     request::{conditions::Conditions, head::is_read},
 };
 

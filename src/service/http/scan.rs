@@ -10,8 +10,9 @@ use bytes::Bytes;
 use super::{
     answers::{exact, json, plain_error, refused},
     authorized::Authorized,
+    error::ApiError,
     escaped::{Escaped, Form},
-    parse::{self, ApiError},
+    parse,
     request::keys::field_bytes,
 };
 use crate::{
@@ -20,7 +21,6 @@ use crate::{
     config::Limits,
     env::Env,
     front::Front,
-    router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::KeyRange,
     wire::{CutId, ScanDetail},
@@ -50,7 +50,9 @@ fn page<E: Env>(
 ) -> Result<Response, Full> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
-    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + value.len()).sum());
+    // The pages of a cut always have values.
+    let shown = |value: &Bytes| if detail == ScanDetail::Values { value.len() } else { 0 };
+    json.expect(rows.iter().map(|(key, value)| r#",{"key":"","value":""}"#.len() + key.len() + shown(value)).sum());
     json.raw(START);
     for (place, (key, value)) in rows.iter().enumerate() {
         json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
@@ -58,7 +60,9 @@ fn page<E: Env>(
             json.field(r#","value""#, Form::Text, value)?;
         }
         json.exact_field(r#","key-base64""#, key)?;
-        json.exact_field(r#","value-base64""#, value)?;
+        if detail == ScanDetail::Values {
+            json.exact_field(r#","value-base64""#, value)?;
+        }
         json.raw("}");
     }
     json.rest_of(START, &without_rows(next, rows.last().map(|(key, _)| &key[..]), cut));
@@ -101,18 +105,16 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
     // The pages of a cut always have values, so these wait in memory even for a count.
     let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
     let scanned = match moment {
-        Moment::PerShard => front.scan_for(detail, range, rows_max, bytes_max).await.map(|rows| (rows, None)),
+        Moment::PerShard => front.scan(detail, range, rows_max, bytes_max).await.map(|rows| (rows, None)),
         Moment::New => front.scan_consistent(range, cut_rows_max, bytes_max).await,
         Moment::Of(cut) => front.scan_in(cut, range, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut))),
     };
-    match scanned.map(|(page, cut)| (page.reduced_to(detail), cut)) {
-        Ok((Answer::Rows { rows, next }, cut)) => {
-            page(&front, &rows, next, cut, detail).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    match scanned {
+        Ok((found, cut)) if detail == ScanDetail::Count => {
+            json(StatusCode::OK, &Scanned { count: Some(found.count), ..without_rows(found.next, None, cut) })
         }
-        Ok((Answer::Counted { keys, next }, cut)) => {
-            json(StatusCode::OK, &Scanned { count: Some(keys), ..without_rows(next, None, cut) })
-        }
-        Ok(_) => refused(&no_page()),
+        Ok((found, cut)) => page(&front, &found.rows, found.next, cut, detail)
+            .unwrap_or_else(|full| plain_error(&ApiError::of("", full))),
         Err(failure) => refused(&failure),
     }
 }

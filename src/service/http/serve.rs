@@ -241,7 +241,7 @@ async fn answer<E: Env>(
 /// that sends all before it reads would never see its answer.
 async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), is_full: bool) -> io::Result<u64> {
     if is_full {
-        let body = format!(r#"{{"key":"","error":"{Full}"}}"#);
+        let body = format!(r#"{{"key":"","error":"{Full}","code":"no-memory"}}"#);
         let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
         stream
             .write_all(format!("{head}\r\nretry-after: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())

@@ -5,7 +5,7 @@ use axum::{body::Body, http::StatusCode, response::Response};
 use super::{
     answers::{done, json},
     bodies::read_json,
-    parse::ApiError,
+    error::ApiError,
 };
 use crate::{
     api::settings::{Change, Setting, Settings},

@@ -5,14 +5,15 @@ use smallvec::SmallVec;
 
 use super::{
     bodies::read_body,
+    error::ApiError,
     escaped::{Escaped, Form},
-    parse::{self, ApiError},
+    parse,
     request::{program::program, session::ClientSession},
 };
 use crate::{
     budget::Full,
-    client::Failure,
     env::Env,
+    error::Error,
     front::Front,
     wire::{Edit, Found, Program, Ran, Step, StepResult, WriteId},
 };
@@ -34,8 +35,8 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let entries = conditions.len() + then.len() + otherwise.len();
     // A request passes if nothing else is counted.
     let counted = spare.min(entries * ENTRY_BYTES);
-    let _entries = front.budget.requests.take(counted).map_err(|full| ApiError::overloaded("", &full))?;
-    let _in_flight = front.admit("txn").map_err(|full| ApiError::overloaded("", &full))?;
+    let _entries = front.budget.requests.take(counted).map_err(|full| ApiError::of("", full))?;
+    let _in_flight = front.admit("txn").map_err(|full| ApiError::of("", full))?;
     let (then, otherwise) = (Kinds::of(then), Kinds::of(otherwise));
     let id = match session {
         Some(session) => Some(WriteId::in_session(session.sequence(front.caller(), front.env.unix_time())?, &program)),
@@ -45,8 +46,8 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let kinds = if ran.is_then { then } else { otherwise };
     answer(front, ran, &kinds).map_err(|full| match kinds.has_write {
         // The status 503 would say that it did not happen.
-        true => Failure::Unknown(format!("the transaction is done, but its answer is lost: {full}")).into(),
-        false => ApiError::overloaded("", &full),
+        true => Error::from(full).after_part("the transaction is done, but its answer is lost").into(),
+        false => ApiError::of("", full),
     })
 }
 

@@ -4,13 +4,13 @@ use axum::{body::Body, http::StatusCode, response::Response};
 
 use super::{
     answers::{json, plain_error},
-    parse::ApiError,
+    error::ApiError,
     ranges::read,
 };
 use crate::{
     api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     front::{Admin, Viewer},
     wire::StoreInfo,
 };
@@ -46,7 +46,7 @@ fn answer(upgrade: Result<Upgrade, ApiError>) -> Response {
 async fn versions<E: Env>(front: &Viewer<E>) -> Result<Upgrade, ApiError> {
     let status = front.cluster_status().await;
     let Some(version) = front.cluster_version().filter(|_| status.fresh) else {
-        return Err(Failure::NotNow("Prophet does not answer; see `matrixkv ctl status`".into()).into());
+        return Err(Error::new(Cause::NoProphet, "Prophet does not answer; see `matrixkv ctl status`").into());
     };
     let node = |store: &StoreInfo| UpgradedNode {
         store_id: store.id.0,

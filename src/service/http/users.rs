@@ -6,7 +6,7 @@ use strum::VariantNames;
 use super::{
     answers::{done, json},
     bodies::read_json,
-    parse::ApiError,
+    error::ApiError,
 };
 use crate::{
     api::users::{self, Change, Users},

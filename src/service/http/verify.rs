@@ -2,11 +2,11 @@
 
 use axum::{body::Body, http::StatusCode, response::Response};
 
-use super::{answers::json, parse::ApiError, ranges::read};
+use super::{answers::json, error::ApiError, ranges::read};
 use crate::{
     api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     front::{Admin, Front, Viewer},
     types::{ClusterVersion, ShardId},
     wire::{DiskReport, Fate, StoreInfo},
@@ -26,10 +26,10 @@ pub(super) async fn begin<E: Env>(front: Admin<E>, body: Body) -> Result<Respons
 fn demand_version<E: Env>(front: &Front<E>) -> Result<(), ApiError> {
     if front.lacks(ClusterVersion::REPAIRS) {
         let why = "some nodes run a build without /verify, or hold the upgrade open";
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "", why));
+        return Err(ApiError::needs_version(why));
     }
     if !front.knows(ClusterVersion::REPAIRS) {
-        return Err(Failure::NotNow("this node has not heard of Prophet yet".into()).into());
+        return Err(Error::new(Cause::Starting, "this node has not heard of Prophet yet").into());
     }
     Ok(())
 }

@@ -4,26 +4,36 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 
-use super::{answers::exact, parse::ApiError};
+use super::{answers::exact, error::ApiError};
 use crate::{
     api::{
+        ErrorCode,
         cluster::{Epoch, Member, Prophet, Range, Replica, ReplicaRole, Shard, Shards, Store, StoreState, Stores},
         status::{CanStop, Check, HotKey, Problem, Ready, Severity, Status, Version},
     },
     health::Diagnosis,
     router::{self, ClusterStatus},
+    status::State,
     types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
     wire::{self, MemberInfo, StoreInfo},
 };
 
-impl Ready<'_> {
+impl<'a> Ready<'a> {
     /// The answer has the checks if it is `verbose`.
-    pub(super) fn new(checks: &[router::Check], verbose: bool) -> (StatusCode, Ready<'_>) {
+    pub(super) fn new(checks: &'a [router::Check], state: &State, verbose: bool) -> (StatusCode, Ready<'a>) {
         let views = verbose.then(|| checks.iter().map(check).collect());
         let missing = checks.iter().filter(|check| check.is_needed).find_map(|check| check.trouble.as_deref());
         match missing {
-            None => (StatusCode::OK, Ready { status: "ready", error: "", checks: views }),
-            Some(error) => (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, checks: views }),
+            None => (StatusCode::OK, Ready { status: "ready", error: "", code: None, checks: views }),
+            Some(error) => {
+                let code = match state {
+                    State::Stopping => ErrorCode::Stopping,
+                    State::Starting(_) => ErrorCode::Starting,
+                    _ if checks.iter().any(|check| check.name == "store" && check.fails()) => ErrorCode::Starting,
+                    State::CutOff | State::Serving => ErrorCode::Unavailable,
+                };
+                (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, code: Some(code), checks: views })
+            }
         }
     }
 }
@@ -98,13 +108,13 @@ fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
     HotKey { key: text, key_base64: exact(key), shard: shard.0, per_second: *per_second }
 }
 
-fn problem(wire::Problem { severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
+fn problem(wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
     let severity = match severity {
         wire::Severity::Outage => Severity::Outage,
         wire::Severity::Risk => Severity::Risk,
         wire::Severity::Notice => Severity::Notice,
     };
-    Problem { severity, what, since_ms, under_way, remedy }
+    Problem { code: <&str>::from(code).into(), severity, what, since_ms, under_way, remedy }
 }
 
 impl Stores {

@@ -8,12 +8,13 @@ use bytes::Bytes;
 
 use super::{
     answers::{answer_data, plain_error, tag_of, unmet},
-    parse::{ApiError, check_key_bytes, idempotency_key},
+    error::ApiError,
+    parse::{check_key_bytes, idempotency_key},
     request::{conditions::Conditions, session::ClientSession},
 };
 use crate::{
-    client::Failure,
     env::{Env, within},
+    error::{Cause, Error},
     front::Front,
     planted::{Bug, planted},
     probe::probe,
@@ -67,7 +68,7 @@ impl Write {
             Some(session) => write.in_session(session.sequence(front.caller(), front.env.unix_time())?),
             None => write,
         };
-        let _in_flight = front.admit(write.name()).map_err(|full| ApiError::overloaded(name, &full))?;
+        let _in_flight = front.admit(write.name()).map_err(|full| ApiError::of(name, full))?;
         let write = if planted(Bug::JudgeTooSoon) {
             let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
             let found = if write.needs_time() { None } else { front.read(read).await.ok() };
@@ -93,10 +94,13 @@ impl Write {
             }
             probe!(Protocols, "a write with a list of tags is tried again with the version that it has found");
             let again = Box::pin(front.write(self.of_try(&key, &edit, when, tries)));
-            let late = || Err(Failure::Unknown("the outcome is unknown (limits.request-deadline)".into()));
+            let late = || Err(Error::unknown(Cause::Unavailable, "the outcome is unknown (limits.request-deadline)"));
             result = within(&front.env, deadline.since(front.env.now()), again).await.unwrap_or_else(late);
         }
-        Err(ApiError::overloaded(name, &"the key was not changed in time; If-Match with one ETag is faster"))
+        Err(ApiError::of(
+            name,
+            Error::new(Cause::Contended, "the key was not changed in time; If-Match with one ETag is faster"),
+        ))
     }
 
     /// The key remembers the result of each try with an id, so a copy of the request makes the same tries.

@@ -116,7 +116,7 @@ impl<D: Disk> DamagedFiles<D> {
     pub fn mark(&self) -> Result<Option<Mark>, NodeError> {
         let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);
         let text = self.has(|name| name == DAMAGED)?.then(read).transpose()?;
-        Ok(text.map(|text| Mark::new(String::from_utf8_lossy(&text).into_owned())))
+        Ok(text.map(|text| Mark::parse(&String::from_utf8_lossy(&text))))
     }
 
     async fn change(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) -> Result<(), NodeError> {
@@ -157,7 +157,7 @@ impl<D: Disk> DamagedFiles<D> {
 
     pub async fn save_mark(&self, mark: &Mark) -> Result<(), NodeError> {
         let mark = mark.clone();
-        self.change(move |files| files.write(DAMAGED, mark.text())).await
+        self.change(move |files| files.write(DAMAGED, &mark.text())).await
     }
 
     pub async fn remove_mark(&self) -> Result<(), NodeError> {

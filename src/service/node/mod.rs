@@ -124,7 +124,7 @@ impl NodeError {
     /// Prophet refuses this node's store. Its reason is a text, since older builds send and read only that.
     fn refused(why: &str) -> NodeError {
         let text = format!("Prophet refuses: {why}");
-        if why.ends_with(StoreState::WAS_REMOVED) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
+        if StoreState::is_removal(why) { NodeError::Dismissed(text) } else { NodeError::Identity(text) }
     }
 
     fn disk(error: std::io::Error) -> NodeError {

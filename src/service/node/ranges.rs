@@ -17,7 +17,7 @@ pub(super) fn absorb<E: Env>(parts: &Arc<Parts<E>>, shard: ShardId, start: &[u8]
     let (own, mut via) = (parts.clone(), key_before(start));
     parts.env.spawn("merge a shard", async move {
         let answer = loop {
-            match own.router.execute(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
+            match own.router.send(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
                 Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
                 Ok(Answer::Range(answer)) => break Some(answer),
                 Ok(_) | Err(_) => break None,

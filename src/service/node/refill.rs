@@ -46,7 +46,9 @@ pub(super) async fn judge<E: Env>(parts: &Arc<Parts<E>>, error: NodeError) -> No
         (error, _) => return error,
     };
     let files = DamagedFiles::new(&parts.env, &parts.config);
-    let Ok(mark) = files.mark().map(|mark| mark.unwrap_or_default().with(&why)) else { return NodeError::Disk(why) };
+    let Ok(mark) = files.mark().map(|mark| mark.unwrap_or_default().with(fault, &why)) else {
+        return NodeError::Disk(why);
+    };
     if !files.has_peers().unwrap_or(false) || files.save_mark(&mark).await.is_err() {
         return NodeError::Disk(why);
     }

@@ -276,7 +276,7 @@ fn delete<E: Env>(parts: &Parts<E>, value: &DamagedValue) {
     let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
     let (router, write) = (parts.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
     // It is sent again while the value is listed.
-    parts.env.spawn("delete a lost key", async move { drop(router.execute(Op::Write(write)).await) });
+    parts.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
     let mark = DamagedFiles::new(&parts.env, &parts.config).mark()?;
     if let Some(mark) = mark.as_ref().filter(|mark| mark.needs_witnesses()) {
-        store.avoid_damaged_pages(mark.text());
+        store.avoid_damaged_pages(mark.shards());
     } else {
         // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
         store.let_driver_read_ahead();

@@ -11,10 +11,9 @@ use super::{
 };
 use crate::{
     budget::Share,
-    client::Failure,
     env::Env,
+    error::Error,
     front::Front,
-    router::{Answer, no_page},
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
     wire::{Op, Read, ReadDetail, ScanDetail},
@@ -40,22 +39,20 @@ pub(super) async fn page<E: Env>(
     front: &Front<E>,
     start: Bytes,
     rows_max: usize,
-) -> Result<(Vec<Bytes>, Option<Bytes>), Failure> {
+) -> Result<(Vec<Bytes>, Option<Bytes>), Error> {
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-    match front.scan_for(ScanDetail::Keys, range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await? {
-        Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
-        _ => Err(no_page()),
-    }
+    let page = front.scan(ScanDetail::Keys, range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await?;
+    Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }
 
 /// `DBSIZE`.
-pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
+pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-        let counted = front.scan_for(ScanDetail::Count, range, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
-        let Answer::Counted { keys, next: more } = counted else { return Err(no_page()) };
-        (count, next) = (count + keys as i64, more);
+        let counted = front.scan(ScanDetail::Count, range, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
+        count += counted.count as i64;
+        next = counted.next;
     }
     Ok(Reply::Number(count))
 }
@@ -69,7 +66,7 @@ pub(super) struct Census {
 }
 
 /// Counts the keys; `None` if they fill more than [`CENSUS_PAGES`]. Monitors ask for it every few seconds.
-pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, Failure> {
+pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     let (mut sample, mut stride) = (Vec::new(), 1);
     for _ in 0..CENSUS_PAGES {
@@ -106,7 +103,7 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
         let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
         if bytes > KEYS_BYTES_MAX.min(batch.front.budget.answers.size()) {
-            return Err(Failure::Invalid("too many keys match; SCAN finds them in parts".into()).into());
+            return Err(Error::invalid("too many keys match; SCAN finds them in parts").into());
         }
         batch.count(&mut memory, bytes)?;
         next = more;
@@ -115,17 +112,17 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
 }
 
 /// `FLUSHDB`: removes the keys that the caller may write.
-pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
+pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     if front.knows(ClusterVersion::RANGES) {
         return front.delete_all().await.map(|()| Reply::OK);
     }
     flush_key_by_key(front).await
 }
 
-async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
+async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     let front = front.as_writer()?;
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);
-    let partly = |failure: Failure| Failure::Unknown(format!("some keys are removed: {failure}"));
+    let partly = |failure: Error| failure.after_part("some keys are removed");
     while let Some(start) = next {
         let found = page(&front, start, ROWS.get()).await;
         let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };

@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use super::{resp::Reply, slot::Clock};
+use super::{error, resp::Reply, slot::Clock};
 use crate::{
     budget::{Full, Pool, Share},
-    client::Failure,
     env::{Env, within},
+    error::{Cause, Error},
     front::{Front, InFlight, OutageDetector},
     probe::probe,
     threshold::{Threshold, threshold},
@@ -74,23 +74,23 @@ impl From<Reply> for Held {
 
 /// The reason why a command has no reply.
 pub(super) enum Halt {
-    Failed(Failure),
+    Failed(Error),
     /// It did not happen, and can run again when there are so many bytes for its reply.
     Lacks(usize),
 }
 
 impl Halt {
     /// For a command that does not run again.
-    pub fn into_failure(self) -> Failure {
+    pub fn into_failure(self) -> Error {
         match self {
             Halt::Failed(failure) => failure,
-            Halt::Lacks(_) => Failure::NotNow(Full.to_string()),
+            Halt::Lacks(_) => Error::from(Full),
         }
     }
 }
 
-impl From<Failure> for Halt {
-    fn from(failure: Failure) -> Halt {
+impl From<Error> for Halt {
+    fn from(failure: Error) -> Halt {
         Halt::Failed(failure)
     }
 }
@@ -165,9 +165,10 @@ impl<E: Env> Batch<E> {
     }
 
     /// Whether a command on keys may begin.
-    pub fn check_open(&self) -> Result<(), Failure> {
+    pub fn check_open(&self) -> Result<(), Error> {
         if self.is_refused {
-            return Err(Failure::NotNow("this node closes its Redis port; connect to another node".into()));
+            let cause = if self.front.status.is_stopping() { Cause::Stopping } else { Cause::Unavailable };
+            return Err(Error::new(cause, "this node closes its Redis port; connect to another node"));
         }
         Ok(())
     }
@@ -177,22 +178,11 @@ impl<E: Env> Batch<E> {
     }
 
     /// The error of a command that failed.
-    pub fn error(&self, failure: &Failure) -> Reply {
-        if matches!(failure, Failure::NotNow(_) | Failure::Unknown(_)) {
+    pub fn error(&self, failure: &Error) -> Reply {
+        if failure.is_transient() || failure.is_unknown() {
             self.has_failed.store(true, Ordering::Relaxed);
         }
-        Reply::Error(match failure {
-            Failure::Invalid(why) => format!("ERR {why}"),
-            // Clients know these two words.
-            Failure::Unauthenticated(why) => format!("NOAUTH Authentication required: {why}"),
-            Failure::Denied(why) => format!("NOPERM {why}"),
-            // Clients take this for a broken connection, and try again. In a pipeline they would repeat all commands.
-            Failure::NotNow(why) if self.is_alone => {
-                format!("LOADING the command did not happen, and may be tried again: {why}")
-            }
-            Failure::NotNow(why) => format!("NOTDONE the command did not happen, and may be tried again: {why}"),
-            Failure::Unknown(why) => format!("UNKNOWN the command may have happened: {why}"),
-        })
+        error::reply(failure, self.is_alone)
     }
 
     /// The result of `work`, if it comes in time.
@@ -203,12 +193,12 @@ impl<E: Env> Batch<E> {
         let left = self.until - self.front.env.now();
         if left.is_zero() || self.is_late.load(Ordering::Relaxed) {
             probe!(Protocols, "the rest of a pipeline is not begun after a late command");
-            return Err(Halt::Failed(Failure::NotNow("the commands before it took too long".into())));
+            return Err(Halt::Failed(Error::new(Cause::Unavailable, "the commands before it took too long")));
         }
         let late = || {
             self.is_late.store(true, Ordering::Relaxed);
-            let why = "no answer in time".to_owned();
-            if is_read { Failure::NotNow(why) } else { Failure::Unknown(why) }
+            let why = "no answer in time";
+            if is_read { Error::new(Cause::Unavailable, why) } else { Error::unknown(Cause::Unavailable, why) }
         };
         match within(&self.front.env, left, work).await {
             Some(result) => Ok(result?),
@@ -221,12 +211,12 @@ impl<E: Env> Batch<E> {
         let left = (self.until - self.front.env.now()).saturating_sub(COMMIT_TIME);
         within(&self.front.env, left, work).await.unwrap_or_else(|| {
             self.is_late.store(true, Ordering::Relaxed);
-            Err(Failure::NotNow("no answer in time".into()).into())
+            Err(Error::new(Cause::Unavailable, "no answer in time").into())
         })
     }
 
     /// Counts a command as in flight. If there are too many it waits.
-    pub async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Failure> {
+    pub async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Error> {
         self.check_open()?;
         while self.front.env.now() < self.until {
             match self.front.try_admit() {
@@ -234,7 +224,7 @@ impl<E: Env> Batch<E> {
                 Err(_) => self.front.env.sleep(PAUSE).await,
             }
         }
-        self.front.admit(kind).map_err(|full| Failure::NotNow(full.to_string()))
+        self.front.admit(kind).map_err(Error::from)
     }
 
     /// Whether a reply of so many bytes takes memory for answers.
@@ -249,12 +239,12 @@ impl<E: Env> Batch<E> {
     }
 
     /// Lets `memory` count `bytes`, as soon as other commands have freed them.
-    pub async fn reserve(&self, pool: &Pool, memory: &mut Share, bytes: usize) -> Result<(), Failure> {
+    pub async fn reserve(&self, pool: &Pool, memory: &mut Share, bytes: usize) -> Result<(), Error> {
         while let Err(full) = pool.resize(memory, bytes) {
             // The wait ends before the command's time does, while a write is known not to have happened.
             if self.until - self.front.env.now() <= 2 * PAUSE {
                 self.is_late.store(true, Ordering::Relaxed);
-                return Err(Failure::NotNow(full.to_string()));
+                return Err(full.into());
             }
             self.front.env.sleep(PAUSE).await;
         }
@@ -262,7 +252,7 @@ impl<E: Env> Batch<E> {
     }
 
     /// Repeats `work` until it has the memory for its reply. The connection must hold no other long reply.
-    pub async fn with_memory<F>(&self, work: impl Fn() -> F) -> Result<Held, Failure>
+    pub async fn with_memory<F>(&self, work: impl Fn() -> F) -> Result<Held, Error>
     where
         F: Future<Output = Result<Held, Halt>>,
     {
@@ -271,7 +261,7 @@ impl<E: Env> Batch<E> {
                 Ok(held) => return Ok(held),
                 Err(Halt::Failed(failure)) => return Err(failure),
                 Err(Halt::Lacks(_)) if self.until <= self.front.env.now() => {
-                    return Err(Failure::NotNow(Full.to_string()));
+                    return Err(Error::from(Full));
                 }
                 Err(Halt::Lacks(bytes)) => {
                     self.reserve(&self.front.budget.answers, &mut Share::default(), bytes).await?

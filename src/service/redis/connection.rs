@@ -18,8 +18,8 @@ use super::{
 use crate::{
     access::Caller,
     budget::{Full, Share},
-    client::Failure,
     env::{Env, Signal, within},
+    error::Error,
     front::Front,
     log,
     probe::probe,
@@ -218,10 +218,10 @@ fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<
         Request::Skipped(name, why) => (name, why),
     };
     let failure = match why {
-        Skip::TooLong => Failure::Invalid(format!(
+        Skip::TooLong => Error::invalid(format!(
             "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
         )),
-        Skip::NoMemory => Failure::NotNow(Full.to_string()),
+        Skip::NoMemory => Error::from(Full),
     };
     session.note_failure(name, &failure);
     Err(batch.error(&batch.front.caller().demand(Role::Client).err().unwrap_or(failure)))

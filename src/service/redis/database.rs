@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::{client::Failure, env::Env, front::Front, log, metrics::RedisEvent, wire::number};
+use crate::{env::Env, error::Error, front::Front, log, metrics::RedisEvent, wire::number};
 
 /// The effect of the `SELECT` commands of a connection.
 #[derive(Default)]
@@ -38,17 +38,16 @@ impl Database {
     }
 
     /// Whether the connection may use `FLUSHDB`.
-    pub fn check_flush<E: Env>(&self, front: &Front<E>) -> Result<(), Failure> {
+    pub fn check_flush<E: Env>(&self, front: &Front<E>) -> Result<(), Error> {
         if !self.is_other {
             return Ok(());
         }
         front.count_redis(RedisEvent::FlushRefused);
         // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, which hides the advice.
-        Err(Failure::Denied(
+        Err(Error::denied(
             "nothing is deleted: SELECT was refused, so this would flush database 0, which all clients share. Give \
              this client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in \
-             Laravel, db in ioredis, or /0 in the URL), or send SELECT 0"
-                .into(),
+             Laravel, db in ioredis, or /0 in the URL), or send SELECT 0",
         ))
     }
 }

@@ -11,8 +11,8 @@ use super::{
     slot::{Clock, Slot},
 };
 use crate::{
-    client::Failure,
     config::Limits,
+    error::Error,
     wire::{Change, KeyUse, Program, Seen},
 };
 
@@ -133,7 +133,7 @@ impl Draft {
     }
 
     /// Gives the reply. After a failure the whole transaction must be given up.
-    pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Failure> {
+    pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Error> {
         if let Err(why) = command.check(&self.limits) {
             return Ok(Reply::Error(format!("ERR {why}")));
         }
@@ -151,11 +151,11 @@ impl Draft {
         };
         if self.grown > GROWTH_VALUES * self.limits.value_bytes_max {
             let why = format!("the commands would fill in more than {GROWTH_VALUES} times limits.value-bytes-max");
-            return Err(Failure::Invalid(why));
+            return Err(Error::invalid(why));
         }
         if self.written > 2 * self.limits.body_bytes_max {
             let why = "the commands would write more than twice limits.body-bytes-max";
-            return Err(Failure::Invalid(why.into()));
+            return Err(Error::invalid(why));
         }
         Ok(reply)
     }

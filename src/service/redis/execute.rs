@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     budget::Share,
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     log,
     metrics::RedisEvent,
     probe::probe,
@@ -26,7 +26,7 @@ impl<E: Env> Batch<E> {
     /// Runs commands on keys, and combines their replies.
     pub async fn on_keys(&self, on_keys @ (keys, combine): &OnKeys) -> Result<Held, Halt> {
         keys.iter().try_for_each(|(key, command)| self.front.caller().demand_key(key, command.is_read()))?;
-        check_parts(keys, &self.front.limits).map_err(Failure::Invalid)?;
+        check_parts(keys, &self.front.limits).map_err(Error::invalid)?;
         if keys.len() > 1
             && let Some(held) = Box::pin(self.at_one_moment(on_keys)).await?
         {
@@ -84,7 +84,7 @@ impl<E: Env> Batch<E> {
             return Ok(None);
         }
         match self.transact_one(Job::OnKeys(KeyCommand::Each(on_keys.clone()))).await {
-            Err(Halt::Failed(Failure::Invalid(_))) => Ok(None),
+            Err(Halt::Failed(error)) if error.is(Cause::Invalid) => Ok(None),
             result => result.map(Some),
         }
     }
@@ -103,7 +103,7 @@ impl<E: Env> Batch<E> {
                 bytes += replies[place].bytes();
                 if bytes > max {
                     let why = format!("the values have more than {max} bytes (limits.memory-max); ask for fewer keys");
-                    return Err(Failure::Invalid(why).into());
+                    return Err(Error::invalid(why).into());
                 }
                 self.count(memory, bytes)?;
             }
@@ -111,26 +111,25 @@ impl<E: Env> Batch<E> {
         Ok(replies)
     }
 
-    async fn write_keys(&self, keys: &[(Bytes, OnKey)]) -> Result<Vec<Reply>, Failure> {
+    async fn write_keys(&self, keys: &[(Bytes, OnKey)]) -> Result<Vec<Reply>, Error> {
         let mut results = Vec::with_capacity(keys.len());
         for some in keys.chunks(KEYS_AT_ONCE.get()) {
             results.extend(join_all(some.iter().map(|on_key| self.one_of_several(on_key))).await);
         }
-        let is_unknown = |failure: &Failure| matches!(failure, Failure::Unknown(_));
         let failures = || results.iter().filter_map(|result| result.as_ref().err());
-        let Some(worst) = failures().find(|failure| is_unknown(failure)).or(failures().next()) else {
+        let Some(worst) = failures().find(|failure| failure.is_unknown()).or(failures().next()) else {
             return Ok(results.into_iter().flatten().collect());
         };
         let (failed, all) = (failures().count(), keys.len());
         probe!(Protocols, failed < all, "a Redis command on several keys fails for some of them");
-        Err(if failed < all && !is_unknown(worst) {
-            Failure::Unknown(format!("it happened for {} of {all} keys: {worst}", all - failed))
+        Err(if failed < all && !worst.is_unknown() {
+            worst.clone().after_part(format_args!("it happened for {} of {all} keys", all - failed))
         } else {
             worst.clone()
         })
     }
 
-    async fn one_of_several(&self, (key, command): &(Bytes, OnKey)) -> Result<Reply, Failure> {
+    async fn one_of_several(&self, (key, command): &(Bytes, OnKey)) -> Result<Reply, Error> {
         self.on_key(key, command, &mut Share::default()).await.map_err(Halt::into_failure)
     }
 

@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::client::Failure;
+use crate::error::Error;
 
 /// Bytes of a pattern.
 const BYTES_MAX: usize = 16 << 10;
@@ -21,9 +21,9 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    pub fn new(mut pattern: &[u8]) -> Result<Pattern, Failure> {
+    pub fn new(mut pattern: &[u8]) -> Result<Pattern, Error> {
         if pattern.len() > BYTES_MAX {
-            return Err(Failure::Invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
+            return Err(Error::invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
         }
         let words = pattern.len() / 64 + 1;
         let (mut elements, mut takes, mut stars) = (0, vec![0; LETTERS * words], vec![0; words]);

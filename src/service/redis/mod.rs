@@ -19,6 +19,7 @@ mod database;
 mod decimal;
 mod draft;
 mod empty_key;
+mod error;
 mod execute;
 mod glob;
 mod info;

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     budget::Full,
-    client::Failure,
     env::Env,
+    error::Error,
     wire::{Found, KEYS_MAX, Program, Seen},
 };
 
@@ -75,7 +75,7 @@ pub(super) struct Watch {
 
 impl Watch {
     /// Watches further keys. A key that is watched already keeps its first state.
-    pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Failure> {
+    pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Error> {
         let keys = || keys.iter().map(stored);
         keys().try_for_each(|key| batch.front.caller().demand_key(&key, true))?;
         let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
@@ -94,13 +94,13 @@ impl Watch {
 
     async fn see<E: Env>(&self, keys: BTreeMap<Bytes, bool>, batch: &Batch<E>) -> Result<Sight, Halt> {
         let bytes_max = batch.front.limits.key_bytes_max;
-        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Failure::Invalid)?;
+        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Error::invalid)?;
         let count = self.seen.len() + keys.len();
         if count > KEYS_MAX {
-            return Err(Failure::Invalid(format!("WATCH of {count} keys; {KEYS_MAX} are valid")).into());
+            return Err(Error::invalid(format!("WATCH of {count} keys; {KEYS_MAX} are valid")).into());
         }
         if batch.is_uncounted {
-            return Err(Failure::NotNow(Full.to_string()).into());
+            return Err(Error::from(Full).into());
         }
         let _in_flight = batch.admit("get").await?;
         match keys.first_key_value() {

@@ -25,8 +25,8 @@ use super::{
 use crate::{
     access::{Caller, Token},
     budget::{Full, Share},
-    client::Failure,
     env::Env,
+    error::Error,
     front::{Front, OutageDetector},
     mutex::lock,
     planted::{Bug, planted},
@@ -176,11 +176,11 @@ impl<E: Env> Session<E> {
     }
 
     /// Keeps a client safe that ignores the failure of this command, or has sent the next ones without waiting.
-    pub fn note_failure(&mut self, name: Name, failure: &Failure) {
+    pub fn note_failure(&mut self, name: Name, failure: &Error) {
         match name {
             Name::Watch => self.watch.fail(),
             // The node may be ready a moment later, and would run the commands of the transaction one by one.
-            Name::Multi if matches!(failure, Failure::NotNow(_)) => self.is_over = true,
+            Name::Multi if failure.is_transient() => self.is_over = true,
             // For the client the transaction is over. Its commands must not run with the next one.
             Name::Exec | Name::Discard if self.is_queueing() => (self.queue, self.watch) = (None, Watch::default()),
             _ => {}
@@ -216,7 +216,7 @@ impl<E: Env> Session<E> {
             }
             Command::Other(name, args) => (name, self.run_other(name, &args, batch).await),
         };
-        self.is_script_in_doubt = name.runs_script() && matches!(result, Err(Failure::Unknown(_)));
+        self.is_script_in_doubt = name.runs_script() && result.as_ref().is_err_and(Error::is_unknown);
         if let Err(failure) = &result {
             self.note_failure(name, failure);
         }
@@ -231,7 +231,7 @@ impl<E: Env> Session<E> {
         held
     }
 
-    async fn run_other(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+    async fn run_other(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Error> {
         // A page in a browser tries to make it send commands.
         if name == Name::Unknown && matches!(&word_of(&args[0])[..], "POST" | "HOST:") {
             self.is_over = true;
@@ -252,7 +252,7 @@ impl<E: Env> Session<E> {
     }
 
     /// Answers a command without keys, or finds the script that it names.
-    async fn job(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Job, Failure> {
+    async fn job(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Job, Error> {
         if name == Name::Select {
             self.database.select(&args[0], &batch.front);
         }
@@ -289,9 +289,7 @@ impl<E: Env> Session<E> {
             Command::Other(name, _) if name.is_on_all_keys() || matches!(name, Name::Auth | Name::Hello) => {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }
-            _ if batch.is_uncounted && self.queued_memory() > FREE_BYTES => {
-                batch.error(&Failure::NotNow(Full.to_string()))
-            }
+            _ if batch.is_uncounted && self.queued_memory() > FREE_BYTES => batch.error(&Error::from(Full)),
             _ => {
                 let queue = self.queue.as_mut().expect("the caller has looked");
                 if queue.push(command, self.front.limits.body_bytes_max) {
@@ -303,7 +301,7 @@ impl<E: Env> Session<E> {
         self.refuse(error)
     }
 
-    async fn exec(&mut self, batch: &Batch<E>) -> Result<Held, Failure> {
+    async fn exec(&mut self, batch: &Batch<E>) -> Result<Held, Error> {
         let watched = std::mem::take(&mut self.watch).into_seen();
         let Some(commands) = self.queue.take().and_then(Queue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
@@ -338,12 +336,7 @@ impl<E: Env> Session<E> {
 
     /// Commands without keys are answered before the others run, so that no reply is made after the commit. `memory`
     /// counts those replies.
-    async fn jobs(
-        &mut self,
-        commands: Vec<Command>,
-        memory: &mut Share,
-        batch: &Batch<E>,
-    ) -> Result<Vec<Job>, Failure> {
+    async fn jobs(&mut self, commands: Vec<Command>, memory: &mut Share, batch: &Batch<E>) -> Result<Vec<Job>, Error> {
         let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
         for command in commands {
             let job = match command {
@@ -365,7 +358,7 @@ impl<E: Env> Session<E> {
         Ok(jobs)
     }
 
-    async fn on_all_keys(&self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+    async fn on_all_keys(&self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Error> {
         batch.check_open()?;
         let mut page = Share::default();
         batch.reserve(&batch.front.budget.requests, &mut page, all_keys::PAGE_BYTES).await?;
@@ -509,7 +502,7 @@ impl<E: Env> Session<E> {
 
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
     async fn scan(&self, batch: &Batch<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Held, Halt> {
-        let invalid = |why: &str| Failure::Invalid(why.into());
+        let invalid = |why: &str| Error::invalid(why);
         let cursors = &self.shared.cursors;
         let cursor = number(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;
         let start = cursors.resolve(&batch.front, cursor).await;

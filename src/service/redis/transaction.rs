@@ -15,9 +15,9 @@ use super::{
     script::{self, Call},
 };
 use crate::{
-    budget::{Full, Share},
-    client::Failure,
+    budget::Share,
     env::Env,
+    error::{Cause, Error},
     front::Front,
     probe::probe,
     types::ClusterVersion,
@@ -110,7 +110,7 @@ impl<E: Env> Batch<E> {
         keys.retain(|key, _| is_storable(key, &self.front.limits));
         if keys.len() > KEYS_MAX {
             let why = format!("nothing is done: a transaction has {} keys; {KEYS_MAX} are valid", keys.len());
-            return Err(Failure::Invalid(why).into());
+            return Err(Error::invalid(why).into());
         }
         let is_read = keys.values().all(|key_use| !key_use.may_write);
         let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
@@ -135,7 +135,7 @@ impl<E: Env> Batch<E> {
         if let Some(program) = self.program(transaction) {
             match self.run_program(transaction, program, memory).await {
                 // A step that fails ends the whole program. In Redis the other commands take effect.
-                Err(Halt::Failed(Failure::Invalid(_))) => {}
+                Err(Halt::Failed(error)) if error.is(Cause::Invalid) => {}
                 result => return result,
             }
         }
@@ -184,7 +184,7 @@ impl<E: Env> Batch<E> {
                 return Ok(outcome.replies);
             }
         }
-        Err(Failure::NotNow("other clients write to this key all the time".into()).into())
+        Err(Error::new(Cause::Contended, "other clients write to this key all the time").into())
     }
 
     /// The program that does all commands, if there is one.
@@ -246,9 +246,7 @@ impl<E: Env> Batch<E> {
     /// A transaction whose values have found no memory runs again when there is as much as it may read.
     fn for_values(&self, halt: Halt) -> Halt {
         match halt {
-            Halt::Failed(failure) if Full::behind(&failure).is_some() => {
-                Halt::Lacks(self.front.budget.answers.size() / 2)
-            }
+            Halt::Failed(failure) if failure.is(Cause::NoMemory) => Halt::Lacks(self.front.budget.answers.size() / 2),
             other => other,
         }
     }
@@ -287,7 +285,7 @@ impl<E: Env> Batch<E> {
     }
 
     /// Whether the key still had this version, so that it is written.
-    pub async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Failure> {
+    pub async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Error> {
         let when = version.map_or(When::Absent, When::Version);
         Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
     }
@@ -297,8 +295,8 @@ fn run_jobs(
     jobs: &[Job],
     mut draft: Draft,
     replies_max: usize,
-    run_script: impl Fn(&Call, &mut Draft) -> Result<Reply, Failure>,
-) -> Result<Outcome, Failure> {
+    run_script: impl Fn(&Call, &mut Draft) -> Result<Reply, Error>,
+) -> Result<Outcome, Error> {
     let (mut replies, mut bytes) = (Vec::with_capacity(jobs.len()), 0);
     for job in jobs {
         let reply = match job {
@@ -315,8 +313,8 @@ fn run_jobs(
     Ok(Outcome { replies: Some(replies), changes: draft.changes() })
 }
 
-pub(super) fn replies_too_long(bytes_max: usize) -> Failure {
-    Failure::Invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
+pub(super) fn replies_too_long(bytes_max: usize) -> Error {
+    Error::invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
 }
 
 fn write_of(key: Bytes, change: Change) -> Write {
@@ -329,7 +327,7 @@ fn write_of(key: Bytes, change: Change) -> Write {
 }
 
 /// The key by a plain read, which knows its version and the rest of its lifetime, and nothing of its shard.
-pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Failure> {
+pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Error> {
     let found = front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await?;
     Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false })
 }

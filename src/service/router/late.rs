@@ -10,6 +10,7 @@ use super::{
     admission::Pass,
     slow::Tries,
     successor::{self, INTERVAL, SEARCH_AFTER},
+    unavailable,
 };
 use crate::{
     env::Env,
@@ -60,7 +61,7 @@ impl<E: Env> Router<E> {
                 probe!(Routing, "a read is tried again beside a try that is late");
                 // Other requests must not lose the route to a leader that is only slow.
                 let why = if self.has_answered(store, tries.last_try + SEARCH_AFTER) {
-                    format!("{store} answers late")
+                    unavailable(format!("{store} answers late"))
                 } else {
                     self.detours.begin_search(address);
                     self.no_answer(route, store)

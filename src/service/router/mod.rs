@@ -9,9 +9,11 @@
 
 mod address_book;
 mod admission;
+mod calls;
 mod cluster;
 mod detours;
 mod discovery;
+mod keys;
 mod late;
 mod leaders;
 mod piggyback;
@@ -28,7 +30,6 @@ mod scans;
 mod silence;
 mod slow;
 mod successor;
-pub(crate) mod txn;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,19 +41,22 @@ use std::{
 use futures_util::FutureExt;
 
 use crate::{
-    client::Failure,
     env::{Backoff, Channel, Env},
+    error::{Cause, Error},
     mutex::lock,
     planted::{Bug, planted},
     probe::probe,
     status::NodeStatus,
-    types::{ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId},
+    types::{
+        Attempts, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
+    },
     wire::{DataReply, DataRequest, Forwarded, Op, RangeAnswer, Refusal, Response},
 };
 
 pub use address_book::AddressBook;
 use admission::Admission;
 pub(crate) use admission::Origin;
+pub(crate) use calls::{exported, found, written};
 pub use cluster::ClusterStatus;
 use detours::Detours;
 pub use discovery::{Discovery, Standing};
@@ -62,11 +66,13 @@ use piggyback::Piggyback;
 use pings::Pings;
 pub use prophet::ProphetClient;
 pub(crate) use prophet_calls::KnownOperators;
+pub(crate) use ranges::PARTLY_DELETED;
 pub(crate) use reserved::{part_before, part_inside, reaches_reserved};
 use rotation::Rotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
-pub(crate) use scans::{LIST_BYTES, Listed, join_pages, no_page};
+pub use scans::Scanned;
+pub(crate) use scans::{LIST_BYTES, Listed, join_pages};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};
@@ -155,17 +161,17 @@ pub struct Router<E: Env> {
 /// The result of a try.
 enum Next {
     Done(Answer),
-    Failed(Failure),
+    Failed(Error),
     /// It did not happen. Try again at once, since the answer brought a route.
-    Again(String),
+    Again(Error),
     /// It did not happen. Try again after a pause.
-    Later(String),
+    Later(Error),
     /// The tries beside this one have ended.
-    Beside(Result<Answer, Failure>),
+    Beside(Result<Answer, Error>),
     /// The leader's disk is full, and another replica may take over soon.
-    Full(String),
+    Full(Error),
     /// It may have happened, and it is idempotent. Try again after a pause.
-    Unsure(String),
+    Unsure(Error),
 }
 
 impl<E: Env> Router<E> {
@@ -279,10 +285,10 @@ impl<E: Env> Router<E> {
     }
 
     /// Refuses a request that needs a later version of the cluster.
-    pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Failure> {
+    pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Error> {
         // The caller may have chosen a form for old clusters, such as an export without TTLs or an MSET key by key.
         let Some(known) = self.known_version() else {
-            return Err(Failure::NotNow(NOT_REGISTERED.into()));
+            return Err(Error::new(Cause::Starting, NOT_REGISTERED));
         };
         if known >= version {
             return Ok(());
@@ -291,20 +297,19 @@ impl<E: Env> Router<E> {
             return Ok(());
         }
         let why = format!("this request needs {version}, and the cluster has {}", known.0);
-        Err(Failure::NotNow(format!(
-            "{why}; it rises when all nodes run a newer build, and none holds the upgrade open"
-        )))
+        let why = format!("{why}; it rises when all nodes run a newer build, and none holds the upgrade open");
+        Err(Error::new(Cause::NeedsVersion { needed: version }, why))
     }
 
     /// Refuses a write while the cluster is new and not yet replicated.
     #[inline]
-    pub(crate) fn demand_writable(&self) -> Result<(), Failure> {
-        self.node.why_no_writes().map_or(Ok(()), |why| Err(Failure::NotNow(why)))
+    pub(crate) fn demand_writable(&self) -> Result<(), Error> {
+        self.node.why_no_writes().map_or(Ok(()), |why| Err(Error::new(Cause::Starting, why)))
     }
 
     /// Refuses a request before this node has a store.
-    pub(crate) fn demand_store(&self) -> Result<(), Failure> {
-        if self.store().is_none() { Err(Failure::NotNow(NOT_REGISTERED.into())) } else { Ok(()) }
+    pub(crate) fn demand_store(&self) -> Result<(), Error> {
+        if self.store().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
     }
 
     /// `raft.max-entry-bytes` of this node.
@@ -313,24 +318,24 @@ impl<E: Env> Router<E> {
     }
 
     /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
-    pub fn execute(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
-        self.execute_for(Origin::default(), op)
+    pub(crate) fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Error>> {
+        self.send_for(Origin::default(), op)
     }
 
-    /// As [`Self::execute`]. If it is costly, it takes turns with the requests of other origins.
-    pub(crate) fn execute_for(&self, origin: Origin, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
-        self.execute_within(op, origin, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
+    /// As [`Self::send`]. If it is costly, it takes turns with the requests of other origins.
+    pub(crate) fn send_for(&self, origin: Origin, op: Op) -> impl Future<Output = Result<Answer, Error>> {
+        self.send_within(op, origin, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
     }
 
-    /// As [`Self::execute`], with another deadline if one is given. The flag says whether a try before the last one may
-    /// have happened. No retry begins after `retry_time`.
-    async fn execute_within(
+    /// As [`Self::send`], with another deadline if one is given. It also returns the tries before the last one. No retry
+    /// begins after `retry_time`.
+    async fn send_within(
         &self,
         op: Op,
         origin: Origin,
         deadline: Option<Instant>,
         retry_time: Duration,
-    ) -> Result<(Answer, bool), Failure> {
+    ) -> Result<(Answer, Attempts), Error> {
         if !op.is_read() {
             self.demand_writable()?;
         }
@@ -342,11 +347,7 @@ impl<E: Env> Router<E> {
         let mut tries = Tries::new(origin, began);
         let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
         self.log_if_slow(&op, &tries);
-        match result {
-            Ok(answer) => Ok((answer, tries.may_be_done)),
-            Err(failure) if tries.may_be_done => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),
-            Err(failure) => Err(failure),
-        }
+        result.map(|answer| (answer, tries.attempts)).map_err(|error| error.after(tries.attempts))
     }
 
     async fn try_until_done(
@@ -355,12 +356,12 @@ impl<E: Env> Router<E> {
         deadline: Instant,
         retry_time: Duration,
         tries: &mut Tries,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Answer, Error> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let now = self.env.now();
             if now >= deadline || tries.count > 0 && now.since(tries.began) >= retry_time {
-                return Err(Failure::NotNow(self.too_late(op, &tries.why)));
+                return Err(self.too_late(op, tries.why.as_ref()));
             }
             tries.last_try = now;
             let next = self.attempt(op, tries, now, deadline - now).await;
@@ -371,21 +372,21 @@ impl<E: Env> Router<E> {
             );
             probe!(
                 Routing,
-                tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
+                tries.attempts.may_have_happened() && matches!(next, Next::Again(_) | Next::Later(_)),
                 "a retry is refused after a try that may have happened"
             );
             if planted(Bug::ForgetUnsureTry) {
-                tries.may_be_done = false;
+                tries.attempts = Attempts::default();
             }
-            tries.may_be_done |= matches!(next, Next::Unsure(_));
+            tries.attempts.note(matches!(next, Next::Unsure(_)));
             match next {
                 Next::Done(value) => return Ok(value),
                 Next::Failed(failure) => return Err(failure),
                 Next::Beside(result) => return result,
-                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason.into(),
-                Next::Full(reason) if now.since(tries.began) >= FULL_DISK_WAIT => return Err(Failure::NotNow(reason)),
+                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = Some(reason),
+                Next::Full(reason) if now.since(tries.began) >= FULL_DISK_WAIT => return Err(reason),
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) | Next::Full(reason) => {
-                    tries.why = reason.into();
+                    tries.why = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
                     let pause = if planted(Bug::LeakHashOrder) { pause + crate::planted::leak() } else { pause };
                     let pause = if planted(Bug::LeakCounter) { pause + crate::planted::leak() } else { pause };
@@ -402,7 +403,7 @@ impl<E: Env> Router<E> {
     async fn attempt(&self, op: &Op, tries: &mut Tries, now: Instant, left: Duration) -> Next {
         let Some((route, peer, address, heard)) = self.guess(op, tries.count, now) else {
             self.refresh();
-            return Next::Later("no route to the key's shard is known".into());
+            return Next::Later(unavailable("no route to the key's shard is known"));
         };
         let must_ping = heard == Heard::LongAgo && !op.is_read();
         let left = if must_ping { Box::pin(self.ping(&address, left)).await } else { Some(left) };
@@ -436,7 +437,10 @@ impl<E: Env> Router<E> {
         );
         let all_tried = (tries.count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
-        let has_failed = matches!(next, Next::Later(_) | Next::Unsure(_) | Next::Failed(Failure::Unknown(_)));
+        let has_failed = match &next {
+            Next::Failed(error) => error.is_unknown(),
+            next => matches!(next, Next::Later(_) | Next::Unsure(_)),
+        };
         if has_failed && (all_tried || is_outside_range) {
             self.refresh();
         }
@@ -466,7 +470,7 @@ impl<E: Env> Router<E> {
             (tries.queued, left) = (now.since(began), left.saturating_sub(now.since(began)));
             match admitted {
                 Ok(admitted) => pass = Some(admitted),
-                Err(why) => return Next::Failed(Failure::NotNow(why)),
+                Err(why) => return Next::Failed(Error::new(Cause::Overloaded, why)),
             }
         }
         // A retried write would queue behind the original, so a try gets all the time while its store leads.
@@ -488,7 +492,7 @@ impl<E: Env> Router<E> {
         }
         match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
-            Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),
+            Ok(_) => Next::Later(Error::unexpected_reply(op.name())),
             Err(CallError::NotSent) => {
                 let mut state = lock(&self.state);
                 state.forget_leader_on(route, peer.store);
@@ -496,7 +500,7 @@ impl<E: Env> Router<E> {
                 if self.env.now() >= now + patience / 2 {
                     state.distrust(peer.store, self.env.now());
                 }
-                Next::Later(format!("{} cannot be reached", peer.store))
+                Next::Later(unavailable(format!("{} cannot be reached", peer.store)))
             }
             Err(CallError::Lost) => {
                 let no_answer = self.no_answer(route, peer.store);
@@ -508,14 +512,13 @@ impl<E: Env> Router<E> {
     fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {
         match reply {
             DataReply::Done(answer) => Next::Done(answer),
-            DataReply::Unknown(why) => unsure(op, why),
-            DataReply::Refused(Refusal::Invalid(why)) => Next::Failed(Failure::Invalid(why)),
-            DataReply::Refused(refusal @ (Refusal::Panicked(_) | Refusal::KeyIsBusy(_) | Refusal::Lost(_))) => {
-                Next::Failed(Failure::NotNow(format!("{}: {refusal}", peer.store)))
-            }
-            DataReply::Refused(refusal) if refusal.is_disk_full() => {
-                let why = format!("{}: {refusal}", peer.store);
-                if self.may_move_to_space(op, peer) { Next::Full(why) } else { Next::Failed(Failure::NotNow(why)) }
+            DataReply::Unknown(why) => unsure(op, unavailable(why)),
+            DataReply::Refused(
+                refusal @ (Refusal::Invalid(_) | Refusal::Panicked(_) | Refusal::KeyIsBusy(_) | Refusal::Lost(_)),
+            ) => Next::Failed(Error::refused(peer.store, &refusal)),
+            DataReply::Refused(refusal @ Refusal::DiskFull(_)) => {
+                let error = Error::refused(peer.store, &refusal);
+                if self.may_move_to_space(op, peer) { Next::Full(error) } else { Next::Failed(error) }
             }
             DataReply::Refused(refusal) => self.learn_refusal(op, shard, peer, &refusal),
         }
@@ -535,7 +538,7 @@ impl<E: Env> Router<E> {
         for route in refusal.routes() {
             learnt |= state.cache.learn(route);
         }
-        let why = format!("{}: {refusal}", peer.store);
+        let why = Error::refused(peer.store, refusal);
         match refusal {
             // Another replica may lead by now.
             Refusal::NoSuchShard(_) | Refusal::Unavailable(_) => state.cache.forget_leader(shard),
@@ -591,14 +594,14 @@ impl<E: Env> Router<E> {
     }
 }
 
+fn unavailable(why: impl Into<Box<str>>) -> Error {
+    Error::new(Cause::Unavailable, why)
+}
+
 /// The step after a write that may have happened.
-fn unsure(op: &Op, why: String) -> Next {
+fn unsure(op: &Op, why: Error) -> Next {
     if planted(Bug::RetryUnknown) {
         return Next::Later(why);
     }
-    if op.may_repeat() {
-        Next::Unsure(why)
-    } else {
-        Next::Failed(Failure::Unknown(format!("the outcome is unknown: {why}")))
-    }
+    if op.may_repeat() { Next::Unsure(why) } else { Next::Failed(why.may_have_happened()) }
 }

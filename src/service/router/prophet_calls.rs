@@ -2,9 +2,9 @@
 
 use super::Router;
 use crate::{
-    client::Failure,
     config::ClusterSettings,
     env::Env,
+    error::{Cause, Error},
     types::{ShardId, User},
     wire::{Decision, OperatorInfo, ProphetReply, ProphetRequest},
 };
@@ -19,46 +19,37 @@ pub(crate) struct KnownOperators {
 
 impl<E: Env> Router<E> {
     /// Sends a request to Prophet's leader.
-    pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Failure> {
+    pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
         // Settings and operators pass: the cluster may need them to become replicated.
         if matches!(request, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_)) {
             self.demand_writable()?;
         }
-        match self.prophet.ask(request).await {
-            Ok(ProphetReply::Refused(why)) => Err(Failure::Invalid(why)),
-            Ok(ProphetReply::Unknown(why)) => Err(Failure::Unknown(format!("{why}: it may have been decided"))),
-            Ok(ProphetReply::Later(why)) | Err(why) => Err(Failure::NotNow(why)),
-            Ok(reply) => Ok(reply),
-        }
+        judge(self.prophet.ask(request).await)
     }
 
     /// As [`Self::send_to_prophet`]. `pick` takes the content out of a reply that fits the request.
-    async fn call_prophet<T>(
-        &self,
-        request: ProphetRequest,
-        pick: fn(ProphetReply) -> Option<T>,
-    ) -> Result<T, Failure> {
+    async fn call_prophet<T>(&self, request: ProphetRequest, pick: fn(ProphetReply) -> Option<T>) -> Result<T, Error> {
         let reply = self.send_to_prophet(request).await?;
-        pick(reply).ok_or_else(|| Failure::NotNow("Prophet sent a reply of an unexpected type".into()))
+        pick(reply).ok_or_else(|| Error::unexpected_reply("a request to Prophet"))
     }
 
     /// Sends a request that Prophet accepts or refuses.
-    pub(crate) async fn command_prophet(&self, request: ProphetRequest) -> Result<(), Failure> {
-        self.call_prophet(request, |reply| matches!(reply, ProphetReply::Accepted).then_some(())).await
+    pub(crate) async fn command_prophet(&self, request: ProphetRequest) -> Result<(), Error> {
+        accepted(self.send_to_prophet(request).await?)
     }
 
     /// The users of the cluster.
-    pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Failure> {
+    pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
         let pick = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
         self.call_prophet(ProphetRequest::Users { known: None }, pick).await
     }
 
-    pub(crate) async fn settings(&self) -> Result<ClusterSettings, Failure> {
+    pub(crate) async fn settings(&self) -> Result<ClusterSettings, Error> {
         let pick = |reply| if let ProphetReply::Settings(settings) = reply { Some(*settings) } else { None };
         self.call_prophet(ProphetRequest::Settings, pick).await
     }
 
-    pub(crate) async fn operators(&self) -> Result<KnownOperators, Failure> {
+    pub(crate) async fn operators(&self) -> Result<KnownOperators, Error> {
         let pick = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
             Some(KnownOperators { running, recent, decisions, total })
@@ -66,8 +57,29 @@ impl<E: Env> Router<E> {
         self.call_prophet(ProphetRequest::Operators, pick).await
     }
 
-    pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn explain(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         let pick = |reply| if let ProphetReply::Explained(reasons) = reply { Some(reasons) } else { None };
         self.call_prophet(ProphetRequest::Explain(shard), pick).await
+    }
+}
+
+/// Makes an error of each reply that says that the request was not done.
+pub(super) fn judge(reply: Result<ProphetReply, String>) -> Result<ProphetReply, Error> {
+    match reply {
+        Ok(ProphetReply::Refused(why)) => Err(Error::invalid(why)),
+        Ok(ProphetReply::Unknown(why)) => {
+            Err(Error::unknown(Cause::NoProphet, format!("{why}: it may have been decided")))
+        }
+        Ok(ProphetReply::Later(why)) | Err(why) => Err(Error::new(Cause::NoProphet, why)),
+        Ok(reply) => Ok(reply),
+    }
+}
+
+/// The reply to a command.
+pub(super) fn accepted(reply: ProphetReply) -> Result<(), Error> {
+    if matches!(reply, ProphetReply::Accepted) {
+        Ok(())
+    } else {
+        Err(Error::unexpected_reply("a command to Prophet").may_have_happened())
     }
 }

@@ -5,18 +5,24 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use super::{Answer, PAUSE_MAX, PAUSE_MIN, Router};
+use super::{
+    Answer, Origin, PAUSE_MAX, PAUSE_MIN, Router,
+    prophet_calls::{accepted, judge},
+};
 use crate::{
-    client::Failure,
     env::{Backoff, Env},
+    error::{Cause, Error},
     mutex::lock,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
-    wire::{MergeRefusal, Op, ProphetRequest, RangeAnswer, RangeOp},
+    wire::{MergeRefusal, Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp, ScanDetail},
 };
 
 /// Shards that one request asks at once.
 const SHARDS_AT_ONCE: Threshold<usize> = threshold!("range-deletion-shards", 32);
+
+/// The beginning of the error of a deletion that has failed in its midst.
+pub(crate) const PARTLY_DELETED: &str = "a part of the keys may be deleted; a repetition finishes it";
 
 /// The state of a deletion, for all its shards.
 #[derive(Default)]
@@ -27,27 +33,25 @@ struct Progress {
 
 impl<E: Env> Router<E> {
     /// Deletes the keys of `ranges`, with one command for each shard. Each command has the deadline of a request.
-    pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+    pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.demand_version(ClusterVersion::RANGES)?;
         let pieces: Vec<_> = ranges.iter().flat_map(|range| lock(&self.state).cache.cut(range)).collect();
         let progress = Progress::default();
         // After a failure no command begins, but those under way end: their outcomes decide between 503 and 504.
         let results = stream::iter(pieces).map(|piece| self.delete_in_turn(piece, &progress));
-        let first_failure = async |first: Result<(), Failure>, result| first.and(result);
+        let first_failure = async |first: Result<(), Error>, result| first.and(result);
         match results.buffer_unordered(SHARDS_AT_ONCE.get()).fold(Ok(()), first_failure).await {
-            Err(failure) if progress.may_have_deleted.load(Relaxed) => {
-                Err(Failure::Unknown(format!("a part of the keys may be deleted; a repetition finishes it: {failure}")))
-            }
+            Err(failure) if progress.may_have_deleted.load(Relaxed) => Err(failure.after_part(PARTLY_DELETED)),
             result => result,
         }
     }
 
     /// Deletes keys that were in one shard when its route was learnt.
-    async fn delete_in_turn(&self, mut rest: KeyRange, progress: &Progress) -> Result<(), Failure> {
+    async fn delete_in_turn(&self, mut rest: KeyRange, progress: &Progress) -> Result<(), Error> {
         while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed.load(Relaxed) {
             let result = self.delete_part(&rest, progress).await;
             progress.has_failed.fetch_or(result.is_err(), Relaxed);
-            progress.may_have_deleted.fetch_or(matches!(result, Err(Failure::Unknown(_))), Relaxed);
+            progress.may_have_deleted.fetch_or(result.as_ref().is_err_and(Error::is_unknown), Relaxed);
             let Some(next) = result? else { break };
             rest.start = next;
         }
@@ -55,51 +59,51 @@ impl<E: Env> Router<E> {
     }
 
     /// Returns the key at which the deletion goes on.
-    async fn delete_part(&self, range: &KeyRange, progress: &Progress) -> Result<Option<Vec<u8>>, Failure> {
-        let answer = self.execute(RangeOp::Delete(range.clone()).into()).await?;
+    async fn delete_part(&self, range: &KeyRange, progress: &Progress) -> Result<Option<Vec<u8>>, Error> {
+        let answer = self.send(RangeOp::Delete(range.clone()).into()).await?;
         progress.may_have_deleted.store(true, Relaxed);
         match answer {
             Answer::Range(RangeAnswer::Done) => Ok(None),
             Answer::Range(RangeAnswer::Next(key)) => Ok(Some(key.into())),
             Answer::Range(RangeAnswer::Held(key)) => {
-                self.execute(Op::delete(key.clone())).await?;
+                self.send(Op::delete(key.clone())).await?;
                 Ok(Some([&key[..], &[0]].concat()))
             }
-            _ => Err(Failure::Unknown("a deletion got a reply of an unexpected type".into())),
+            _ => Err(Error::unexpected_reply("a deletion").may_have_happened()),
         }
     }
 
     /// Merges the shard that begins at `key` into the one before it.
-    pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Failure> {
+    pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Error> {
         self.demand_version(ClusterVersion::RANGES)?;
         // Prophet hears of a split or a deletion one heartbeat later. Half of the deadline is enough to wait for that.
         let deadline = self.env.now() + self.deadline / 2;
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             match self.may_merge(&key).await {
-                Ok(()) => return self.execute(RangeOp::Merge(key).into()).await.map(drop),
-                Err(Failure::NotNow(_)) if self.env.now() < deadline => self.env.sleep(backoff.next_delay()).await,
+                Ok(()) => return self.send(RangeOp::Merge(key).into()).await.map(drop),
+                Err(error) if error.is_transient() && self.env.now() < deadline => {
+                    self.env.sleep(backoff.next_delay()).await
+                }
                 Err(failure) => return Err(failure),
             }
         }
     }
 
     /// Asks Prophet for leave to merge at `key`. Its refusal is final only if the shard does not show it to be stale.
-    async fn may_merge(&self, key: &[u8]) -> Result<(), Failure> {
-        let why = match self.command_prophet(ProphetRequest::MayMerge(key.to_vec())).await {
-            Ok(()) => return Ok(()),
-            Err(Failure::Invalid(why)) => why,
-            Err(failure) => return Err(failure),
+    async fn may_merge(&self, key: &[u8]) -> Result<(), Error> {
+        let why = match self.prophet.ask(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(ProphetReply::Refused(why)) => why,
+            reply => return accepted(judge(reply)?),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
-        let page = self.execute(Op::scan(range, 1, 1)).await?;
+        let page = self.page(Origin::default(), range, 1, 1, ScanDetail::Values).await?;
         // Only the present owner of the key answers a scan, so the cache has its route now.
         let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        let is_empty = matches!(page, Answer::Rows { rows, .. } if rows.is_empty());
         // Prophet's other refusal is of the size, and no empty shard is too large.
-        if !is_inside && (MergeRefusal::parse(&why) == MergeRefusal::NoBoundary || is_empty) {
-            return Err(Failure::NotNow("Prophet waits for the next heartbeat of the shard at this key".into()));
+        if !is_inside && (MergeRefusal::parse(&why) == MergeRefusal::NoBoundary || page.rows.is_empty()) {
+            return Err(Error::new(Cause::NoProphet, "Prophet waits for the next heartbeat of the shard at this key"));
         }
-        Err(Failure::Invalid(why))
+        Err(Error::invalid(why))
     }
 }

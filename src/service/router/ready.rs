@@ -79,7 +79,7 @@ impl<E: Env> Router<E> {
             let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
         };
-        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|start| Box::pin(self.execute(first_read(start))));
+        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|start| Box::pin(self.send(first_read(start))));
         let serves = within(&self.env, self.rpc.patience(READ_PATIENCE), select_ok(reads))
             .await
             .is_some_and(|read| read.is_ok());
@@ -100,7 +100,7 @@ impl<E: Env> Router<E> {
             }
             routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
         };
-        self.ready().is_ok() && self.execute(first_read(start.unwrap_or_default())).await.is_ok()
+        self.ready().is_ok() && self.send(first_read(start.unwrap_or_default())).await.is_ok()
     }
 
     /// Whether nothing shows that this node is in touch with the cluster. Sends no message.

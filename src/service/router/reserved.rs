@@ -2,10 +2,10 @@
 
 use matrixkv_etcd::rows::{RESERVATION, RESERVED};
 
-use super::{Answer, Router, no_page};
+use super::Router;
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     mutex::lock,
     types::KeyRange,
     wire::{Edit, Op, When, Write},
@@ -40,9 +40,9 @@ impl<E: Env> Router<E> {
     }
 
     /// Refuses a request for keys of the range if that is reserved.
-    pub(crate) async fn demand_unreserved(&self) -> Result<(), Failure> {
+    pub(crate) async fn demand_unreserved(&self) -> Result<(), Error> {
         let why = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
-        if self.is_reserved().await? { Err(Failure::Denied(why.into())) } else { Ok(()) }
+        if self.is_reserved().await? { Err(Error::denied(why)) } else { Ok(()) }
     }
 
     /// Whether this node has learnt that the range is reserved.
@@ -51,14 +51,12 @@ impl<E: Env> Router<E> {
     }
 
     /// Whether the range is reserved. Until it is, each call costs a read.
-    pub(crate) async fn is_reserved(&self) -> Result<bool, Failure> {
+    pub(crate) async fn is_reserved(&self) -> Result<bool, Error> {
         if self.is_known_reserved() {
             return Ok(true);
         }
         // A get would be refused where `limits.key-bytes-max` is shorter than this key.
-        let Answer::Rows { rows, .. } = self.scan(KeyRange::of_key(RESERVED), 1, 1).await? else {
-            return Err(no_page());
-        };
+        let rows = self.rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
         let is_reserved = rows.first().is_some_and(|(_, value)| value == RESERVATION);
         lock(&self.state).is_reserved |= is_reserved;
         Ok(is_reserved)
@@ -66,7 +64,7 @@ impl<E: Env> Router<E> {
 
     /// Deletes the keys that clients have in `rest`, a part of the range. Each removal names the version of a key that
     /// was there before the reservation, so it spares the rows of the layer however late it is applied.
-    pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Failure> {
+    pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_known_reserved() {
             let page = self.list(&rest, DELETED_PAGE_ROWS).await?;
             if !page.rows.is_empty() && self.is_reserved().await? {
@@ -74,7 +72,7 @@ impl<E: Env> Router<E> {
             }
             for (key, found) in page.rows {
                 let removal = Write { when: When::Version(found.version), ..Write::plain(key, Edit::Remove) };
-                self.execute(Op::Write(removal)).await?;
+                self.send(Op::Write(removal)).await?;
             }
             rest.start = page.span.range.end;
             if rest.start.is_empty() || !rest.contains(&rest.start) {

@@ -5,8 +5,8 @@ use futures_util::FutureExt;
 
 use super::{Answer, Origin, Router};
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     planted::{Bug, planted},
     probe::probe,
     threshold::{Threshold, threshold},
@@ -20,6 +20,28 @@ const COUNT_PAGE_KEYS: u64 = 10_000;
 /// Bytes of keys and values in a store's answer to a list or a poll, about.
 pub(crate) const LIST_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 
+/// A page of a scan.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Scanned {
+    /// Ascending keys with their values. A scan for keys has empty values, and a count has no rows.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The number of its keys.
+    pub count: u64,
+    /// The start of the next page, if there may be one.
+    pub next: Option<Bytes>,
+}
+
+impl Scanned {
+    fn of_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> Scanned {
+        Scanned { count: rows.len() as u64, rows, next }
+    }
+
+    /// Bytes of its keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+    }
+}
+
 /// A page of rows with their versions.
 pub(crate) struct Listed {
     pub rows: Vec<(Bytes, Found)>,
@@ -29,10 +51,10 @@ pub(crate) struct Listed {
 
 impl<E: Env> Router<E> {
     /// The first rows of `range`, from one shard.
-    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Listed, Failure> {
+    pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Listed, Error> {
         let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: LIST_BYTES.get() as u32 };
-        let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.execute(op.into()).await? else {
-            return Err(Failure::NotNow("a list got a reply of an unexpected type".into()));
+        let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.send(op.into()).await? else {
+            return Err(Error::unexpected_reply("a list"));
         };
         let end = next.map_or_else(|| range.end.clone(), Into::into);
         Ok(Listed { rows, span: Span { range: KeyRange { start: range.start.clone(), end }, revision } })
@@ -40,11 +62,11 @@ impl<E: Env> Router<E> {
 
     /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
     /// bytes.
-    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+    pub(crate) async fn rows(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Scanned, Error> {
         self.scan_for(Origin::default(), range, rows_max, bytes_max, ScanDetail::Values).await
     }
 
-    /// As [`Self::scan`], taking turns with other origins. A count ends after `rows_max` keys, and `bytes_max` limits
+    /// As [`Self::rows`], taking turns with other origins. A count ends after `rows_max` keys, and `bytes_max` limits
     /// only the keys that a store looks at for one request.
     pub(crate) async fn scan_for(
         &self,
@@ -53,71 +75,70 @@ impl<E: Env> Router<E> {
         rows_max: usize,
         bytes_max: usize,
         detail: ScanDetail,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Scanned, Error> {
         if detail == ScanDetail::Count {
             return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
         }
         let page = |range, rows_max, bytes_max| {
-            self.page(origin, range, rows_max, bytes_max, detail).map(|answer| match answer? {
-                Answer::Rows { rows, next } => Ok((rows, next)),
-                _ => Err(no_page()),
-            })
+            self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next)))
         };
         join_pages(vec![range], rows_max, bytes_max, page).await
     }
 
-    async fn count(&self, origin: Origin, range: KeyRange, keys_max: u64, page_bytes: u32) -> Result<Answer, Failure> {
+    async fn count(&self, origin: Origin, range: KeyRange, keys_max: u64, page_bytes: u32) -> Result<Scanned, Error> {
         let KeyRange { start, end } = range;
         let (mut keys, mut next) = (0, Some(Bytes::from(start)));
         while let Some(start) = next.take_if(|_| keys < keys_max) {
             let part = KeyRange { start: start.into(), end: end.clone() };
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
             let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
-            let Answer::Counted { keys: more, next: after } = page else { return Err(no_page()) };
-            keys += more;
-            next = after.filter(|after| end.is_empty() || **after < *end);
+            keys += page.count;
+            next = page.next.filter(|after| end.is_empty() || **after < *end);
         }
-        Ok(Answer::Counted { keys, next })
+        Ok(Scanned { rows: Vec::new(), count: keys, next })
     }
 
     /// One page of one shard.
-    async fn page(
+    pub(crate) async fn page(
         &self,
         origin: Origin,
         range: KeyRange,
         rows_max: u32,
         bytes_max: u32,
         detail: ScanDetail,
-    ) -> Result<Answer, Failure> {
-        if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
+    ) -> Result<Scanned, Error> {
+        let answer = if detail == ScanDetail::Values || self.knows(ClusterVersion::BULK) {
             probe!(Reads, detail == ScanDetail::Keys, "a scan reads keys without their values");
             probe!(Reads, detail == ScanDetail::Count, "a scan counts keys without reading their values");
-            return self.execute_for(origin, Op::Scan { range, rows_max, bytes_max, detail }).await;
+            self.send_for(origin, Op::Scan { range, rows_max, bytes_max, detail }).await?
+        } else {
+            // The stores of an older cluster always send values.
+            self.send_for(origin, Op::scan(range, rows_max, bytes_max)).await?.reduced_to(detail)
+        };
+        match answer {
+            Answer::Rows { rows, next } if detail != ScanDetail::Count => Ok(Scanned::of_rows(rows, next)),
+            Answer::Counted { keys, next } if detail == ScanDetail::Count => {
+                Ok(Scanned { rows: Vec::new(), count: keys, next })
+            }
+            _ => Err(Error::unexpected_reply("a scan")),
         }
-        // The stores of an older cluster always send values.
-        Ok(self.execute_for(origin, Op::scan(range, rows_max, bytes_max)).await?.reduced_to(detail))
     }
-}
-
-/// The failure of a scan whose reply is no page of its kind.
-pub(crate) fn no_page() -> Failure {
-    Failure::NotNow("a scan got a reply of an unexpected type".into())
 }
 
 /// The first rows of ascending ranges, from as many pages as it takes: at most `rows_max` rows and about `bytes_max`
 /// bytes. `page` reads a range within such limits, and gives its rows and the key at which the next page begins.
-pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Failure>>>(
+pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error>>>(
     ranges: Vec<KeyRange>,
     rows_max: usize,
     bytes_max: usize,
     page: impl Fn(KeyRange, u32, u32) -> F,
-) -> Result<Answer, Failure> {
+) -> Result<Scanned, Error> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for KeyRange { start, end } in ranges {
         let mut next = Some(Bytes::from(start));
         while let Some(start) = next {
             if rows.len() >= rows_max || bytes >= bytes_max {
-                return Ok(Answer::Rows { rows, next: Some(start) });
+                return Ok(Scanned::of_rows(rows, Some(start)));
             }
             let part = KeyRange { start: start.into(), end: end.clone() };
             let part = if planted(Bug::ScanPastEnd) {
@@ -134,7 +155,7 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
             next = after.filter(|after| end.is_empty() || **after < *end);
         }
     }
-    Ok(Answer::Rows { rows, next: None })
+    Ok(Scanned::of_rows(rows, None))
 }
 
 #[cfg(test)]
@@ -146,6 +167,6 @@ mod tests {
         let page =
             |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
         let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], 1, 100, page).now_or_never();
-        assert!(matches!(joined, Some(Ok(Answer::Rows { next: None, .. }))), "{joined:?}");
+        assert!(matches!(joined, Some(Ok(Scanned { next: None, .. }))), "{joined:?}");
     }
 }

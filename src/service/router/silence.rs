@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, State};
+use super::{Router, State, unavailable};
 use crate::{
     env::{Channel, Env},
+    error::{Cause, Error},
     mutex::lock,
     probe::probe,
     types::{ClusterVersion, Instant, PeerRole, ShardRoute, StoreId},
@@ -71,17 +72,19 @@ impl<E: Env> Router<E> {
     }
 
     /// `store` did not answer, so the next try goes to another replica. Gives the reason in words.
-    pub(super) fn no_answer(&self, route: &ShardRoute, store: StoreId) -> String {
+    pub(super) fn no_answer(&self, route: &ShardRoute, store: StoreId) -> Error {
         let mut state = lock(&self.state);
         state.forget_leader_on(route, store);
         state.distrust(store, self.env.now());
-        format!("no answer from {store}")
+        unavailable(format!("no answer from {store}"))
     }
 
     /// The end of a request whose time is over. It names the replicas that cannot be reached, each with the cause.
-    pub(super) fn too_late(&self, op: &Op, why: &str) -> String {
+    pub(super) fn too_late(&self, op: &Op, last: Option<&Error>) -> Error {
+        let cause = last.map_or(Cause::Unavailable, Error::cause);
+        let why = last.map_or_else(|| "no route to the key's shard is known yet".into(), Error::to_string);
         let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
-        let Some(shard) = shard else { return format!("not done in time: {why}") };
+        let Some(shard) = shard else { return Error::new(cause, format!("not done in time: {why}")) };
         let address_book = lock(&self.address_book);
         let (mut causes, mut unreachable_voters) = (String::new(), 0);
         for peer in &shard.peers {
@@ -93,13 +96,14 @@ impl<E: Env> Router<E> {
         }
         let voters = shard.voters().count();
         if 2 * unreachable_voters < voters {
-            return format!("not done in time: {why}{causes}");
+            return Error::new(cause, format!("not done in time: {why}{causes}"));
         }
-        format!(
+        let text = format!(
             "not done in time: {} lacks a majority, since {unreachable_voters} of its {voters} replicas cannot be \
              reached from this node (see `matrixkv ctl status`): {why}{causes}",
             shard.id
-        )
+        );
+        Error::new(Cause::NoMajority, text)
     }
 }
 

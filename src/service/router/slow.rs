@@ -1,6 +1,6 @@
 //! Logs slow requests, with where their time went: pauses between tries, or the last try.
 
-use std::{borrow::Cow, collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use tracing::field::display;
 use xxhash_rust::xxh3::xxh3_64;
@@ -8,9 +8,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Origin, Router};
 use crate::{
     env::Env,
+    error::Error,
     log,
     mutex::lock,
-    types::{Instant, StoreId},
+    types::{Attempts, Instant, StoreId},
     wire::{Op, SlowTries},
 };
 
@@ -22,14 +23,13 @@ const LATEST_MAX: usize = 64;
 
 /// The tries of a request so far.
 pub(super) struct Tries {
-    /// Whether a try may have acted, although a later one was refused.
-    pub may_be_done: bool,
+    pub attempts: Attempts,
     pub began: Instant,
     /// The beginning of the last try.
     pub last_try: Instant,
     pub count: u32,
     /// The reason why the try before was not the last.
-    pub why: Cow<'static, str>,
+    pub why: Option<Error>,
     pub origin: Origin,
     /// The earlier tries that still wait for their answer.
     pub beside: u8,
@@ -40,21 +40,20 @@ pub(super) struct Tries {
 
 impl Tries {
     pub fn new(origin: Origin, began: Instant) -> Tries {
-        let (why, queued) = ("no route to the key's shard is known yet".into(), Duration::ZERO);
-        let store = StoreId::NONE;
-        Tries { may_be_done: false, began, last_try: began, count: 0, why, origin, beside: 0, queued, store }
+        let (attempts, queued, store) = (Attempts::default(), Duration::ZERO, StoreId::NONE);
+        Tries { attempts, began, last_try: began, count: 0, why: None, origin, beside: 0, queued, store }
     }
 
     /// The tries that run beside the last one, which is late for this reason.
-    pub fn beside(&self, why: String) -> Tries {
-        Tries { count: self.count + 1, why: why.into(), beside: self.beside + 1, ..*self }
+    pub fn beside(&self, why: Error) -> Tries {
+        Tries { count: self.count + 1, why: Some(why), beside: self.beside + 1, ..*self }
     }
 
     fn summary(&self, now: Instant) -> SlowTries {
         SlowTries {
             queued: self.queued,
             earlier: (self.count, self.last_try.since(self.began)),
-            why: if self.count == 0 { String::new() } else { self.why.to_string() },
+            why: self.why.as_ref().map(Error::to_string).unwrap_or_default(),
             last: (self.store, now.since(self.last_try).saturating_sub(self.queued)),
         }
     }
@@ -99,7 +98,7 @@ impl<E: Env> Router<E> {
         };
         let (kind, last_try) = (op.name(), now.since(tries.last_try));
         let Tries { count, why, .. } = tries;
-        let before = if *count == 0 { "" } else { why };
+        let before = why.as_ref().map(Error::to_string).unwrap_or_default();
         log::warn!(kind, shard, term, ?took, ?last_try, earlier_tries = count, before, unlogged, "a slow request");
     }
 }

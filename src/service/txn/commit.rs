@@ -9,14 +9,14 @@ use super::{
     Transactions,
     settle::{End, Ends, starts_ttl},
     stalls::SHARD_TIMEOUT,
+    unexpected,
 };
 use crate::{
-    client::Failure,
     env::{Env, within},
+    error::Error,
     mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::txn::unexpected,
     types::{ClusterVersion, Instant},
     wire::{Holder, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };
@@ -82,10 +82,10 @@ impl<E: Env> Transactions<E> {
         mut own: Try,
         mut settlements: Settlements,
         deadline: Instant,
-    ) -> Result<Decision, Failure> {
+    ) -> Result<Decision, Error> {
         own.may_be_decided = true;
         let answer = self.router.ask_shard(TxnOp::Decide(own.holder.clone(), settlements.clone()), deadline).await;
-        own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
+        own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         match answer? {
             (TxnAnswer::Decided { settled, has_anchor }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
@@ -96,12 +96,12 @@ impl<E: Env> Transactions<E> {
                 }
                 Ok(Decision::Committed)
             }
-            (TxnAnswer::NoAnchor, may_be_done) => {
-                probe!(Transactions, may_be_done, "a decision that is sent again finds no anchor");
+            (TxnAnswer::NoAnchor, earlier) => {
+                probe!(Transactions, earlier.may_have_happened(), "a decision that is sent again finds no anchor");
                 if planted(Bug::ResentDecisionAborts) {
                     return Ok(Decision::Aborted);
                 }
-                if !may_be_done {
+                if !earlier.may_have_happened() {
                     return Ok(Decision::Aborted);
                 }
                 Ok(Box::pin(self.inquire(&own.holder, own.revision, deadline)).await)
@@ -147,7 +147,7 @@ impl<E: Env> Transactions<E> {
         program: Program,
         anchor_bytes_max: usize,
         deadline: Instant,
-    ) -> Result<Decision, Failure> {
+    ) -> Result<Decision, Error> {
         let store = self.router.store();
         let holder = lock(&self.active).issue(store, &[(key, ())], anchor_bytes_max);
         match self.router.ask_shard(TxnOp::Commit(holder.clone(), program, Vec::new()), deadline).await {
@@ -159,7 +159,7 @@ impl<E: Env> Transactions<E> {
             }
             Ok(_) => Err(unexpected()),
             // The command takes a revision of its own.
-            Err(Failure::Unknown(_)) => Ok(Box::pin(self.inquire(&holder, revision + 1, deadline)).await),
+            Err(error) if error.is_unknown() => Ok(Box::pin(self.inquire(&holder, revision + 1, deadline)).await),
             Err(failure) => Err(failure),
         }
     }
@@ -172,13 +172,13 @@ impl<E: Env> Transactions<E> {
         program: Program,
         held: Vec<(Bytes, Seen)>,
         deadline: Instant,
-    ) -> Result<Option<Ran>, Failure> {
+    ) -> Result<Option<Ran>, Error> {
         own.may_be_decided = true;
         let commit = TxnOp::Commit(own.holder.clone(), program, held);
         let answer = self.router.ask_shard_briefly(commit, self.router.rpc().patience(SHARD_TIMEOUT), deadline).await;
-        own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
+        own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         probe!(Transactions, own.may_be_decided, "the answer to a commit in one command is lost");
-        if matches!(answer, Err(Failure::NotNow(_))) && self.router.env().now() < deadline {
+        if answer.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
             self.stalls.note_down(&own.holder.anchor);
             return Ok(None);
         }

@@ -14,15 +14,14 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 
-use super::{Transactions, commit::Try, settle::SHARDS_AT_ONCE};
+use super::{Transactions, commit::Try, settle::SHARDS_AT_ONCE, unexpected};
 use crate::{
     budget::Share,
-    client::Failure,
     env::Env,
+    error::Error,
     planted::{Bug, planted},
     probe::probe,
-    router::txn::unexpected,
-    types::Instant,
+    types::{Attempts, Instant},
     wire::{KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
 
@@ -94,7 +93,7 @@ impl<E: Env> Transactions<E> {
         &self,
         keys: &[(Bytes, bool)],
         deadline: Instant,
-    ) -> Result<Option<Vec<Seen>>, Failure> {
+    ) -> Result<Option<Vec<Seen>>, Error> {
         let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
         let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
@@ -113,7 +112,7 @@ impl<E: Env> Transactions<E> {
     }
 
     /// As [`Self::take`], for a transaction without an id.
-    pub(super) async fn take_once(&self, wanted: Wanted<'_>) -> Result<(Taken, Vec<Seen>), Failure> {
+    pub(super) async fn take_once(&self, wanted: Wanted<'_>) -> Result<(Taken, Vec<Seen>), Error> {
         assert!(wanted.id.is_none(), "a transaction with an id may be a retry");
         match self.take(wanted).await? {
             Took::Locks(taken, seen) => Ok((taken, seen)),
@@ -122,7 +121,7 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Holds all keys, and reads them.
-    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Took, Failure> {
+    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Took, Error> {
         let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
         loop {
@@ -164,7 +163,7 @@ impl<E: Env> Transactions<E> {
                     // Over very slow links each try would seem stalled. Its own locks may still be in the way.
                     (yields, waits) = (false, true);
                 }
-                Err(_) => return Err(did_not_happen(unexpected())),
+                Err(_) => return Err(unexpected().without_effect()),
             }
         }
     }
@@ -174,7 +173,7 @@ impl<E: Env> Transactions<E> {
         &self,
         wanted: Wanted<'_>,
         first: usize,
-    ) -> Result<Option<(Taken, Vec<Seen>)>, Failure> {
+    ) -> Result<Option<(Taken, Vec<Seen>)>, Error> {
         let mut own = self.begin_try(wanted.uses, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted, true).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
@@ -207,7 +206,7 @@ impl<E: Env> Transactions<E> {
         keys: &[(Bytes, KeyUse)],
         Wanted { uses, id, may_grow, waits, deadline }: Wanted<'_>,
         yields: bool,
-    ) -> Result<(Gathered, Share), Failure> {
+    ) -> Result<(Gathered, Share), Error> {
         if self.stalls.has_any() {
             Box::pin(self.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
         }
@@ -233,7 +232,7 @@ impl<E: Env> Transactions<E> {
         let note = |part: Range<usize>, is_asked| {
             own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
         };
-        let gathered = self.gather(&mut holding, op, note).await.map_err(did_not_happen)?;
+        let gathered = self.gather(&mut holding, op, note).await.map_err(Error::without_effect)?;
         Ok((gathered, holding.memory))
     }
 
@@ -249,7 +248,7 @@ impl<E: Env> Transactions<E> {
         gathering: &mut Gathering<'_, T>,
         op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
         mut note: impl FnMut(Range<usize>, bool),
-    ) -> Result<Gathered, Failure> {
+    ) -> Result<Gathered, Error> {
         let (keys, deadline) = (gathering.keys, gathering.deadline);
         let (mut all, mut bytes, mut stop) = (vec![None; keys.len()], 0, None);
         let mut running = None::<FuturesUnordered<_>>;
@@ -286,8 +285,8 @@ impl<E: Env> Transactions<E> {
                         .for_each(|(place, seen)| *place = Some(seen));
                     counted.err().map(Err)
                 }
-                Ok(Some((other, was_sent_before))) => {
-                    note(part, was_sent_before);
+                Ok(Some((other, earlier))) => {
+                    note(part, earlier.may_have_happened());
                     Some(Ok(Err(Stop::Answer(other))))
                 }
                 Ok(None) => Some(Ok(Err(Stop::Stalled(keys[part.start].0.clone())))),
@@ -304,7 +303,7 @@ impl<E: Env> Transactions<E> {
         op: TxnOp,
         watched: Option<&Bytes>,
         deadline: Instant,
-    ) -> Result<Option<(TxnAnswer, bool)>, Failure> {
+    ) -> Result<Option<(TxnAnswer, Attempts)>, Error> {
         let stalls = &self.stalls;
         let answer = pin!(self.router.ask_shard(op, deadline));
         match watched {
@@ -317,23 +316,15 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    fn count_read(&self, memory: &mut Share, bytes: usize) -> Result<(), Failure> {
+    fn count_read(&self, memory: &mut Share, bytes: usize) -> Result<(), Error> {
         // The other half is for the answer that the caller makes of the values.
         let max = (self.answers.size() / 2).max(self.limits.value_bytes_max);
         if bytes > max {
-            return Err(Failure::Invalid(format!(
+            return Err(Error::invalid(format!(
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"
             )));
         }
         let counted = bytes.saturating_sub(FREE_BYTES).min(self.answers.size() / 2);
-        self.answers.resize(memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
-    }
-}
-
-/// The failure of a step that changes no value.
-pub(super) fn did_not_happen(failure: Failure) -> Failure {
-    match failure {
-        Failure::Unknown(why) => Failure::NotNow(why.trim_start_matches("the outcome is unknown: ").into()),
-        other => other,
+        self.answers.resize(memory, counted).map_err(Error::from)
     }
 }

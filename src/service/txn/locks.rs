@@ -9,8 +9,8 @@ use super::{
     gather::{Taken, Wanted},
 };
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     types::Instant,
     wire::{Change, Effect, KeyUse, Seen},
 };
@@ -27,7 +27,7 @@ pub(crate) struct Locks {
 
 impl<E: Env> Transactions<E> {
     /// Locks ascending keys, and reads them. It waits for those that other transactions hold.
-    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<Locks, Failure> {
+    pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<Locks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
         let (taken, seen) = self.take_once(Wanted { uses: &uses, id: None, may_grow, waits: false, deadline }).await?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
@@ -36,7 +36,7 @@ impl<E: Env> Transactions<E> {
 
     /// Makes the changes, and releases all keys. Success also shows that the locks have lasted until now. TTLs count
     /// from the moment of [`Locks::seen`], so that a slow script lengthens none that it copies.
-    pub async fn commit(&self, locks: Locks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Failure> {
+    pub async fn commit(&self, locks: Locks, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         let Locks { taken, uses, seen, since } = locks;
         let passed = self.router.env().now().since(since).as_millis() as u64;
         let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
@@ -45,7 +45,7 @@ impl<E: Env> Transactions<E> {
         });
         let settlements = settlements.collect();
         if !changes.is_empty() {
-            return Err(Failure::Invalid("a transaction writes a key that it has not locked for that".into()));
+            return Err(Error::invalid("a transaction writes a key that it has not locked for that"));
         }
         self.end(taken, settlements).await
     }

@@ -23,9 +23,9 @@ use bytes::Bytes;
 
 use crate::{
     budget::Pool,
-    client::Failure,
     config::Limits,
     env::Env,
+    error::Error,
     metrics::Metrics,
     mutex::lock,
     router::Router,
@@ -100,8 +100,8 @@ impl<E: Env> Transactions<E> {
         &self,
         program: Program,
         id: Option<WriteId>,
-        check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Failure>,
-    ) -> Result<Prepared, Failure> {
+        check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
+    ) -> Result<Prepared, Error> {
         let strategy = {
             let uses = program.sorted_uses();
             check(&program, &uses)?;
@@ -128,15 +128,20 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Refuses a value of so many bytes if it is too long.
-    pub fn check_value(&self, bytes: usize) -> Result<(), Failure> {
-        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Failure::Invalid)
+    pub fn check_value(&self, bytes: usize) -> Result<(), Error> {
+        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
     }
 
     /// Refuses so many bytes of keys and values if no raft entry takes them.
-    pub fn check_writes(&self, bytes: usize) -> Result<(), Failure> {
+    pub fn check_writes(&self, bytes: usize) -> Result<(), Error> {
         let max = self.router.entry_bytes_max();
         let why =
             || format!("a transaction has {bytes} bytes of keys and values; {max} are valid (raft.max-entry-bytes)");
-        if bytes as u64 > max { Err(Failure::Invalid(why())) } else { Ok(()) }
+        if bytes as u64 > max { Err(Error::invalid(why())) } else { Ok(()) }
     }
+}
+
+/// The error of a step whose answer does not fit it.
+fn unexpected() -> Error {
+    Error::unexpected_reply("a transaction").may_have_happened()
 }

@@ -5,16 +5,16 @@ use bytes::Bytes;
 use super::{
     Prepared, Transactions,
     commit::Decision,
-    gather::{Earlier, Taken, Took, Wanted, did_not_happen},
+    gather::{Earlier, Taken, Took, Wanted},
     strategy::{Strategy, is_short},
+    unexpected,
 };
 use crate::{
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     planted::{Bug, planted},
     probe::probe,
-    router::txn::unexpected,
-    types::{ClusterVersion, Instant},
+    types::{Attempts, ClusterVersion, Instant},
     wire::{
         Change, Effect, KeyUse, Program, Ran, Remember, Replay, Seen, Settlements, Slot, TxnAnswer, WriteId,
         encoded_bytes,
@@ -35,7 +35,7 @@ enum Short {
 
 impl<E: Env> Transactions<E> {
     /// Runs a program. With an `id`, a retry of the request changes nothing, and gets the same results.
-    pub async fn run(&self, run: &Prepared) -> Result<Ran, Failure> {
+    pub async fn run(&self, run: &Prepared) -> Result<Ran, Error> {
         let deadline = self.deadline();
         if run.strategy != Strategy::OneShard {
             return Box::pin(self.run_in_steps(run, None, deadline)).await;
@@ -50,9 +50,9 @@ impl<E: Env> Transactions<E> {
     async fn run_in_steps(
         &self,
         run: &Prepared,
-        tried: Option<(TxnAnswer, bool)>,
+        tried: Option<(TxnAnswer, Attempts)>,
         deadline: Instant,
-    ) -> Result<Ran, Failure> {
+    ) -> Result<Ran, Error> {
         let program = run.program();
         let uses = program.keys();
         let Some(place_of_id) = Program::place_of_id(&uses) else {
@@ -63,10 +63,10 @@ impl<E: Env> Transactions<E> {
         let may_grow = run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes();
         let id = run.id.map(|id| (place_of_id, id));
         let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline };
-        let mut may_be_done = false;
+        let mut attempts = Attempts::default();
         if let Some(tried) = tried {
-            let (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), was_sent) = tried else { return Err(unexpected()) };
-            may_be_done = was_sent;
+            let (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), earlier) = tried else { return Err(unexpected()) };
+            attempts = earlier;
             wanted.waits = answer == TxnAnswer::Conflict;
         } else if let Strategy::FirstShardCommits(first) = run.strategy {
             let mut tried = self.commit_in_first_shard(program, wanted, first).await?;
@@ -90,17 +90,13 @@ impl<E: Env> Transactions<E> {
                 wanted.waits = false;
             }
         }
-        let result = Box::pin(self.coordinate(program, wanted, &mut may_be_done)).await;
-        result.map_err(|failure| match failure {
-            Failure::Unknown(_) => failure,
-            _ if may_be_done => Failure::Unknown(format!("the outcome is unknown: {failure}")),
-            _ => failure,
-        })
+        let result = Box::pin(self.coordinate(program, wanted, &mut attempts)).await;
+        result.map_err(|error| error.after(attempts))
     }
 
     /// Runs a conditional write of `key`, which was read at `revision`, and gives whether its condition has held. The
     /// next leader knows the outcome if the answer is lost.
-    pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Failure> {
+    pub async fn swap(&self, key: Bytes, revision: u64, program: Program) -> Result<bool, Error> {
         match self.send_swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
             Decision::Committed => Ok(true),
             Decision::Aborted => Ok(false),
@@ -110,12 +106,7 @@ impl<E: Env> Transactions<E> {
 
     /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
     /// holds in this shard.
-    async fn commit_in_first_shard(
-        &self,
-        program: &Program,
-        wanted: Wanted<'_>,
-        first: usize,
-    ) -> Result<Short, Failure> {
+    async fn commit_in_first_shard(&self, program: &Program, wanted: Wanted<'_>, first: usize) -> Result<Short, Error> {
         let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(Short::Conflict) };
         let found_bytes = seen.iter().map(Seen::bytes).sum();
         if !is_short(program, wanted.uses, found_bytes, self.router.entry_bytes_max()) {
@@ -127,7 +118,7 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Holds the keys of a program, evaluates it, and commits.
-    async fn coordinate(&self, program: &Program, wanted: Wanted<'_>, may_be_done: &mut bool) -> Result<Ran, Failure> {
+    async fn coordinate(&self, program: &Program, wanted: Wanted<'_>, attempts: &mut Attempts) -> Result<Ran, Error> {
         loop {
             let (taken, seen) = match self.take(wanted).await? {
                 Took::Locks(taken, seen) => (taken, seen),
@@ -159,7 +150,7 @@ impl<E: Env> Transactions<E> {
             match self.decide(taken, settlements).await? {
                 Decision::Committed => return Ok(ran),
                 Decision::Lost if wanted.id.is_none() => return Err(lost()),
-                Decision::Lost => *may_be_done = true,
+                Decision::Lost => attempts.note(true),
                 Decision::Aborted => probe!(Transactions, "a transaction that was aborted begins again"),
             }
         }
@@ -172,14 +163,14 @@ impl<E: Env> Transactions<E> {
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
     }
 
-    fn evaluate<T>(&self, program: &Program, keys: &[(Bytes, T)], seen: &[Seen]) -> Result<(Ran, Vec<Slot>), Failure> {
+    fn evaluate<T>(&self, program: &Program, keys: &[(Bytes, T)], seen: &[Seen]) -> Result<(Ran, Vec<Slot>), Error> {
         let mut slots: Vec<_> = keys.iter().zip(seen).map(|((key, _), seen)| seen.slot(key)).collect();
-        let ran = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Failure::Invalid)?;
+        let ran = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Error::invalid)?;
         Ok((ran, slots))
     }
 
     /// Reads ascending keys at one moment. It holds them if they change meanwhile.
-    pub async fn read_at_once(&self, keys: &[(Bytes, bool)]) -> Result<Vec<Seen>, Failure> {
+    pub async fn read_at_once(&self, keys: &[(Bytes, bool)]) -> Result<Vec<Seen>, Error> {
         let deadline = self.deadline();
         if let Some(seen) = self.read_unchanged(keys, deadline).await? {
             return Ok(seen);
@@ -191,13 +182,13 @@ impl<E: Env> Transactions<E> {
         loop {
             let wanted = Wanted { uses: &uses, id: None, may_grow: false, waits: false, deadline };
             let (taken, seen) = Box::pin(self.take_once(wanted)).await?;
-            if let Decision::Committed = self.decide(taken, released(keys)).await.map_err(did_not_happen)? {
+            if let Decision::Committed = self.decide(taken, released(keys)).await.map_err(Error::without_effect)? {
                 return Ok(seen);
             }
         }
     }
 
-    async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Failure> {
+    async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
             self.check_value(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes))?;
@@ -208,14 +199,14 @@ impl<E: Env> Transactions<E> {
     }
 
     /// As [`Self::decide`], for a transaction that is not tried again.
-    pub(super) async fn end(&self, taken: Taken, settlements: Settlements) -> Result<(), Failure> {
+    pub(super) async fn end(&self, taken: Taken, settlements: Settlements) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
         let result = self.decide(taken, settlements).await.and_then(|decision| match decision {
             Decision::Committed => Ok(()),
-            Decision::Aborted => Err(Failure::NotNow("the transaction took too long, and was aborted".into())),
+            Decision::Aborted => Err(Error::new(Cause::Contended, "the transaction took too long, and was aborted")),
             Decision::Lost => Err(lost()),
         });
-        result.map_err(|failure| if is_read { did_not_happen(failure) } else { failure })
+        result.map_err(|failure| if is_read { failure.without_effect() } else { failure })
     }
 }
 
@@ -224,6 +215,6 @@ fn released<T>(keys: &[(Bytes, T)]) -> Settlements {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }
 
-fn lost() -> Failure {
-    Failure::Unknown("the outcome is unknown: the answer to the commit was lost".into())
+fn lost() -> Error {
+    Error::new(Cause::Unavailable, "the answer to the commit was lost").may_have_happened()
 }

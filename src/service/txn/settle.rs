@@ -18,14 +18,14 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::{mpsc, oneshot};
 
-use super::active::ActiveTries;
+use super::{active::ActiveTries, unexpected};
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     mutex::lock,
     planted::{Bug, planted},
     probe::probe,
-    router::{Router, txn::unexpected},
+    router::Router,
     threshold::{Threshold, threshold},
     types::ClusterVersion,
     wire::{Change, Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
@@ -152,16 +152,12 @@ impl<E: Env> Settler<E> {
     }
 
     /// Writes and releases keys, in all their shards.
-    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Failure> {
+    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Error> {
         self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
     }
 
     /// Sends `op` for ascending keys, until their shards have released them all.
-    async fn release<T: Clone>(
-        &self,
-        keys: &[(Bytes, T)],
-        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
-    ) -> Result<(), Failure> {
+    async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
         let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
@@ -188,7 +184,7 @@ impl<E: Env> Settler<E> {
     }
 
     /// Settles the keys of a committed transaction, and then its anchor.
-    async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Failure> {
+    async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Error> {
         let anchors = Vec::from_iter(has_anchor.then(|| (holder.anchor.clone(), holder.id)));
         self.forget_after(self.settle(holder.id, settlements), anchors).await
     }
@@ -196,9 +192,9 @@ impl<E: Env> Settler<E> {
     /// Releases anchors if the writes of their transactions succeed.
     async fn forget_after(
         &self,
-        writes: impl Future<Output = Result<(), Failure>>,
+        writes: impl Future<Output = Result<(), Error>>,
         anchors: Vec<(Bytes, TxnId)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         if planted(Bug::AnchorFirst) {
             self.forget(anchors.clone()).await?;
         }
@@ -217,14 +213,14 @@ impl<E: Env> Settler<E> {
         self.forget(anchors).await
     }
 
-    async fn forget(&self, mut anchors: Vec<(Bytes, TxnId)>) -> Result<(), Failure> {
+    async fn forget(&self, mut anchors: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
         anchors.sort_unstable();
         anchors.dedup_by(|(a, _), (b, _)| a == b);
         self.release(&anchors, TxnOp::Forget).await
     }
 
     /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.
-    pub async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Failure> {
+    pub async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Error> {
         keys.retain(|key| *key != holder.anchor);
         let deadline = self.router.env().now() + self.router.deadline();
         match self.router.ask_shard(TxnOp::Resolve(holder.clone()), deadline).await?.0 {

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use bytes::Bytes;
 
 use crate::{
-    client::Failure,
     env::{Env, within},
+    error::Error,
     mutex::lock,
     router::Router,
     types::{Instant, ShardId},
@@ -82,7 +82,7 @@ impl<E: Env> Stalls<E> {
     }
 
     /// Waits until none of the shards of these ascending keys counts as down.
-    pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Failure> {
+    pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
         for part in self.router.by_shard(keys) {
             let key = &keys[part.start].0;
             if self.is_down(key) {
@@ -94,13 +94,13 @@ impl<E: Env> Stalls<E> {
     }
 
     /// Waits until the shard serves, and the present writer of `key` is done. A read passes all later writers.
-    pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Failure> {
+    pub async fn wait_for_key(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
         let read = Op::Read(Read { key: key.clone(), detail: ReadDetail::Value });
-        self.router.execute_until(read, deadline).await.map(drop)
+        self.router.send_until(read, deadline).await.map(drop)
     }
 
     /// A look waits for no lock, and needs a leader with a majority.
-    async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Failure> {
+    async fn reach_leader(&self, key: &Bytes, deadline: Instant) -> Result<(), Error> {
         self.router.ask_shard(TxnOp::Look(vec![(key.clone(), false)]), deadline).await?;
         if let Some(shard) = self.router.shard_of(key) {
             lock(&self.down).remove(&shard);

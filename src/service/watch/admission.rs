@@ -8,9 +8,9 @@ use std::sync::{
 use super::{Subscriber, Watches};
 use crate::{
     budget::{Pool, Share},
-    client::Failure,
     config::Limits,
     env::Env,
+    error::{Cause, Error},
     router::LIST_BYTES,
     types::KeyRange,
 };
@@ -56,10 +56,13 @@ pub(super) struct Place<E: Env> {
 }
 
 impl<E: Env> Place<E> {
-    pub fn take(watches: &Arc<Watches<E>>, subscriber: &Subscriber) -> Result<Place<E>, Failure> {
+    pub fn take(watches: &Arc<Watches<E>>, subscriber: &Subscriber) -> Result<Place<E>, Error> {
         let Limits { watchers_max, connections_per_client_max: per_client_max, connections_max, .. } = watches.limits;
         let watcher = watches.pools.watchers.take(1).map_err(|_| {
-            Failure::NotNow(format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"))
+            Error::new(
+                Cause::Overloaded,
+                format!("overloaded: this node has {watchers_max} watchers (limits.watchers-max)"),
+            )
         })?;
         let others = subscriber.watchers.fetch_add(1, Relaxed);
         watches.metrics.watchers(1);
@@ -72,17 +75,17 @@ impl<E: Env> Place<E> {
         // By default this limit is that of all connections, and means that there is none for one client.
         if others >= per_client_max && per_client_max < connections_max {
             let why = format!("this address has {per_client_max} watchers (limits.connections-per-client-max)");
-            return Err(Failure::NotNow(format!("overloaded: {why}")));
+            return Err(Error::new(Cause::Overloaded, format!("overloaded: {why}")));
         }
         Ok(place)
     }
 
     /// Counts the memory of so many spans within `range`, whose boundaries are about as long as its ends.
-    pub fn count_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Failure> {
+    pub fn count_spans(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
         let bytes = SPAN_COPIES * spans * (SPAN_BYTES + range.start.len() + range.end.len());
         let why = "overloaded: the node has no memory for the positions of more watchers (limits.memory-max)";
         let counted = self.watches.pools.spans.resize(&mut self.spans, bytes.saturating_sub(UNCOUNTED_BYTES));
-        counted.map_err(|_| Failure::NotNow(why.into()))
+        counted.map_err(|_| Error::new(Cause::NoMemory, why))
     }
 }
 

@@ -14,8 +14,8 @@ use super::{
 use crate::{
     access::Caller,
     api::watch::{Event, RangeMap, Token},
-    client::Failure,
     env::Env,
+    error::{Cause, Error},
     probe::probe,
     router::{part_before, part_inside, reaches_reserved},
     types::{ClusterVersion, KeyRange},
@@ -24,12 +24,7 @@ use crate::{
 
 impl<E: Env> Watches<E> {
     /// Begins a watch. Every write that is sent after this has returned becomes an event.
-    pub async fn begin(
-        self: &Arc<Self>,
-        subscriber: Subscriber,
-        start: Start,
-        ids: Ids,
-    ) -> Result<Watcher<E>, Failure> {
+    pub async fn begin(self: &Arc<Self>, subscriber: Subscriber, start: Start, ids: Ids) -> Result<Watcher<E>, Error> {
         self.router.demand_version(ClusterVersion::RANGES)?;
         let caller = &subscriber.caller;
         let is_resumed = matches!(start, Start::Resume(..));
@@ -95,16 +90,16 @@ impl<E: Env> Watches<E> {
     }
 
     /// The position at which a watch begins, and the issuer that the watcher's token names.
-    async fn first_token(&self, caller: &Caller, start: Start) -> Result<(Token, Option<Issuer>), Failure> {
+    async fn first_token(&self, caller: &Caller, start: Start) -> Result<(Token, Option<Issuer>), Error> {
         let cluster = self.router.cluster();
         if cluster.is_none() {
-            return Err(Failure::NotNow("this node has not joined its cluster yet".into()));
+            return Err(Error::new(Cause::Starting, "this node has not joined its cluster yet"));
         }
         let (range, lists) = match start {
             Start::Now(range) => (range, false),
             Start::List(range) => (range, true),
             Start::Resume(mut token, abridged) => {
-                let issuer = Issuer::in_token(token.cluster, cluster).map_err(Failure::Invalid)?;
+                let issuer = Issuer::in_token(token.cluster, cluster).map_err(Error::invalid)?;
                 if let Some(abridged) = abridged {
                     let mut now = Vec::new();
                     for range in
@@ -126,7 +121,7 @@ impl<E: Env> Watches<E> {
     }
 
     /// The parts of `range` that `caller` may watch, ascending.
-    fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Failure> {
+    fn readable(&self, caller: &Caller, range: KeyRange) -> Result<Vec<KeyRange>, Error> {
         Ok(self.router.without_reserved(caller.readable(range)?))
     }
 
@@ -140,8 +135,8 @@ impl<E: Env> Watches<E> {
     }
 }
 
-pub(super) fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Failure> {
-    let denied = |why| Failure::Denied(format!("{why}, by the user {:?}", caller.name()));
+pub(super) fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
+    let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
     for range in ranges {
         if !range.without(caller.readable(range.clone())?).is_empty() {
             return Err(denied("not all keys of this watch may be read"));

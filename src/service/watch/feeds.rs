@@ -19,9 +19,9 @@ use super::{
     stores::{POLL_SPANS, Stores},
 };
 use crate::{
-    client::Failure,
     config::Limits,
     env::Env,
+    error::Error,
     mutex::lock,
     probe::probe,
     router::Router,
@@ -95,7 +95,7 @@ impl<E: Env> Feeds<E> {
     pub async fn subscribe(
         self: &Arc<Self>,
         ranges: Vec<KeyRange>,
-    ) -> Result<(Subscription<E>, Vec<Span>, Vec<Span>), Failure> {
+    ) -> Result<(Subscription<E>, Vec<Span>, Vec<Span>), Error> {
         let mut now = Vec::new();
         for range in &ranges {
             now.extend(self.stores.present(&self.widened(range)).await?);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{
-    client::Failure,
     env::Env,
+    error::Error,
     probe::probe,
     router::{LIST_BYTES, Listed, Router},
     threshold::{Threshold, threshold},
@@ -36,12 +36,12 @@ impl<E: Env> Stores<E> {
 
     /// The present positions in `range`, ascending: every write that is acknowledged by now lies before them. This also
     /// finds the leaders, and wakes shards that have none.
-    pub async fn present(&self, range: &KeyRange) -> Result<Vec<Span>, Failure> {
+    pub async fn present(&self, range: &KeyRange) -> Result<Vec<Span>, Error> {
         let pieces = self.router.routes().cut(range);
         stream::iter(pieces).map(|piece| self.present_in_turn(piece)).buffered(SHARDS_AT_ONCE.get()).try_concat().await
     }
 
-    async fn present_in_turn(&self, mut rest: KeyRange) -> Result<Vec<Span>, Failure> {
+    async fn present_in_turn(&self, mut rest: KeyRange) -> Result<Vec<Span>, Error> {
         let mut spans = Vec::new();
         while rest.end.is_empty() || rest.start < rest.end {
             let Listed { span, .. } = self.router.list(&rest, 0).await?;
@@ -108,7 +108,7 @@ impl<E: Env> Stores<E> {
 
     /// The next changes of the first few `spans`, without a wait, for a watcher that is behind the feed. Each part
     /// comes with the revision that it goes on from. Forgotten changes are lost. Nothing comes while leaders change.
-    pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, Polled)>, Failure> {
+    pub async fn catch_up(&self, spans: impl Iterator<Item = Span>) -> Result<Vec<(u64, Polled)>, Error> {
         let pieces = spans.flat_map(|Span { range, revision }| {
             let pieces = self.router.routes().cut(&range);
             pieces.into_iter().map(move |range| Span { range, revision })

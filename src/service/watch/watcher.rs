@@ -16,8 +16,8 @@ use crate::{
     access::Caller,
     api::watch::{Code, Event},
     budget::Share,
-    client::Failure,
     env::{Env, within},
+    error::{Cause, Error},
     etcd_layer::rows::{RESERVED, is_reserved_key},
     planted::{Bug, planted},
     probe::probe,
@@ -77,9 +77,9 @@ fn borders_on_reserved(range: &KeyRange) -> bool {
 /// The reason why a watch ends.
 struct End(Code, String);
 
-impl From<Failure> for End {
-    fn from(failure: Failure) -> End {
-        let is_forbidden = matches!(failure, Failure::Denied(_) | Failure::Unauthenticated(_));
+impl From<Error> for End {
+    fn from(failure: Error) -> End {
+        let is_forbidden = failure.is(Cause::Denied) || failure.is(Cause::Unauthenticated);
         End(if is_forbidden { Code::Forbidden } else { Code::Unavailable }, failure.to_string())
     }
 }
@@ -196,7 +196,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    fn check_rights(&mut self) -> Result<(), Failure> {
+    fn check_rights(&mut self) -> Result<(), Error> {
         let caller = self.watches.access.caller(self.subscriber.token.as_ref());
         let is_same = match (&caller, &self.subscriber.caller) {
             (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
@@ -208,7 +208,7 @@ impl<E: Env> Watcher<E> {
         if !is_same {
             demand_readable(&caller, &self.subscription.ranges)?;
             if !self.watches.gained(&caller, &self.cursor.token).is_empty() {
-                return Err(Failure::NotNow("the user may read more keys of this watch now".into()));
+                return Err(Error::new(Cause::Unavailable, "the user may read more keys of this watch now"));
             }
             self.subscriber.caller = caller;
         }
@@ -229,7 +229,7 @@ impl<E: Env> Watcher<E> {
     }
 
     /// Stops watching the range of the etcd layer if that is reserved by now, and returns whether it is.
-    async fn hide_reserved(&mut self) -> Result<bool, Failure> {
+    async fn hide_reserved(&mut self) -> Result<bool, Error> {
         let is_reserved = self.watches.router.is_reserved().await?;
         if is_reserved {
             self.is_exposed = false;
@@ -246,7 +246,7 @@ impl<E: Env> Watcher<E> {
         self.subscription.queue.pop()
     }
 
-    fn send_position(&mut self, now: Instant) -> Result<(), Failure> {
+    fn send_position(&mut self, now: Instant) -> Result<(), Error> {
         self.next_position = now + KEEP_ALIVE;
         // The version of the cluster may have risen since the watch began.
         self.has_moved |= self.watches.sign(&mut self.cursor, self.ids);
@@ -292,7 +292,7 @@ impl<E: Env> Watcher<E> {
         }
     }
 
-    async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
+    async fn list(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
             let Listed { rows, span } = self.watches.router.list(&range, PAGE_ROWS.get()).await?;
             let has_reached =
@@ -315,7 +315,7 @@ impl<E: Env> Watcher<E> {
         Ok(())
     }
 
-    async fn catch_up(&mut self) -> Result<(), Failure> {
+    async fn catch_up(&mut self) -> Result<(), Error> {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
@@ -329,7 +329,10 @@ impl<E: Env> Watcher<E> {
                 return Ok(());
             }
             if self.watches.router.env().now() >= deadline {
-                return Err(Failure::NotNow("no store has sent the changes that the watcher has missed".into()));
+                return Err(Error::new(
+                    Cause::Unavailable,
+                    "no store has sent the changes that the watcher has missed",
+                ));
             }
             self.watches.router.env().sleep(PAUSE).await;
         }

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::{
-    client::Failure,
     config::Limits,
     env::{Backoff, Channel, Env},
+    error::{Cause, Error},
     mutex::lock,
     planted::{Bug, planted},
     probe::probe,
@@ -101,7 +101,7 @@ impl<E: Env> CutCoordinator<E> {
         needed: &'a KeyRange,
         user: &'a str,
         is_admin: bool,
-    ) -> BoxFuture<'a, Result<CutId, Failure>> {
+    ) -> BoxFuture<'a, Result<CutId, Error>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let deadline = self.router.env().now() + self.router.deadline();
@@ -114,7 +114,10 @@ impl<E: Env> CutCoordinator<E> {
                 probe!(Cuts, "a cut lacks a piece and begins again");
                 let wait = self.router.rng().jitter(backoff.next_delay());
                 if self.router.env().now() + wait + pause >= deadline {
-                    return Err(Failure::NotNow(format!("no moment of all shards was found in time: {why}")));
+                    return Err(Error::new(
+                        Cause::Unavailable,
+                        format!("no moment of all shards was found in time: {why}"),
+                    ));
                 }
                 self.router.env().sleep(wait).await;
             }
@@ -172,7 +175,7 @@ impl<E: Env> CutCoordinator<E> {
     }
 
     /// The address of the store that has `key` in the cut.
-    async fn store_in_cut(&self, cut: CutId, key: &[u8]) -> Result<String, Failure> {
+    async fn store_in_cut(&self, cut: CutId, key: &[u8]) -> Result<String, Error> {
         let known = lock(&self.known).touch(cut, key, self.router.env().now());
         if let Some((address, is_due)) = known {
             if is_due {
@@ -187,15 +190,15 @@ impl<E: Env> CutCoordinator<E> {
         match pieces.find(key) {
             Some((_, address)) => Ok(address.clone()),
             None if have_all_answered => Err(over()),
-            None => Err(Failure::NotNow("a store that may have this part of the cut does not answer".into())),
+            None => Err(Error::new(Cause::Unavailable, "a store that may have this part of the cut does not answer")),
         }
     }
 
-    async fn ask_piece(&self, cut: CutId, key: &[u8], step: CutStep) -> Result<CutReply, Failure> {
+    async fn ask_piece(&self, cut: CutId, key: &[u8], step: CutStep) -> Result<CutReply, Error> {
         let address = self.store_in_cut(cut, key).await?;
         match self.step_store(&address, cut, step, self.router.deadline()).await {
-            None => Err(Failure::NotNow("the store that has this part of the cut does not answer".into())),
-            Some(CutReply::Later(why)) => Err(Failure::NotNow(why)),
+            None => Err(Error::new(Cause::Unavailable, "the store that has this part of the cut does not answer")),
+            Some(CutReply::Later(why)) => Err(Error::new(Cause::Unavailable, why)),
             Some(CutReply::Over) => Err(over()),
             Some(reply) => Ok(reply),
         }
@@ -208,14 +211,14 @@ impl<E: Env> CutCoordinator<E> {
         range: KeyRange,
         rows_max: u32,
         bytes_max: u32,
-    ) -> BoxFuture<'_, Result<CutPage, Failure>> {
+    ) -> BoxFuture<'_, Result<CutPage, Error>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let start = range.start.clone();
             let CutReply::Page(mut page) =
                 self.ask_piece(cut, &start, CutStep::Page { range, rows_max, bytes_max }).await?
             else {
-                return Err(unexpected());
+                return Err(Error::unexpected_reply("a cut"));
             };
             let (mut committed, mut bytes) = (BTreeMap::new(), 0);
             for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
@@ -226,7 +229,7 @@ impl<E: Env> CutCoordinator<E> {
                         Entry::Vacant(new) => {
                             match self.ask_piece(cut, &holder.anchor, CutStep::Effects(holder.clone())).await? {
                                 CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
-                                _ => return Err(unexpected()),
+                                _ => return Err(Error::unexpected_reply("a cut")),
                             }
                         }
                     };
@@ -272,10 +275,6 @@ fn changed(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes,
     }
 }
 
-fn over() -> Failure {
-    Failure::Invalid("this cut is over, or never had these keys; begin again with a new one".into())
-}
-
-fn unexpected() -> Failure {
-    Failure::NotNow("a cut got a reply of an unexpected type".into())
+fn over() -> Error {
+    Error::invalid("this cut is over, or never had these keys; begin again with a new one")
 }

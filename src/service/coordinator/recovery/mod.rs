@@ -6,18 +6,19 @@ mod preview;
 
 use std::time::Duration;
 
-use census::Census;
 use futures_util::future::{BoxFuture, join_all, join3};
-pub use preview::Preview;
 
 use crate::{
-    client::Failure,
     env::{Channel, Env},
+    error::{Cause, Error},
     planted::{Bug, planted},
     router::Router,
     types::StoreId,
     wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response},
 };
+
+use census::Census;
+pub use preview::Preview;
 
 /// The time for a member to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ impl<E: Env> RecoveryCoordinator<E> {
 
     /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
     /// cluster with older builds.
-    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Option<Preview>, Failure>> {
+    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Option<Preview>, Error>> {
         Box::pin(async move {
             if planted(Bug::PreviewAlone) {
                 let own = self.router.known().0;
@@ -58,7 +59,7 @@ impl<E: Env> RecoveryCoordinator<E> {
         &'a self,
         lost: &'a [String],
         stores: Option<&'a [StoreId]>,
-    ) -> BoxFuture<'a, Result<(), Failure>> {
+    ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             // One silent node after the other would take longer than `matrixkv ctl` waits for the answer.
             let settings = self.router.prophet().ask(ProphetRequest::Settings);
@@ -88,12 +89,10 @@ impl<E: Env> RecoveryCoordinator<E> {
                     Ok(_) => "it is no member of Prophet yet".into(),
                     Err(()) => "it does not answer; start it, or give it up as well".into(),
                 };
-                return Err(Failure::NotNow(format!("Prophet has no leader. {}: {why}", member.name)));
+                return Err(Error::new(Cause::NoProphet, format!("Prophet has no leader. {}: {why}", member.name)));
             }
             let Some((_, survivor)) = longest else {
-                return Err(Failure::Invalid(
-                    "no member of Prophet would be left, and without one nothing can go on".into(),
-                ));
+                return Err(Error::invalid("no member of Prophet would be left, and without one nothing can go on"));
             };
             let request = match census {
                 Some(census) => {
@@ -103,21 +102,21 @@ impl<E: Env> RecoveryCoordinator<E> {
             };
             match self.ask_member(survivor, request).await {
                 Ok(ProphetReply::Accepted) => Ok(()),
-                Ok(ProphetReply::Later(why)) => Err(Failure::NotNow(format!("{}: {why}", survivor.name))),
-                _ => Err(Failure::NotNow(format!("{} still applies its log", survivor.name))),
+                Ok(ProphetReply::Later(why)) => Err(Error::new(Cause::NoProphet, format!("{}: {why}", survivor.name))),
+                _ => Err(Error::new(Cause::NoProphet, format!("{} still applies its log", survivor.name))),
             }
         })
     }
 
     /// No member may answer on the nodes `lost`.
-    async fn check_lost(&self, lost: &[String]) -> Result<(), Failure> {
+    async fn check_lost(&self, lost: &[String]) -> Result<(), Error> {
         let mut gone = self.router.address_book().members.clone();
         gone.retain(|member| lost.contains(&member.name));
         let answers = join_all(gone.iter().map(|member| self.ask_member(member, ProphetRequest::LogEnd))).await;
         // A node that lost its folder answers too, and is no member yet.
         let lives = |(_, answer): &(_, _)| matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::Later(_)));
         match gone.iter().zip(answers).find(lives) {
-            Some((member, _)) => Err(Failure::Invalid(format!("{} answers, so it is not lost", member.name))),
+            Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
             None => Ok(()),
         }
     }
@@ -131,15 +130,16 @@ impl<E: Env> RecoveryCoordinator<E> {
 }
 
 /// Prophet's members by the `census`. Fails unless the census agrees that only the named nodes and stores are lost.
-fn checked_members(census: &Census, lost: &[String], stores: Option<&[StoreId]>) -> Result<Vec<MemberInfo>, Failure> {
+fn checked_members(census: &Census, lost: &[String], stores: Option<&[StoreId]>) -> Result<Vec<MemberInfo>, Error> {
     if let Some(store) = census.silent().find(|store| !lost.contains(&store.name)) {
         let why = format!("{} does not answer; start it, or give it up as well", store.full_name());
-        return Err(Failure::NotNow(format!("Prophet has no leader. {why}")));
+        return Err(Error::new(Cause::NoProphet, format!("Prophet has no leader. {why}")));
     }
     if let Some(name) = stores.and_then(|stores| census.returned(lost, stores)) {
-        return Err(Failure::NotNow(format!(
-            "Prophet has no leader. {name} is a member with a folder that is not lost"
-        )));
+        return Err(Error::new(
+            Cause::NoProphet,
+            format!("Prophet has no leader. {name} is a member with a folder that is not lost"),
+        ));
     }
     Ok(census.members().cloned().collect())
 }

@@ -7,8 +7,8 @@ use futures_util::future::{BoxFuture, join, join_all};
 
 use super::census::Census;
 use crate::{
-    client::Failure,
     env::{Channel, Env},
+    error::{Cause, Error},
     router::{AddressBook, Router},
     types::{ClusterVersion, ShardId, StoreId},
     wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
@@ -29,7 +29,7 @@ fn may_take_census(address_book: &AddressBook) -> bool {
 }
 
 /// Takes a census. `None` in a cluster with older builds.
-pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<Census>, Failure>> {
+pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<Census>, Error>> {
     Box::pin(async move {
         if !may_take_census(&router.address_book()) {
             return Ok(None);
@@ -45,7 +45,7 @@ pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<
         }
         // An administrator may have to name a store that this node has not heard of.
         router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
-        census.finish().map(Some).map_err(Failure::NotNow)
+        census.finish().map(Some).map_err(|why| Error::new(Cause::NoProphet, why))
     })
 }
 

@@ -12,14 +12,13 @@ use std::{
 use super::lock;
 use crate::{
     env::SentWrites,
+    released,
     types::CallId,
     wire::{Body, Request},
 };
 
 /// Writes that each end remembers. An earlier one keeps its unknown outcome.
 const WRITES_MAX: usize = 4096;
-
-const WORDS: &str = "it stops, and the last envelope that it took is ";
 
 /// The writes on one connection.
 #[derive(Default)]
@@ -86,7 +85,7 @@ impl Writes {
     /// The text of the goodbye, after [`Self::close`].
     pub fn goodbye(&self) -> Option<String> {
         let state = lock(&self.0);
-        state.is_closed.then(|| format!("{WORDS}{}", state.last_taken))
+        state.is_closed.then(|| released::goodbye(state.last_taken))
     }
 
     /// The writes that this side has sent.
@@ -97,7 +96,7 @@ impl Writes {
 
     /// The calls that the other side has not taken, if its `refusal` is a goodbye.
     pub fn not_taken(&self, refusal: &str) -> Option<Vec<CallId>> {
-        let last: u64 = refusal.strip_prefix(WORDS)?.parse().ok()?;
+        let last = released::last_taken(refusal)?;
         Some(lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last).map(|(_, call)| *call).collect())
     }
 }

@@ -12,7 +12,10 @@ use crate::{
     access::Caller,
     api::batch::{PARTS_MAX, Part, PartKind, Text},
     config::Limits,
-    http::parse::{self, ApiError, ID_BYTES_MAX, check_key_bytes, check_value_bytes},
+    http::{
+        error::ApiError,
+        parse::{self, ID_BYTES_MAX, check_key_bytes, check_value_bytes},
+    },
     wire::{Edit, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
 };
 

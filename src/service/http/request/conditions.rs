@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 
-use crate::{http::parse::ApiError, wire::When};
+use crate::{http::error::ApiError, wire::When};
 
 /// No key has this version, so a write with this condition only learns the version of its key.
 const NEVER: When = When::Version(u64::MAX);

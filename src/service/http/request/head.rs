@@ -6,7 +6,10 @@ use crate::{
     api::batch,
     client::KEY_PATH,
     config::Limits,
-    http::parse::{ApiError, IDEMPOTENCY_KEY, TTL, body_too_long},
+    http::{
+        error::ApiError,
+        parse::{IDEMPOTENCY_KEY, TTL, body_too_long},
+    },
 };
 
 /// Values of `Content-Encoding` that leave a body as it is. Some clients name its character set there.

@@ -9,7 +9,10 @@ use crate::{
         watch::Watch,
     },
     config::Limits,
-    http::parse::{ApiError, check_key_bytes, parameters},
+    http::{
+        error::ApiError,
+        parse::{check_key_bytes, parameters},
+    },
     types::KeyRange,
     watch::{Abridged, Start},
 };

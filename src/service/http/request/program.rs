@@ -7,7 +7,10 @@ use super::json::{BYTE_ORDER_MARK, cause};
 use crate::{
     api::txn::{self, Condition, StepKind, Transaction},
     config::Limits,
-    http::parse::{self, ApiError, check_key_bytes, check_value_bytes},
+    http::{
+        error::ApiError,
+        parse::{self, check_key_bytes, check_value_bytes},
+    },
     wire::{Edit, Lifetime, Program, Step, Test, When},
 };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName};
 
-use crate::{access::Caller, http::parse::ApiError, wire::Sequence};
+use crate::{access::Caller, http::error::ApiError, wire::Sequence};
 
 pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session");
 

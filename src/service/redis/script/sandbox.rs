@@ -3,9 +3,6 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use mlua::{
-    ChunkMode, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState,
-};
 
 use super::{
     budget::Budget,
@@ -14,7 +11,7 @@ use super::{
     pattern::{Capture, Search, Stop},
 };
 use crate::{
-    client::Failure,
+    error::Error,
     log,
     redis::{
         draft::{Draft, KeyCommand},
@@ -26,6 +23,10 @@ use crate::{
         server,
     },
     types::Rng,
+};
+
+use mlua::{
+    ChunkMode, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState,
 };
 
 /// Instructions between two looks at the budget. A comparison of two long strings may take a tenth of a second.
@@ -56,13 +57,13 @@ pub(super) fn compile(source: &[u8], budget: &Budget) -> Result<(), String> {
 
 /// Runs a script on the keys of `draft`. As in Redis, its writes stay if it raises an error. After a failure the whole
 /// transaction must be given up.
-pub fn run(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> Result<Reply, Failure> {
+pub fn run(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> Result<Reply, Error> {
     let result = evaluate(script, draft, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {
         budget.lacks_memory();
     }
     let result = budget.end().map_or_else(|| result.map_err(|error| error.to_string()), Err);
-    result.map_err(|why| Failure::Invalid(format!("nothing is done: {}", shown(why.as_bytes(), 2 * SHOWN_BYTES_MAX))))
+    result.map_err(|why| Error::invalid(format!("nothing is done: {}", shown(why.as_bytes(), 2 * SHOWN_BYTES_MAX))))
 }
 
 fn new_state(libraries: StdLib, budget: &Budget) -> mlua::Result<Lua> {

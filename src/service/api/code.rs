@@ -1,0 +1,48 @@
+//! The stable name of an error's cause.
+
+use serde::Serialize;
+
+/// The cause of an error, for programs. Later releases may add codes, and the status says whether the request happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::IntoStaticStr, strum::VariantNames)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[allow(missing_docs, reason = "docs/reference/http.md has the meaning of each, which a test checks")]
+pub enum ErrorCode {
+    Invalid,
+    TooLarge,
+    Unsupported,
+    NotFound,
+    ConditionFailed,
+    SlowClient,
+    StaleNumber,
+    Unauthenticated,
+    Denied,
+    Starting,
+    Stopping,
+    NeedsVersion,
+    NoMajority,
+    Unavailable,
+    NoProphet,
+    Contended,
+    Overloaded,
+    NoMemory,
+    DiskFull,
+    ValueLost,
+    Internal,
+}
+
+/// A string with examples: a client that is generated from a closed list would fail at a later release's code.
+#[cfg(test)]
+impl schemars::JsonSchema for ErrorCode {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "ErrorCode".into()
+    }
+
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({
+            "type": "string",
+            "description": "The cause of an error. A code keeps its meaning, and later releases may add codes.",
+            "examples": <Self as strum::VariantNames>::VARIANTS,
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! The status and the code of an HTTP error, for each cause.
+
+use http::StatusCode;
+
+use crate::{
+    api::ErrorCode,
+    error::{Cause, Error, Outcome},
+};
+
+/// The answer to a request that has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiError {
+    /// The status.
+    pub status: StatusCode,
+    /// The cause.
+    pub code: ErrorCode,
+    /// The key, where it is known.
+    pub key: String,
+    /// The mistake, and what would be valid.
+    pub error: String,
+    /// The next valid number of the client's session, if the request had a stale one.
+    pub next_number: Option<u64>,
+}
+
+impl ApiError {
+    /// A refusal that HTTP itself has a status for.
+    pub(super) fn new(status: StatusCode, key: &str, error: impl Into<String>) -> ApiError {
+        let code = match status {
+            StatusCode::NOT_FOUND => ErrorCode::NotFound,
+            StatusCode::REQUEST_TIMEOUT => ErrorCode::SlowClient,
+            StatusCode::PRECONDITION_FAILED => ErrorCode::ConditionFailed,
+            StatusCode::PAYLOAD_TOO_LARGE => ErrorCode::TooLarge,
+            StatusCode::METHOD_NOT_ALLOWED
+            | StatusCode::UNSUPPORTED_MEDIA_TYPE
+            | StatusCode::EXPECTATION_FAILED
+            | StatusCode::NOT_IMPLEMENTED => ErrorCode::Unsupported,
+            _ => ErrorCode::Invalid,
+        };
+        ApiError { status, code, key: key.to_owned(), error: error.into(), next_number: None }
+    }
+
+    pub(super) fn bad(key: &str, error: impl Into<String>) -> ApiError {
+        Self::new(StatusCode::BAD_REQUEST, key, error)
+    }
+
+    /// Some nodes do not know the route. An older node answers 404 too, and after a 503 a client would wait for the end
+    /// of the upgrade.
+    pub(super) fn needs_version(error: impl Into<String>) -> ApiError {
+        ApiError { code: ErrorCode::NeedsVersion, ..Self::new(StatusCode::NOT_FOUND, "", error) }
+    }
+
+    /// The answer to a request for `key` that has failed with `error`.
+    pub(super) fn of(key: &str, error: impl Into<Error>) -> ApiError {
+        const LATER: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+        let error = error.into();
+        let (status, code) = match error.cause() {
+            Cause::Invalid => (StatusCode::BAD_REQUEST, ErrorCode::Invalid),
+            Cause::StaleNumber { .. } => (StatusCode::CONFLICT, ErrorCode::StaleNumber),
+            Cause::Unauthenticated => (StatusCode::UNAUTHORIZED, ErrorCode::Unauthenticated),
+            Cause::Denied => (StatusCode::FORBIDDEN, ErrorCode::Denied),
+            Cause::Starting => (LATER, ErrorCode::Starting),
+            Cause::Stopping => (LATER, ErrorCode::Stopping),
+            Cause::NeedsVersion { .. } => (LATER, ErrorCode::NeedsVersion),
+            Cause::NoMajority => (LATER, ErrorCode::NoMajority),
+            Cause::Unavailable => (LATER, ErrorCode::Unavailable),
+            Cause::NoProphet => (LATER, ErrorCode::NoProphet),
+            Cause::Contended => (LATER, ErrorCode::Contended),
+            Cause::Overloaded => (LATER, ErrorCode::Overloaded),
+            Cause::NoMemory => (LATER, ErrorCode::NoMemory),
+            Cause::DiskFull { .. } => (LATER, ErrorCode::DiskFull),
+            Cause::ValueLost => (LATER, ErrorCode::ValueLost),
+            Cause::Internal => (LATER, ErrorCode::Internal),
+        };
+        let (status, next_number) = match (error.outcome(), error.cause()) {
+            // With a next number the client would send the write again, as a new one.
+            (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
+            (Outcome::NotDone, Cause::StaleNumber { next }) => (status, Some(next)),
+            (Outcome::NotDone, _) => (status, None),
+        };
+        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_number }
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> ApiError {
+        ApiError::of("", error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::StoreId,
+        wire::{Refusal, StaleNumber},
+    };
+
+    #[test]
+    fn a_stale_number_is_a_conflict_unless_an_earlier_try_may_have_happened() {
+        let stale = Error::refused(StoreId(1), &Refusal::Invalid(StaleNumber { next: 7 }.to_string()));
+        let parts = |ApiError { status, code, next_number, .. }| (status.as_u16(), code, next_number);
+        assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
+        assert_eq!(parts(stale.clone().may_have_happened().into()), (504, ErrorCode::StaleNumber, None));
+        assert_eq!(parts(Error::invalid(stale.to_string()).into()), (400, ErrorCode::Invalid, None));
+    }
+}

@@ -1,0 +1,30 @@
+//! Groups keys by their shards, as far as the routes are known.
+
+use std::ops::Range;
+
+use super::Router;
+use crate::{env::Env, mutex::lock, types::ShardId};
+
+impl<E: Env> Router<E> {
+    /// The shard of `key`, as far as the routes are known.
+    pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
+        lock(&self.state).cache.find_before(key).map(|route| route.shard.id)
+    }
+
+    /// Whether one shard has both keys, as far as the routes are known.
+    pub(crate) fn is_one_shard(&self, first: &[u8], last: &[u8]) -> bool {
+        lock(&self.state).cache.find_before(last).is_none_or(|route| *route.shard.range.start <= *first)
+    }
+
+    /// The places of ascending keys, in one range for each shard, as far as the routes are known.
+    pub(crate) fn by_shard<K: AsRef<[u8]>, T>(&self, keys: &[(K, T)]) -> Vec<Range<usize>> {
+        let state = lock(&self.state);
+        let shard = |key: &K| state.cache.find_before(key.as_ref()).map(|route| route.shard.id);
+        let mut end = 0;
+        let places = keys.chunk_by(|(a, _), (b, _)| shard(a) == shard(b)).map(|same| {
+            end += same.len();
+            end - same.len()..end
+        });
+        places.collect()
+    }
+}
