@@ -16,7 +16,7 @@ pub use matrixkv_service::{api, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub use matrixkv_service::{
-    backup, engine, etcd_layer, front, health, http, metrics, node, prophet, raft, redis, router, shard, store,
+    backup, engine, etcd_layer, front, health, http, metrics, node, port, prophet, raft, redis, router, shard, store,
 };
 #[doc(inline)]
 pub use matrixkv_service::{client, config, env};

@@ -48,12 +48,11 @@ struct Hook {
 
 /// Serves the hook until `stop` is raised.
 pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Config, stop: Stop) -> std::io::Result<()> {
-    let listener = env.listen(&address.to_string()).await?;
-    tracing::warn!(%address, "a fault hook is open: any process that connects to it may cut this node off");
     let hook = Hook { links: links.clone(), last: Arc::default() };
     let app = Router::new().route("/cuts", get(reported).post(cut)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
-    let serving = crate::http::serve(env.clone(), listener, app, config.limits.clone(), stop);
+    let serving = crate::port::serve_tool(&env, &address.to_string(), app, config.limits.clone(), stop).await?;
+    tracing::warn!(%address, "a fault hook is open: any process that connects to it may cut this node off");
     env.spawn("fault hook", serving);
     let timer = env.clone();
     env.spawn("fault hook's clock", async move {

@@ -25,13 +25,10 @@ use crate::{
         Raise,
         real::{RealEnv, Tls, TlsFiles, links::Links, os},
     },
-    front::SPARE_CONNECTIONS,
     node::{NodeError, NodeOptions},
+    port::DescriptorShares,
     types::ClusterVersion,
 };
-
-/// File descriptors that clients may not use: for files, the runtime, other nodes and probes.
-const DESCRIPTORS_KEPT: u64 = 96 + SPARE_CONNECTIONS as u64;
 
 /// The time for the node's own tasks when it ends.
 const ENDING_MAX: Duration = Duration::from_millis(500);
@@ -171,11 +168,8 @@ fn raise_descriptors(config: &mut Config) {
     let most = limit.maximum.unwrap_or(u64::MAX);
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let descriptors = if raised.is_ok() { most } else { limit.current.unwrap_or(u64::MAX) };
-    let free = usize::try_from(descriptors.saturating_sub(DESCRIPTORS_KEPT)).unwrap_or(usize::MAX);
-    // Without a port for Redis its half is left to the watchers.
-    let has_redis = config.redis_addr.is_some();
-    let for_watchers = if has_redis { config.limits.watchers_max.min(free / 4) } else { 0 };
-    let connections = ((free - for_watchers) / 2).max(1);
+    let shares = DescriptorShares::of(config, usize::try_from(descriptors).unwrap_or(usize::MAX));
+    let (connections, watchers) = (shares.connections_max, shares.watchers_max);
     if connections < config.limits.connections_max {
         let asked = config.limits.connections_max;
         tracing::warn!(
@@ -183,7 +177,6 @@ fn raise_descriptors(config: &mut Config) {
         );
         config.limits.connections_max = connections;
     }
-    let watchers = free.saturating_sub(config.limits.connections_max * (1 + usize::from(has_redis)));
     if watchers < config.limits.watchers_max {
         let asked = config.limits.watchers_max;
         tracing::warn!(

@@ -1,6 +1,6 @@
 //! gRPC on HTTP/2: the frame of a message and the trailers of a status, for the server and for the client.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -78,6 +78,27 @@ pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
     trailers.insert("grpc-status", u16::from(code.0).into());
     trailers.insert("grpc-message", message.try_into().expect("it is escaped"));
     trailers
+}
+
+/// The time that the client of a call with these headers waits, if it says so.
+pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let parse = |text: &[u8]| {
+        let (unit, digits) = text.split_last()?;
+        let count = str::from_utf8(digits).ok().filter(|digits| digits.len() <= 8)?.parse().ok()?;
+        Some(match unit {
+            b'H' => Duration::from_secs(count * 3600),
+            b'M' => Duration::from_secs(count * 60),
+            b'S' => Duration::from_secs(count),
+            b'm' => Duration::from_millis(count),
+            b'u' => Duration::from_micros(count),
+            b'n' => Duration::from_nanos(count),
+            _ => return None,
+        })
+    };
+    let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
+    let wrong = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
+    // A timer cannot run for thousands of years, and no call lasts for one.
+    Ok(Some(parse(text.as_bytes()).ok_or_else(wrong)?.min(Duration::from_secs(365 * 86_400))))
 }
 
 /// The outcome that `trailers` report, if they have one.

@@ -49,6 +49,12 @@ pub trait Host: Send + Sync + 'static {
     fn random(&self) -> u64;
     /// Resolves when the node shuts down.
     fn stopped(&self) -> BoxFuture<'_, ()>;
+    /// Whether no shard has answered this node for longer than an election takes.
+    fn is_cut_off(&self) -> bool;
+    /// Whether the node has begun to shut down. It may still serve until [`Self::stopped`].
+    fn is_stopping(&self) -> bool;
+    /// Fails if a load balancer should send no requests to this node.
+    fn readiness(&self) -> Pending<'_, ()>;
     /// Takes bytes of `memory-max`, if the pool has them.
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>>;
     /// Reports to the metrics that watchers have come or gone, and that events were sent.
@@ -143,9 +149,6 @@ pub(crate) struct Limits {
     pub leases: usize,
     /// Of the node, which may have as many streams.
     pub watchers: usize,
-    /// Of one connection.
-    pub calls: u32,
-    pub header_bytes: usize,
 }
 
 impl Limits {
@@ -165,8 +168,6 @@ impl Limits {
             write_answer_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
             leases: memory / MEMORY_FOR_A_LEASE,
             watchers: limits.watchers_max,
-            calls: u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX),
-            header_bytes: limits.header_bytes_max,
         }
     }
 

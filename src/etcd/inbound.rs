@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use axum::body::{Body, HttpBody};
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::Frame;
+use matrixkv_base::types::Instant;
 use prost::Message;
 use serde_json::{Deserializer, Value};
 
@@ -20,14 +23,20 @@ use crate::{
 const STREAMED_BYTES_MAX: usize = 64 << 10;
 /// Commas and braces of a JSON message. Each stands for a value, which takes many times their memory.
 const JSON_VALUES_MAX: usize = 1 << 16;
+/// A long message gets more time whenever so many bytes have arrived, so that a distant client can send it.
+const PROGRESS_BYTES: usize = 64 << 10;
 
 pub(crate) struct Inbound {
     shared: Arc<Shared>,
-    body: Incoming,
+    body: Body,
     /// The fields of a request, if the call has JSON.
     json: Option<&'static [Field]>,
     buffer: BytesMut,
     permits: Vec<Permit<'static>>,
+    /// Whether the call has one request. A stream may be idle between its messages.
+    is_single: bool,
+    /// The time at which the message that has begun is overdue, unless the buffer reaches this length before.
+    due: Option<(Instant, usize)>,
 }
 
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
@@ -35,12 +44,13 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 }
 
 impl Inbound {
-    pub fn new(shared: Arc<Shared>, body: Incoming, json: Option<&'static [Field]>) -> Inbound {
-        Inbound { shared, body, json, buffer: BytesMut::new(), permits: Vec::new() }
+    pub fn new(shared: Arc<Shared>, body: Body, json: Option<&'static [Field]>) -> Inbound {
+        Inbound { shared, body, json, buffer: BytesMut::new(), permits: Vec::new(), is_single: false, due: None }
     }
 
     /// The only message of the call, encoded as protobuf. Its memory counts until `self` is dropped.
     pub async fn only(&mut self) -> Result<Bytes, Status> {
+        self.is_single = true;
         let bytes_max = self.shared.limits.message_bytes();
         let message = match self.json {
             Some(fields) => {
@@ -63,6 +73,7 @@ impl Inbound {
     /// The next message of a stream; `None` after the last. Nothing is lost if the future is dropped.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         let message = self.next_encoded(STREAMED_BYTES_MAX).await?;
+        self.due = None;
         if self.buffer.is_empty() {
             (self.buffer, self.permits) = Default::default();
         }
@@ -93,7 +104,11 @@ impl Inbound {
 
     /// Reads more bytes. False at their end.
     async fn fill(&mut self) -> Result<bool, Status> {
-        let Some(frame) = self.body.frame().await else { return Ok(false) };
+        let frame = match self.body.frame().now_or_never() {
+            Some(frame) => frame,
+            None => self.wait_for_frame().await?,
+        };
+        let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
         if self.buffer.len() + data.len() > Budget::UNCOUNTED {
@@ -105,6 +120,18 @@ impl Inbound {
         }
         self.buffer.extend_from_slice(&data);
         Ok(true)
+    }
+
+    /// A message that has begun must end or grow by [`PROGRESS_BYTES`] within the deadline of a request.
+    async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Status> {
+        if !self.is_single && self.is_used_up() && self.body.size_hint().lower() == 0 {
+            return Ok(self.body.frame().await);
+        }
+        let (host, length) = (&*self.shared.host, self.buffer.len());
+        self.due.take_if(|(_, enough)| length >= *enough);
+        let (due, _) = *self.due.get_or_insert((host.now() + self.shared.limits.deadline, length + PROGRESS_BYTES));
+        let late = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
+        host.within(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
     }
 
     /// Takes the first JSON value from the buffer, if it has arrived whole.

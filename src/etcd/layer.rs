@@ -90,6 +90,12 @@ impl Layer {
         Reply::encode_outcome(outcome.await)
     }
 
+    /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.
+    pub(crate) fn known_revision(&self, user: &str) -> i64 {
+        let name = if self.default_owner.get().is_some_and(|owner| owner == user) { "" } else { user };
+        self.keyspace(name).known().map_or(0, |head| head.revision)
+    }
+
     /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
     pub(crate) async fn is_in_use(&self) -> Result<bool, Status> {
         self.shared.host.demand_version()?;

@@ -61,6 +61,13 @@ const INSTEAD: &[(&[&str], &str)] = &[
     (&["member"], "a node joins by its configuration, and leaves by `matrixkv ctl drain` and `ctl remove-store`"),
 ];
 
+impl Method {
+    /// Whether a call may change a keyspace.
+    pub fn may_write(self) -> bool {
+        matches!(self, Method::Put | Method::Txn | Method::Delete | Method::Compact | Method::Grant | Method::Revoke)
+    }
+}
+
 impl Route {
     pub fn find(path: &str, is_grpc: bool) -> Result<&'static Route, Status> {
         let found = if is_grpc {

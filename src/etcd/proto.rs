@@ -195,6 +195,7 @@ messages! {
         5 raft_index as "raftIndex": u64 [uint64],
         6 raft_term as "raftTerm": u64 [uint64],
         7 raft_applied_index as "raftAppliedIndex": u64 [uint64],
+        8 errors: Vec<String> [string, repeated],
     }
     AlarmRequest {
         1 action: i32 [int32] in ALARM_ACTIONS,

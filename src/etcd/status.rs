@@ -11,6 +11,7 @@ pub struct Code(pub u8);
 impl Code {
     pub const UNKNOWN: Code = Code(2);
     pub const INVALID_ARGUMENT: Code = Code(3);
+    pub const DEADLINE_EXCEEDED: Code = Code(4);
     pub const NOT_FOUND: Code = Code(5);
     pub const PERMISSION_DENIED: Code = Code(7);
     pub const RESOURCE_EXHAUSTED: Code = Code(8);
@@ -31,6 +32,7 @@ impl Code {
             Code::RESOURCE_EXHAUSTED => 429,
             Code::UNIMPLEMENTED => 501,
             Code::UNAVAILABLE => 503,
+            Code::DEADLINE_EXCEEDED => 504,
             _ => 500,
         }
     }
@@ -74,6 +76,7 @@ impl Status {
         PERMISSION_DENIED = PERMISSION_DENIED "etcdserver: permission denied",
         NO_LEADER = UNAVAILABLE "etcdserver: no leader",
         STOPPED = UNAVAILABLE "etcdserver: server stopped",
+        DEADLINE_EXCEEDED = DEADLINE_EXCEEDED "context deadline exceeded",
         TIMED_OUT = UNAVAILABLE "etcdserver: request timed out",
     }
 

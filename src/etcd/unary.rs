@@ -15,7 +15,7 @@ use crate::{
     proto::*,
     routing,
     rows::{Head, Rows},
-    serve::Outbound,
+    streams::Outbound,
     txn, validate,
     view::View,
 };

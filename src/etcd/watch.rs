@@ -13,10 +13,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use matrixkv_base::{
-    planted::{Bug, planted},
-    probe::probe,
-};
 
 use crate::{
     Code, Status,
@@ -27,16 +23,21 @@ use crate::{
     layer::Session,
     proto::{DELETE, PUT, WatchCreateRequest, WatchRequest, WatchResponse},
     rows::Head,
-    serve::Outbound,
+    streams::Outbound,
     validate::key_range,
     watcher::Watcher,
+};
+
+use matrixkv_base::{
+    planted::{Bug, planted},
+    probe::probe,
 };
 
 /// The id in a response that concerns no single watcher.
 const NO_WATCHER: i64 = -1;
 /// A quiet watcher that has asked for it is told the revision at this interval.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// The interval at which the user and the contact with the cluster are checked.
+/// The interval at which the contact with the sequencer is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A stream that demands a leader ends after so long without a head, so that its client tries another node.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
@@ -62,7 +63,7 @@ impl Drop for Stream<'_> {
     }
 }
 
-/// Serves a stream until it fails. It goes on after the last request.
+/// Serves a stream until it fails. After the last request it goes on for as long as it has a watcher.
 pub(crate) async fn serve(
     session: &Session,
     mut requests: Inbound,
@@ -93,6 +94,9 @@ pub(crate) async fn serve(
         for response in stream.outbox.drain(..) {
             out.send(response).await?;
         }
+        if !has_requests && stream.watchers.is_empty() {
+            return Ok(());
+        }
         let has_work = stream.watchers.values().any(|watcher| watcher.next <= head.revision);
         let work = async {
             match (is_stalled, has_work) {
@@ -105,7 +109,6 @@ pub(crate) async fn serve(
             biased;
             () = &mut check => {
                 check = host.sleep(CHECK_EVERY);
-                session.demand_current()?;
                 if needs_leader && host.now().since(keyspace.confirmed()) > SILENCE_MAX {
                     return Err(Status::NO_LEADER);
                 }

@@ -35,6 +35,8 @@ mod mutex;
 #[cfg(feature = "server")]
 pub mod node;
 #[cfg(feature = "server")]
+pub mod port;
+#[cfg(feature = "server")]
 pub mod redis;
 mod released;
 #[cfg(feature = "server")]

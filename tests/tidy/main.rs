@@ -81,6 +81,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "txn",
             "watch",
             "front",
+            "port",
             "http",
             "redis",
             "etcd",

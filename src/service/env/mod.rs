@@ -92,16 +92,19 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn listen(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send;
 
     /// As [`Self::listen`], for other nodes alone where the world can tell them from clients.
+    #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_nodes(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
     /// As [`Self::listen`], for clients of Redis. A caller that the world refuses gets the reason in their protocol.
+    #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_redis(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }
 
     /// As [`Self::listen`], for clients of etcd, which may speak HTTP/2.
+    #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
     fn listen_to_etcd(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
         self.listen(address)
     }

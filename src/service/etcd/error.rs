@@ -32,7 +32,9 @@ pub(super) fn status_of(error: Error) -> Status {
 pub(super) fn error_of(status: &Status) -> Error {
     match status.code {
         _ if *status == Status::TIMED_OUT => Error::unknown(Cause::Unavailable, ""),
-        Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => Error::new(Cause::Unavailable, ""),
+        Code::UNAVAILABLE | Code::DEADLINE_EXCEEDED | Code::RESOURCE_EXHAUSTED | Code::DATA_LOSS => {
+            Error::new(Cause::Unavailable, "")
+        }
         Code::PERMISSION_DENIED | Code::UNAUTHENTICATED => Error::denied(""),
         _ => Error::invalid(""),
     }

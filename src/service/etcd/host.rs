@@ -12,6 +12,7 @@ use crate::{
     error::Error,
     front::Front,
     router::{CallError, Origin, Router, Scanned},
+    status::Check,
     types::{ClusterVersion, Instant, KeyRange, StoreId},
     wire::{EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail},
 };
@@ -50,6 +51,22 @@ impl<E: Env> Host for NodeHost<E> {
 
     fn stopped(&self) -> BoxFuture<'_, ()> {
         self.front.stop.raised().boxed()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.front.status.is_cut_off()
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.front.status.is_stopping()
+    }
+
+    fn readiness(&self) -> Pending<'_, ()> {
+        let judge = |checks: Vec<Check>| match checks.into_iter().find(Check::fails).and_then(|check| check.trouble) {
+            Some(trouble) => Err(Status::unavailable(trouble)),
+            None => Ok(()),
+        };
+        self.front.readiness(false).map(judge).boxed()
     }
 
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {

@@ -5,19 +5,23 @@ mod error;
 mod host;
 mod peer;
 
-use std::{io::Cursor, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use matrixkv_etcd::{HTTP2_BEGINNING, Layer};
-use tokio::io::{AsyncReadExt, join, split};
+use axum::{extract::Request, response::Response};
+use futures_util::future::BoxFuture;
+use http::Method;
+use matrixkv_etcd::{Connection, Layer};
 
 use crate::{
     config::Config,
-    env::{Env, within},
-    front::{Front, accept},
+    env::Env,
+    error::Error,
+    front::Front,
+    port::{AnyHandler, Port, PortOwner},
     router::Router,
 };
 
-use self::{host::NodeHost, peer::Client};
+use self::{error::status_of, host::NodeHost, peer::Client};
 
 /// The pause before another attempt to prepare the layer.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -40,10 +44,28 @@ fn client_url(config: &Config) -> Option<String> {
 }
 
 /// Serves etcd's clients until the node stops.
-pub(crate) async fn serve<E: Env>(front: Front<E>, listener: E::Listener, layer: Arc<Layer>) {
+pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner, layer: Arc<Layer>) {
     front.env.spawn("prepare the etcd layer", prepare(front.clone(), layer.clone()));
-    let run = |stream, from: &str, _| connection(front.for_client(from), stream, layer.clone());
-    accept(front.env.clone(), listener, front.limits.clone(), front.stop.clone(), 0, run).await;
+    port.serve_grpc(owner, move |client| {
+        let peer = Client::new(front.for_client(client.address), client.certified_name);
+        Arc::new(Connection::new(layer.clone(), Box::new(peer)))
+    })
+    .await;
+}
+
+impl AnyHandler for Connection {
+    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(self.respond(request))
+    }
+
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+        // Only calls take POST, and the pages are all for probes.
+        (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &status_of(error)))
+    }
+
+    fn given_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.overdue())
+    }
 }
 
 /// Resumes the leases as soon as the cluster serves. An open port alone reserves no keys.
@@ -51,16 +73,4 @@ async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
     while layer.resume().await.is_err() {
         front.env.sleep(PAUSE).await;
     }
-}
-
-async fn connection<E: Env>(front: Front<E>, mut stream: E::Stream, layer: Arc<Layer>) {
-    // The first bytes show the version of HTTP. The handshake of TLS ends before them.
-    let mut first = [0; HTTP2_BEGINNING.len()];
-    if !matches!(within(&front.env, front.limits.header_timeout, stream.read_exact(&mut first)).await, Some(Ok(_))) {
-        return;
-    }
-    let client = Client::new(front, E::certified_name(&stream));
-    let (reader, writer) = split(stream);
-    let socket = Box::new(join(Cursor::new(first).chain(reader), writer));
-    layer.serve(socket, first == HTTP2_BEGINNING, Arc::new(client)).await;
 }

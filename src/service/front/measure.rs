@@ -20,11 +20,14 @@ struct Timed<'a, E: Env> {
     subject: Subject,
     began: Instant,
     outcome: &'static str,
+    /// Whether it has failed for want of service, or has not ended.
+    may_show_outage: bool,
 }
 
 impl<E: Env> Timed<'_, E> {
     fn end<T>(mut self, result: &Result<T, Error>, bytes: fn(&T) -> usize) {
         self.subject.1 += result.as_ref().map_or(0, bytes);
+        self.may_show_outage = result.as_ref().is_err_and(|error| error.is_transient() || error.is_unknown());
         self.outcome = match result {
             Ok(_) => "done",
             Err(error) if error.is_unknown() => "unknown",
@@ -55,6 +58,9 @@ impl<E: Env> Drop for Timed<'_, E> {
     fn drop(&mut self) {
         let (front, Subject(key, bytes)) = (self.front, &self.subject);
         let now = front.env.now();
+        if self.may_show_outage {
+            front.status.note_failure();
+        }
         front.metrics.request(self.kind, self.outcome, now.since(self.began));
         front.metrics.usage.count(
             now,
@@ -88,7 +94,8 @@ impl<E: Env> Front<E> {
         if self.is_secret(&subject.0) {
             subject.0.clear();
         }
-        let timed = Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned" };
+        let timed =
+            Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned", may_show_outage: true };
         // An `async fn` would have space for the request twice.
         request.inspect(move |result| timed.end(result, bytes))
     }

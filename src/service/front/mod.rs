@@ -4,7 +4,6 @@
 //!
 //! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together.
 
-mod accept;
 mod admin;
 mod clients;
 mod cuts;
@@ -13,7 +12,6 @@ mod layer;
 mod login;
 mod measure;
 mod node;
-mod outage;
 mod requests;
 mod reservation;
 mod reserved;
@@ -21,10 +19,8 @@ mod subject;
 mod txn;
 mod viewer;
 
-pub use accept::{SPARE_CONNECTIONS, accept};
 pub(crate) use admin::Admin;
 pub(crate) use login::FirstUsers;
-pub(crate) use outage::OutageDetector;
 pub(crate) use requests::Services;
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::Front;
 use crate::{
     env::{Channel, Env},
-    status::Check,
+    status::{Check, State},
     types::{ClusterId, ClusterVersion, StoreId},
     wire::{Request, Response},
 };
@@ -62,6 +62,13 @@ impl<E: Env> Front<E> {
             checks.push(self.router.check_service().await);
         }
         checks.extend(self.status.check_peers());
+        if self.status.state() == State::DiskFull {
+            checks.push(Check {
+                name: "disk",
+                is_needed: false,
+                trouble: Some("the disk of this node is full".into()),
+            });
+        }
         if is_strict {
             checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
         }

@@ -7,8 +7,10 @@ use axum::{
     response::Response,
 };
 use http_body_util::BodyExt;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
 
-use super::{answers::plain_error, bodies::hold_with, error::ApiError, request::head::is_read, serve::Handler};
+use super::{answers::plain_error, bodies::hold_with, error::ApiError, request::head::is_read};
 use crate::{
     budget::{Full, Pool},
     env::{Env, within},
@@ -26,10 +28,10 @@ pub(super) async fn answer<E: Env>(front: &Front<E>, app: &App, mut request: Req
     let answer = match request.uri().path() {
         "/scan" | "/export" => page(front, app, request).await,
         "/ui/events" => return console(&front.budget.consoles, app, request).await,
-        "/watch" | "/delete-range" => return app.answer(request).await,
+        "/watch" | "/delete-range" => return call(app, request).await,
         // These need no token, and their answers are short or constant.
-        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(app.answer(request).await),
-        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(app.answer(request).await),
+        "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(app, request).await),
+        path if path.starts_with("/ui") || !is_read(request.method()) => Ok(call(app, request).await),
         _ => view(&front.budget.views, app, request).await,
     };
     answer.unwrap_or_else(|full| plain_error(&ApiError::of("", full)))
@@ -37,12 +39,12 @@ pub(super) async fn answer<E: Env>(front: &Front<E>, app: &App, mut request: Req
 
 async fn page<E: Env>(front: &Front<E>, app: &App, request: Request) -> Result<Response, Full> {
     let _place = within(&front.env, front.limits.request_deadline, front.budget.pages.wait_for(1)).await.ok_or(Full)?;
-    Ok(app.answer(request).await)
+    Ok(call(app, request).await)
 }
 
 async fn view(views: &Pool, app: &App, request: Request) -> Result<Response, Full> {
     let collecting = views.take_or_all(VIEW_BYTES)?;
-    let answer = app.answer(request).await;
+    let answer = call(app, request).await;
     drop(collecting);
     if !answer.status().is_success() {
         return Ok(answer);
@@ -60,5 +62,10 @@ async fn console(consoles: &Pool, app: &App, request: Request) -> Response {
         let _place = &place;
         frame
     };
-    app.answer(request).await.map(|body| Body::new(body.map_frame(keeping_place)))
+    call(app, request).await.map(|body| Body::new(body.map_frame(keeping_place)))
+}
+
+async fn call(app: &App, request: Request) -> Response {
+    let Ok(answer) = TowerToHyperService::new(app.clone()).call(request).await;
+    answer
 }

@@ -3,7 +3,7 @@
 use axum::{
     Router as App,
     extract::Request,
-    http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header},
+    http::{HeaderMap, Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
     response::{IntoResponse, Redirect, Response},
 };
@@ -13,13 +13,11 @@ use super::{
     answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
     batch, console, cuts,
-    event_source::EventSource,
+    event_source::{self, EventSource},
     export, json_keys, kv, operate, parse, ranges, recovery,
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
-    scan,
-    serve::Handler,
-    settings, timeline, top, txn, upgrade, users, verify,
+    scan, settings, timeline, top, txn, upgrade, users, verify,
 };
 use crate::{
     api::{
@@ -30,34 +28,30 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     front::{Front, Viewer},
+    port::{Handler, Port, PortOwner},
     probe::probe_each,
 };
 
-/// The API of a node. Cheap to clone.
-#[derive(Clone)]
-pub struct Api<E: Env> {
+/// The API, for one connection.
+struct Api<E: Env> {
     front: Front<E>,
     other_paths: App,
-    /// Whether its connection is beyond the limits.
-    is_for_probes: bool,
 }
 
-/// The paths that are served beyond the limits of connections. Otherwise a supervisor would kill a node that serves.
+/// Serves the API until the node stops.
+pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner) {
+    let other_paths = other_paths(front.clone());
+    port.serve_http(owner, |client| Api { front: front.for_client(client.address), other_paths: other_paths.clone() })
+        .await;
+}
+
+/// The paths that are served beyond the limits of connections.
 const PROBES: [&str; 5] = ["/health", "/ready", "/metrics", "/status", "/version"];
 
 impl<E: Env> Api<E> {
-    /// The API over `front`.
-    pub fn new(front: Front<E>) -> Api<E> {
-        Api { other_paths: other_paths(front.clone()), is_for_probes: false, front }
-    }
-
     /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
-        if self.is_for_probes && !PROBES.contains(&path) {
-            let why = "too many connections (limits.connections-max, limits.connections-per-client-max)";
-            return refused(&Error::new(Cause::Overloaded, why));
-        }
         let route = ON_KEY.iter().find(|route| route.path == path);
         match route {
             Some(OnKey { method, .. }) if *method != as_get(request.method()) => {
@@ -87,12 +81,15 @@ impl<E: Env> Api<E> {
 }
 
 impl<E: Env> Handler for Api<E> {
-    fn for_client(&self, address: &str) -> Self {
-        Api { front: self.front.for_client(address), other_paths: self.other_paths.clone(), is_for_probes: false }
+    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+        if PROBES.contains(&request.uri().path()) {
+            return None;
+        }
+        Some(EventSource::of(request).map_or_else(|| refused(&error), |source| source.stream_of(error.to_string())))
     }
 
-    fn for_probes(self) -> Self {
-        Api { is_for_probes: true, ..self }
+    fn prefers_close(head: &[u8]) -> bool {
+        event_source::may_have_sent(head)
     }
 
     async fn answer(&self, mut request: Request) -> Response {
@@ -105,13 +102,6 @@ impl<E: Env> Handler for Api<E> {
         }
         if let Some(warning) = warning {
             answer.headers_mut().append(header::WARNING, warning);
-        }
-        if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
-            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        // A pool would keep its connection until that breaks under a write.
-        if self.is_for_probes || self.front.status.is_stopping() {
-            answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if has_token && answer.status() == StatusCode::UNAUTHORIZED {
             self.front.fail_login().await;

@@ -60,6 +60,11 @@ impl EventSource {
         }
         let body = to_bytes(answer.into_body(), REFUSAL_BYTES_MAX).await.unwrap_or_default();
         let error = serde_json::from_slice(&body).map_or_else(|_| status.to_string(), |Outcome { error }| error);
+        self.stream_of(error)
+    }
+
+    /// A stream with one event `error`, after which the browser connects again.
+    pub fn stream_of(self, error: String) -> Response {
         let mut stream = format!("retry: {RETRY_MILLIS}\n").into_bytes();
         stream.extend(Event::Error { code: Code::Unavailable, error }.lines());
         // A client that starts each stream with an empty id would otherwise lose its position at this event.

@@ -1,10 +1,9 @@
-//! HTTP: the API, and Prophet's client URL. hyper runs over the Env's byte streams, so that the simulator uses it too.
+//! HTTP: the API, and Prophet's client URL. [`crate::port`] has their connections.
 //!
 //! Invariants:
 //! - each answer to a data request says whether it is done, did not happen, or may have happened;
 //! - each part of a request that would change its meaning is obeyed or refused;
-//! - heads and views of the cluster are limited here, bodies and the other answers by [`crate::front`];
-//! - hyper uses the Env's clock.
+//! - views of the cluster are limited here, bodies and the other answers by [`crate::front`].
 
 mod admission;
 mod answers;
@@ -30,10 +29,9 @@ mod routing;
 pub mod rows;
 mod samples;
 mod scan;
-mod serve;
 mod settings;
+mod stream;
 mod timeline;
-mod timer;
 mod top;
 mod txn;
 mod upgrade;
@@ -42,9 +40,8 @@ mod verify;
 mod views;
 mod write;
 
-pub use api::Api;
+pub(crate) use api::serve;
 pub use discovery::discovery;
 pub use error::ApiError;
-pub use serve::serve;
 
 pub use crate::client::http as client;

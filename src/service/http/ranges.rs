@@ -15,7 +15,7 @@ use super::{
     error::ApiError,
     event_source,
     request::{json::BYTE_ORDER_MARK, keys},
-    serve::Events,
+    stream,
 };
 use crate::{
     api::{Outcome, watch::Watch},
@@ -40,7 +40,7 @@ pub(super) async fn watch<E: Env>(
         let _in_flight = front.admit("watch").map_err(|full| ApiError::of("", full))?;
         let ids = if method == Method::POST { Ids::Whole } else { Ids::Bounded };
         let watcher = front.watch(start, ids).await?;
-        let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
+        let events = (method != Method::HEAD).then(|| Extension(stream::events(front.env.clone(), watcher)));
         Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
     };
     answer.await.unwrap_or_else(|error| plain_error(&error))

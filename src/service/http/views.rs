@@ -30,7 +30,7 @@ impl<'a> Ready<'a> {
                     State::Stopping => ErrorCode::Stopping,
                     State::Starting(_) => ErrorCode::Starting,
                     _ if checks.iter().any(|check| check.name == "store" && check.fails()) => ErrorCode::Starting,
-                    State::CutOff | State::Serving => ErrorCode::Unavailable,
+                    State::CutOff | State::DiskFull | State::Serving => ErrorCode::Unavailable,
                 };
                 (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, code: Some(code), checks: views })
             }

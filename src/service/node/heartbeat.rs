@@ -132,6 +132,7 @@ impl<E: Env> HeartbeatClient<E> {
             state: StoreState::default(),
             heard_ms_ago: None,
         };
+        self.parts.status.set_disk_full(info.capacity > 0 && info.available == 0);
         // A new folder has no version to hold, and Prophet would refuse the first one.
         if !store.is_none() {
             let version = self.parts.address_book.lock().expect("no holder panics").version;

@@ -32,6 +32,7 @@ mod forward;
 mod founding;
 mod heartbeat;
 mod inboxes;
+mod isolation;
 mod mark;
 mod mistakes;
 mod moves;

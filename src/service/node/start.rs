@@ -22,7 +22,7 @@ use super::{
     forming,
     forward::Forwarder,
     inboxes::Inboxes,
-    mistakes, moves, opening,
+    isolation, mistakes, moves, opening,
     parts::Parts,
     peer_list,
     peers::Peers,
@@ -43,6 +43,7 @@ use crate::{
     http, log,
     metrics::Metrics,
     planted::{Bug, planted},
+    port::{self, Port, PortOwner, Protocol},
     probe::probe,
     prophet, redis,
     router::{Discovery, ProphetClient, Router, Rpc},
@@ -122,14 +123,14 @@ impl<E: Env> Node<E> {
         copies::skip_disowned(&env, &config, &mut folder).await?;
         let identity = folder.identity();
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
-        let api_listener = listen(&env, &http_address).await?;
+        let api_port = open(&env, Protocol::Http, &http_address).await?;
         config.http_address = Some(http_address.clone());
-        let redis_listener = match &config.redis_addr {
-            Some(address) => Some(env.listen_to_redis(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
+        let redis_port = match &config.redis_addr {
+            Some(address) => Some(open(&env, Protocol::Redis, address).await?),
             None => None,
         };
-        let etcd_listener = match &config.etcd_addr {
-            Some(address) => Some(env.listen_to_etcd(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
+        let etcd_port = match &config.etcd_addr {
+            Some(address) => Some(open(&env, Protocol::Etcd, address).await?),
             None => None,
         };
         let (network, events) =
@@ -195,7 +196,7 @@ impl<E: Env> Node<E> {
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
-        let front = Front::over(env.clone(), services, &limits);
+        let front = Front::over(env, services, &limits);
         let layer = etcd::layer(&front, &parts.router, &parts.config);
         let forwarder = Forwarder::new(parts.clone());
         let disowned = parts.config.disown_incarnation;
@@ -229,22 +230,25 @@ impl<E: Env> Node<E> {
             parts.env.spawn("watch the peers", mistakes::watch_peers(parts.clone()));
         }
         parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
+        parts.env.spawn("isolation", isolation::watch(parts.router.clone()));
+        let owner =
+            PortOwner { limits, status: parts.status.clone(), metrics: parts.metrics.clone(), stop: stop.clone() };
         let (done, served) = mpsc::channel(1);
         let (config, cursors) = (parts.config.clone(), parts.cursors.clone());
         let started = super::first_clients::wait(parts.clone(), stop.clone());
         parts.env.spawn("clients", async move {
             started.await;
             let redis = async {
-                if let Some((listener, bound)) = redis_listener.zip(config.redis_addr.as_deref()) {
-                    redis::serve(front.clone(), listener, bound, &config, cursors).await;
+                if let Some(port) = redis_port {
+                    redis::serve(front.clone(), port, &owner, &config, cursors).await;
                 }
             };
             let etcd = async {
-                if let Some(listener) = etcd_listener {
-                    etcd::serve(front.clone(), listener, layer).await;
+                if let Some(port) = etcd_port {
+                    etcd::serve(front.clone(), port, &owner, layer).await;
                 }
             };
-            join3(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis, etcd).await;
+            join3(http::serve(front.clone(), api_port, &owner), redis, etcd).await;
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });
@@ -315,15 +319,13 @@ async fn start_prophet<E: Env>(
 ) -> Result<(), NodeError> {
     let discovered = discovery.subscribe();
     parts.env.spawn("survey", checkup::survey(parts.clone(), discovery.subscribe()));
-    let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
-    let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
     let (own, had_cluster) = (parts.clone(), DamagedFiles::new(&parts.env, &parts.config).has_files_aside()?);
     let node = parts.clone();
     let members = move || moves::without_old_addresses(&node, discovered.borrow().clone());
     let app = http::discovery(members, move || peer_list::standing(&own, had_cluster));
-    parts.env.spawn("discovery", async move {
-        http::serve(env, listener, app, limits, stop).await;
-    });
+    let (address, limits) = (parts.config.client_url_bind_address(), parts.config.limits.clone());
+    let served = port::serve_tool(&parts.env, &address, app, limits, stop).await;
+    parts.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
     let (sender, inbox) = parts.new_inbox();
     assert!(parts.inboxes.prophet.set(sender).is_ok(), "Prophet is started once");
     let task = ProphetTask { parts: parts.clone(), contact, discovery, watch: parts.watched("Prophet's disk") };
@@ -341,8 +343,8 @@ async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String)
     log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));
 }
 
-async fn listen<E: Env>(env: &E, address: &str) -> Result<E::Listener, NodeError> {
-    env.listen(address).await.map_err(|error| NodeError::Start(error.to_string()))
+async fn open<E: Env>(env: &E, protocol: Protocol, address: &str) -> Result<Port<E>, NodeError> {
+    Port::open(env, protocol, address).await.map_err(|error| NodeError::Start(error.to_string()))
 }
 
 /// The URLs at which members of Prophet are looked for: on a member, its own.

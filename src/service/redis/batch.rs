@@ -10,7 +10,7 @@ use crate::{
     budget::{Full, Pool, Share},
     env::{Env, within},
     error::{Cause, Error},
-    front::{Front, InFlight, OutageDetector},
+    front::{Front, InFlight},
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
@@ -53,10 +53,6 @@ pub(super) struct Batch<E: Env> {
     flushed_at: Instant,
     /// Whether an answer did not come in time.
     is_late: AtomicBool,
-    /// Whether a valid command has failed.
-    has_failed: AtomicBool,
-    /// Whether a shard has answered a command.
-    has_served: AtomicBool,
 }
 
 /// A reply with its memory.
@@ -110,8 +106,6 @@ impl<E: Env> Batch<E> {
             until: now + ANSWER_MAX,
             flushed_at: now,
             is_late: AtomicBool::new(false),
-            has_failed: AtomicBool::new(false),
-            has_served: AtomicBool::new(false),
         }
     }
 
@@ -150,20 +144,6 @@ impl<E: Env> Batch<E> {
         }
     }
 
-    /// A shard has answered a command.
-    pub fn note_success(&self) {
-        self.has_served.store(true, Ordering::Relaxed);
-    }
-
-    /// Tells `outages` how the commands have ended.
-    pub fn report_to(&self, outages: &OutageDetector) {
-        if self.has_served.load(Ordering::Relaxed) {
-            outages.note_success();
-        } else if self.has_failed.load(Ordering::Relaxed) || self.is_late.load(Ordering::Relaxed) {
-            outages.note_failure();
-        }
-    }
-
     /// Whether a command on keys may begin.
     pub fn check_open(&self) -> Result<(), Error> {
         if self.is_refused {
@@ -179,9 +159,6 @@ impl<E: Env> Batch<E> {
 
     /// The error of a command that failed.
     pub fn error(&self, failure: &Error) -> Reply {
-        if failure.is_transient() || failure.is_unknown() {
-            self.has_failed.store(true, Ordering::Relaxed);
-        }
         error::reply(failure, self.is_alone)
     }
 

@@ -8,9 +8,12 @@ use std::{
 
 use super::{
     batch::{Batch, FREE_BYTES},
+    cursors::Cursors,
     draft::KeyCommand,
+    info::Stats,
     parse::{Command, parse},
     resp::{Allowed, Malformed, Reader, Reply, Request, Skip},
+    sentinel::Addresses,
     session::{Session, Shared},
     socket::{SILENCE_MAX, Socket},
     together::Together,
@@ -18,10 +21,12 @@ use super::{
 use crate::{
     access::Caller,
     budget::{Full, Share},
-    env::{Env, Signal, within},
+    config::Config,
+    env::{Env, within},
     error::Error,
     front::Front,
     log,
+    port::{Connection, Port, PortOwner},
     probe::probe,
     threshold::{Threshold, threshold},
     types::Role,
@@ -51,10 +56,26 @@ enum Ended {
     Stream(#[from] io::Error),
 }
 
-/// Serves a connection until its client leaves, or `closing` is raised.
-pub(super) async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream, closing: Signal) {
+/// Serves the Redis protocol until the node stops.
+pub(crate) async fn serve<E: Env>(
+    front: Front<E>,
+    port: Port<E>,
+    owner: &PortOwner,
+    config: &Config,
+    cursors: Arc<Cursors>,
+) {
+    let addresses =
+        Addresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
+    let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
+    let (scripts, connections) = Default::default();
+    let shared = Arc::new(Shared { cursors, scripts, addresses, stats, connections });
+    port.serve(owner, |connection| run(shared.clone(), front.for_client(&connection.client), connection)).await;
+}
+
+/// Serves a connection until its client leaves, or its port closes.
+async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, connection: Connection<E>) {
     let mut session = Session::new(shared, front.clone());
-    let mut socket = Socket::new(front, stream, closing);
+    let mut socket = Socket::new(front, connection);
     if let Err(why) = serve_requests(&mut session, &mut socket).await {
         if !matches!(why, Ended::Stream(_)) {
             socket.put(Reply::Error(format!("ERR {why}")).into(), 2);
@@ -62,6 +83,8 @@ pub(super) async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E:
         }
         log::debug!(%why, "a Redis connection ended early");
     }
+    // Its memory and its place in `CLIENT LIST` do not wait for the client to close.
+    drop(session);
     socket.close().await;
 }
 
@@ -143,6 +166,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         let requests = std::mem::take(&mut arrived.requests);
         if requests.is_empty() && taken.is_ok() {
             probe!(Protocols, arrived.reader.is_waiting(), "a Redis request arrives in parts");
+            socket.await_request(arrived.reader.is_waiting());
             let is_open = match arrived.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
@@ -154,6 +178,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
             }
             continue;
         }
+        socket.begin_request();
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
         let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
         batch.is_uncounted = !arrived.count(&batch.front);
@@ -163,7 +188,6 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         session.stats().commands.fetch_add(count, Ordering::Relaxed);
         answer(session, requests, &mut batch, socket).await?;
         session.publish(&batch.front, count);
-        batch.report_to(session.outages());
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;

@@ -151,7 +151,7 @@ impl<E: Env> Batch<E> {
             }
             Ok::<_, Halt>(command.reply(self.front.execute(op).await?))
         };
-        self.in_time(is_read, work).await.inspect(|_| self.note_success())
+        self.in_time(is_read, work).await
     }
 
     /// The old value of a write must find memory, since the write cannot be taken back. So memory for the longest value

@@ -31,7 +31,6 @@ mod on_key;
 mod other_types;
 mod output;
 mod parse;
-mod port;
 mod resp;
 mod script;
 mod sentinel;
@@ -42,4 +41,4 @@ mod socket;
 mod together;
 mod transaction;
 
-pub(crate) use self::{cursors::Cursors, port::serve};
+pub(crate) use self::{connection::serve, cursors::Cursors};

@@ -27,7 +27,7 @@ use crate::{
     budget::{Full, Share},
     env::Env,
     error::Error,
-    front::{Front, OutageDetector},
+    front::Front,
     mutex::lock,
     planted::{Bug, planted},
     types::Role,
@@ -41,7 +41,6 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
 
 /// The state that all connections share.
 pub(super) struct Shared {
-    pub outages: OutageDetector,
     pub cursors: Arc<Cursors>,
     pub scripts: Scripts,
     pub addresses: Addresses,
@@ -131,10 +130,6 @@ impl<E: Env> Session<E> {
 
     pub fn stats(&self) -> &Stats {
         &self.shared.stats
-    }
-
-    pub fn outages(&self) -> &OutageDetector {
-        &self.shared.outages
     }
 
     /// Whether `AUTH` has accepted a token.

@@ -18,6 +18,7 @@ use crate::{
     budget::Share,
     env::{Env, Signal, within},
     front::Front,
+    port::Connection,
 };
 
 /// Bytes that one read takes.
@@ -28,15 +29,12 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
 /// A client that sends nothing for this long is not in the middle of a pipeline.
 const QUIET: Duration = Duration::from_millis(100);
-/// The longest wait for a client to stop sending, after its last reply.
-const LINGER_MAX: Duration = Duration::from_secs(1);
-
 /// Bytes that arrived while a write waited, with their memory.
 type Ahead = VecDeque<(BytesMut, Share)>;
 
 pub(super) struct Socket<E: Env> {
     front: Front<E>,
-    stream: E::Stream,
+    connection: Connection<E>,
     /// Raised when the port closes.
     closing: Signal,
     /// The next bytes of requests.
@@ -48,11 +46,11 @@ pub(super) struct Socket<E: Env> {
 }
 
 impl<E: Env> Socket<E> {
-    pub fn new(front: Front<E>, stream: E::Stream, closing: Signal) -> Self {
+    pub fn new(front: Front<E>, connection: Connection<E>) -> Self {
         Socket {
             front,
-            stream,
-            closing,
+            closing: connection.closing(),
+            connection,
             input: BytesMut::new(),
             ahead: Ahead::new(),
             output: Output::default(),
@@ -63,6 +61,16 @@ impl<E: Env> Socket<E> {
     /// Whether bytes have arrived that are not parsed.
     pub fn has_input(&self) -> bool {
         !self.input.is_empty() || !self.ahead.is_empty()
+    }
+
+    /// The connection has nothing to answer. It may have a request whose arguments `are_missing`, or a part of a line.
+    pub fn await_request(&self, are_missing: bool) {
+        self.connection.stream.progress().await_request(are_missing || self.has_input());
+    }
+
+    /// Whole requests have arrived, and are answered now.
+    pub fn begin_request(&self) {
+        self.connection.stream.progress().begin_request();
     }
 
     /// Adds bytes to `input`. False if the client has closed the connection, or the port closes.
@@ -76,7 +84,7 @@ impl<E: Env> Socket<E> {
             self.input = BytesMut::new();
         }
         self.input.reserve(READ_BYTES);
-        match select(pin!(self.stream.read_buf(&mut self.input)), pin!(self.closing.raised())).await {
+        match select(pin!(self.connection.stream.read_buf(&mut self.input)), pin!(self.closing.raised())).await {
             Either::Left((read, _)) => Ok(read? > 0),
             Either::Right(_) => Ok(false),
         }
@@ -91,7 +99,7 @@ impl<E: Env> Socket<E> {
     pub async fn read_soon(&mut self) -> bool {
         assert!(self.ahead.is_empty(), "earlier bytes are taken first");
         self.input.reserve(READ_BYTES);
-        matches!(within(&self.front.env, QUIET, self.stream.read_buf(&mut self.input)).await, Some(Ok(1..)))
+        matches!(within(&self.front.env, QUIET, self.connection.stream.read_buf(&mut self.input)).await, Some(Ok(1..)))
     }
 
     /// Whether the port closes, for a shutdown or an outage.
@@ -122,8 +130,8 @@ impl<E: Env> Socket<E> {
             // Bytes that arrive before the replies leave show a client that does not wait for them.
             self.read_now();
         }
-        let Socket { front, stream, ahead, output, .. } = self;
-        let (mut from, mut to) = tokio::io::split(stream);
+        let Socket { front, connection, ahead, output, .. } = self;
+        let (mut from, mut to) = tokio::io::split(&mut connection.stream);
         let mut is_flushed = false;
         while !is_flushed {
             let write = async {
@@ -147,14 +155,8 @@ impl<E: Env> Socket<E> {
     }
 
     /// Ends the connection.
-    pub async fn close(mut self) {
-        let _ = within(&self.front.env, SILENCE_MAX, self.stream.shutdown()).await;
-        // TCP resets a socket that is dropped with unread bytes, and the client may then lose its last replies.
-        self.ahead.clear();
-        let until = self.front.env.now() + LINGER_MAX;
-        while self.front.env.now() < until && self.read_soon().await {
-            self.input.clear();
-        }
+    pub fn close(self) -> impl Future<Output = ()> {
+        self.connection.close()
     }
 }
 

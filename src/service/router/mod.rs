@@ -347,6 +347,9 @@ impl<E: Env> Router<E> {
         let mut tries = Tries::new(origin, began);
         let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
         self.log_if_slow(&op, &tries);
+        if result.is_ok() {
+            self.node.note_success();
+        }
         result.map(|answer| (answer, tries.attempts)).map_err(|error| error.after(tries.attempts))
     }
 

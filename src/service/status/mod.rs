@@ -8,9 +8,11 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
+
+use tokio::sync::Notify;
 
 pub(crate) use self::rejoin::Rejoined;
 use self::{rejoin::Rejoin, upgrade::Upgrade};
@@ -28,6 +30,8 @@ pub(crate) enum State {
     Starting(String),
     /// No shard has answered it for longer than an election takes.
     CutOff,
+    /// Only the reserve of its disk is left. It still reads, and passes writes on to leaders with space.
+    DiskFull,
     Serving,
 }
 
@@ -66,6 +70,14 @@ pub(crate) struct NodeStatus {
     is_starting: AtomicBool,
     why_no_writes: Mutex<Option<String>>,
     is_cut_off: AtomicBool,
+    /// Wakes the ports when `is_cut_off` changes.
+    contact_changed: Notify,
+    /// Ports that have closed for an outage, and are not open again.
+    closed_ports: AtomicUsize,
+    /// Whether a shard has answered this node, and whether a request has failed, since the last look for an outage.
+    has_served: AtomicBool,
+    has_failed: AtomicBool,
+    is_disk_full: AtomicBool,
     other_clusters: Mutex<Option<OtherClusters>>,
     /// The reason why it has not joined its cluster yet, if there is a more exact one than a new folder.
     why_not_joined: Mutex<Option<Arc<str>>>,
@@ -81,8 +93,11 @@ impl NodeStatus {
             State::Stopping
         } else if let Some(why) = self.why_no_writes() {
             State::Starting(why)
-        } else if self.is_cut_off() {
+        } else if self.is_cut_off() || self.closed_ports.load(Relaxed) > 0 {
+            // A client that waits for a ready node must find all its ports open.
             State::CutOff
+        } else if self.is_disk_full.load(Relaxed) {
+            State::DiskFull
         } else {
             State::Serving
         }
@@ -94,7 +109,7 @@ impl NodeStatus {
             State::Stopping => ("shutdown", "this node is shutting down".into()),
             State::Starting(why) => ("replication", why),
             State::CutOff => ("shards", NO_SERVICE.into()),
-            State::Serving => return None,
+            State::DiskFull | State::Serving => return None,
         };
         Some(Check { name, is_needed: true, trouble: Some(trouble) })
     }
@@ -127,6 +142,61 @@ impl NodeStatus {
 
     pub fn set_cut_off(&self, is_cut_off: bool) {
         self.is_cut_off.store(is_cut_off, Relaxed);
+        self.contact_changed.notify_waiters();
+    }
+
+    /// Resolves when the node is cut off, or with `false` when it is not.
+    pub async fn until_cut_off(&self, wanted: bool) {
+        loop {
+            // It is made before the look, so that no change passes unnoticed.
+            let changed = self.contact_changed.notified();
+            if self.is_cut_off() == wanted {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Counts a port as closed, until the result is dropped.
+    pub fn close_port(&self) -> impl Drop {
+        struct Closed<'a>(&'a AtomicUsize);
+
+        impl Drop for Closed<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Relaxed);
+            }
+        }
+
+        self.closed_ports.fetch_add(1, Relaxed);
+        Closed(&self.closed_ports)
+    }
+
+    /// A shard has answered a request.
+    #[inline]
+    pub fn note_success(&self) {
+        // All requests come here, and a store by each would make the cores take turns at this cache line.
+        if !self.has_served.load(Relaxed) {
+            self.has_served.store(true, Relaxed);
+        }
+    }
+
+    /// A valid request has failed, or its client has given up.
+    pub fn note_failure(&self) {
+        self.has_failed.store(true, Relaxed);
+    }
+
+    /// Whether a shard has answered since the last call.
+    pub fn take_success(&self) -> bool {
+        self.has_served.swap(false, Relaxed)
+    }
+
+    /// Whether a request has failed since the last call.
+    pub fn take_failure(&self) -> bool {
+        self.has_failed.swap(false, Relaxed)
+    }
+
+    pub fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Relaxed);
     }
 
     pub fn is_cut_off(&self) -> bool {

@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{env::link::put_refusal, log};
+use crate::{api::ErrorCode, env::link::put_refusal, log};
 
 /// The time for a refused caller to send its first bytes, and again to read the reason and close the connection.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ impl Protocol {
     fn refusal(self, reason: &str) -> Vec<u8> {
         match self {
             Protocol::Http | Protocol::Etcd => {
-                let body = serde_json::json!({ "error": reason }).to_string();
+                let body = serde_json::json!({ "error": reason, "code": ErrorCode::Denied }).to_string();
                 let headers = "content-type: application/json\r\ncache-control: no-store\r\nconnection: close";
                 format!("HTTP/1.1 403 Forbidden\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into()
             }

@@ -1,19 +1,17 @@
-//! Answers that go on for as long as their client stays. hyper gives such a connection up: its buffers would take most
-//! of a watcher's memory, and it notices neither a client that has closed nor one that does not read.
+//! Writes the events of a watch, for as long as its client stays and reads.
 
 use std::{
     io::{self, IoSlice},
-    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use axum::response::Response;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     env::{Env, within},
     log,
+    port::Takeover,
     watch::Watcher,
 };
 
@@ -21,47 +19,24 @@ use crate::{
 /// the stream's own time-out ends it.
 const STALL: Duration = Duration::from_secs(2);
 
-/// An extension of a response, whose body is then the events of this watcher.
-pub struct Events<E: Env>(Arc<Mutex<Option<Box<Watcher<E>>>>>);
-
-impl<E: Env> Clone for Events<E> {
-    fn clone(&self) -> Self {
-        Events(self.0.clone())
-    }
-}
-
-impl<E: Env> Events<E> {
-    pub fn new(watcher: Watcher<E>) -> Events<E> {
-        Events(Arc::new(Mutex::new(Some(Box::new(watcher)))))
-    }
+/// An extension of a response, whose body is then the events of `watcher`.
+pub(super) fn events<E: Env>(env: E, watcher: Watcher<E>) -> Takeover<E> {
+    let watcher = Box::new(watcher);
+    Takeover::new(move |stream, head, is_chunked| Box::pin(Streamed { head, is_chunked, watcher }.run(env, stream)))
 }
 
 /// An answer that is still to be written.
-pub struct Streamed<E: Env> {
+struct Streamed<E: Env> {
     head: Vec<u8>,
     is_chunked: bool,
     watcher: Box<Watcher<E>>,
 }
 
 impl<E: Env> Streamed<E> {
-    /// Takes the [`Events`] out of `answer`, if it has them.
-    pub fn of(answer: &mut Response, is_chunked: bool) -> Option<Streamed<E>> {
-        let watcher = answer.extensions_mut().remove::<Events<E>>()?.0.lock().expect("no holder panics").take()?;
-        let mut head = match is_chunked {
-            true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
-            false => b"HTTP/1.0 200 OK\r\n".to_vec(),
-        };
-        for (name, value) in answer.headers().iter().filter(|(name, _)| *name != "content-length") {
-            head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
-        }
-        head.extend(b"\r\n");
-        Some(Streamed { head, is_chunked, watcher })
-    }
-
     /// Writes the answer until the watch ends or the client is gone.
-    pub async fn run(mut self, env: E, mut stream: E::Stream) {
+    async fn run(mut self, env: E, mut stream: E::Stream) {
         if let Err(error) = self.write_all(&env, &mut stream).await {
-            log::debug!(%error, "a watch ended early");
+            log::debug!(target: "matrixkv::http::serve::stream", %error, "a watch ended early");
             if error.kind() == io::ErrorKind::TimedOut {
                 self.watcher.count_stall();
             }

@@ -5,16 +5,15 @@ use std::{
     io::{self, IoSlice},
     mem::MaybeUninit,
     pin::Pin,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::guarded::Progress;
 use crate::{
     budget::{Pool, Share},
     config::Limits,
-    http::event_source,
 };
 
 /// Bytes of hyper's first buffer, which is also its smallest.
@@ -38,32 +37,8 @@ impl Buffers {
     }
 }
 
-/// The state of a connection, as its stream and its handler share it.
-#[derive(Default)]
-pub struct Progress {
-    /// Whether a request has its head, and either no answer or a body that was not read.
-    is_in_request: AtomicBool,
-    head_bytes: AtomicUsize,
-}
-
-impl Progress {
-    pub fn begin_request(&self) {
-        self.is_in_request.store(true, Relaxed);
-    }
-
-    /// The next bytes are a head.
-    pub fn end_request(&self) {
-        self.is_in_request.store(false, Relaxed);
-        self.head_bytes.store(0, Relaxed);
-    }
-
-    pub fn is_in_request(&self) -> bool {
-        self.is_in_request.load(Relaxed)
-    }
-}
-
 /// A stream whose reads fail once there is no memory for the head that they carry.
-pub struct Metered<'a, S> {
+pub(super) struct Metered<'a, S> {
     stream: &'a mut S,
     buffers: Buffers,
     progress: &'a Progress,
@@ -73,12 +48,14 @@ pub struct Metered<'a, S> {
     head_bytes_max: usize,
     /// Whether a head was refused.
     pub is_full: bool,
-    /// Whether the last head may be that of a browser's `EventSource`.
-    pub may_be_event_source: bool,
+    /// Whether the client of the last head should get a closed connection instead of that refusal.
+    pub prefers_close: bool,
+    /// Tells that by the first bytes of a head.
+    judge_head: fn(&[u8]) -> bool,
 }
 
 impl<'a, S> Metered<'a, S> {
-    pub fn new(stream: &'a mut S, buffers: Buffers, progress: &'a Progress) -> Self {
+    pub fn new(stream: &'a mut S, buffers: Buffers, progress: &'a Progress, judge_head: fn(&[u8]) -> bool) -> Self {
         let head = Vec::new();
         Metered {
             stream,
@@ -88,13 +65,14 @@ impl<'a, S> Metered<'a, S> {
             head,
             head_bytes_max: BUFFER_MIN,
             is_full: false,
-            may_be_event_source: false,
+            prefers_close: false,
+            judge_head,
         }
     }
 
     /// hyper reads again only if the head is incomplete, so no byte of a body is counted here.
     fn count_head(&mut self) -> io::Result<()> {
-        let bytes = self.progress.head_bytes.load(Relaxed);
+        let bytes = self.progress.bytes();
         if !self.progress.is_in_request() && bytes > self.head_bytes_max {
             let more = (bytes - self.head_bytes_max).next_multiple_of(SHORT_READ_BYTES);
             let taken = self.buffers.heads.take_or_all(more).inspect_err(|_| self.is_full = true);
@@ -108,7 +86,7 @@ impl<'a, S> Metered<'a, S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.count_head()?;
-        let before = out.filled().len();
+        let (before, begins_head) = (out.filled().len(), self.progress.bytes() == 0);
         if self.long_reads.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
@@ -126,9 +104,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
                 let _ = Pin::new(&mut self.stream).poll_read(context, out);
             }
         }
-        let read = &out.filled()[before..];
-        if self.progress.head_bytes.fetch_add(read.len(), Relaxed) == 0 {
-            self.may_be_event_source = event_source::may_have_sent(read);
+        if begins_head {
+            self.prefers_close = (self.judge_head)(&out.filled()[before..]);
         }
         Poll::Ready(Ok(()))
     }

@@ -11,13 +11,16 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-use crate::Socket;
-
 /// Bytes that are gathered at most.
 const BUFFER_BYTES: usize = 32 << 10;
 
+/// A byte stream of any world.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
+
 /// A socket that only [`Self::drive`] flushes. A reference to it reads and writes.
-pub(crate) struct Corked(Mutex<BufWriter<Box<dyn Socket>>>);
+pub(super) struct Corked(Mutex<BufWriter<Box<dyn Socket>>>);
 
 impl Corked {
     pub fn new(socket: Box<dyn Socket>) -> Corked {

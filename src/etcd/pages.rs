@@ -1,0 +1,45 @@
+//! The paths that clients and probes get from an etcd.
+
+use http::{StatusCode, Uri};
+use serde_json::{Value, json};
+
+use crate::{
+    host::Host,
+    layer::Layer,
+    rows,
+    status::{Code, Status},
+    unary::VERSION,
+};
+
+/// The status and the JSON of the page at `uri`.
+pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
+    let host = &*layer.shared.host;
+    let is_serializable = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"));
+    let health = match uri.path() {
+        "/version" => return Ok((StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": "3.5.0" }))),
+        "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
+        "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
+        // kubeadm's probe of liveness, which must not kill a node for the loss of the others.
+        "/health" if is_serializable => Ok(()),
+        "/health" | "/readyz" => serves(host).await,
+        _ => {
+            let why = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";
+            return Err(Status::new(Code::NOT_FOUND, why));
+        }
+    };
+    Ok(match health {
+        Ok(()) => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
+        Err(Status { code, message }) => {
+            let body =
+                json!({ "health": "false", "reason": message, "error": message, "code": code.0, "message": message });
+            (StatusCode::SERVICE_UNAVAILABLE, body)
+        }
+    })
+}
+
+/// Fails unless the node is ready, and the rows of the layer have a majority.
+async fn serves(host: &dyn Host) -> Result<(), Status> {
+    host.readiness().await?;
+    host.demand_version()?;
+    host.get(rows::default_owner()).await.map(drop)
+}

@@ -1,0 +1,135 @@
+//! The calls with many responses: watches and keep-alives. Each runs in a task of its own.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tokio::sync::mpsc;
+
+use crate::{
+    Status,
+    backlog::Backlog,
+    grpc::{self, PREFIX_BYTES},
+    host::holding,
+    inbound::Inbound,
+    json,
+    keyspace::Shared,
+    layer::Session,
+    methods::Method,
+    schema::Field,
+    watch,
+};
+
+use matrixkv_base::types::Instant;
+
+/// The interval at which the user of a stream, and the contact of its node with the cluster, are checked.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The responses of a streaming call.
+pub(crate) struct Outbound {
+    sender: mpsc::Sender<Result<Bytes, Status>>,
+    shared: Arc<Shared>,
+    backlog: Arc<Backlog>,
+}
+
+impl Outbound {
+    /// Sends a framed response, when the client has taken the earlier ones.
+    pub async fn send(&self, response: Bytes) -> Result<(), Status> {
+        let response = self.backlog.track(response, self.shared.host.now());
+        self.sender.send(Ok(response)).await.map_err(|_| Status::unavailable("the client has gone"))
+    }
+}
+
+/// All that the head of a call asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct Wishes {
+    /// Whether the call is to fail on a node that is cut off, so that its client tries another one.
+    pub needs_leader: bool,
+    /// The time at which its client gives up.
+    pub deadline: Option<Instant>,
+    /// The fields of a response, if it has JSON.
+    pub json: Option<&'static [Field]>,
+}
+
+/// Begins a stream, and returns the body of its answer.
+pub(crate) fn begin(
+    session: Session,
+    method: Method,
+    requests: Inbound,
+    wishes: Wishes,
+    backlog: Arc<Backlog>,
+) -> Result<Body, Status> {
+    let shared = session.keyspace.shared.clone();
+    let place = shared.streams.clone().try_acquire_owned();
+    let place = place.map_err(|_| Status::unavailable("this node has too many streams (limits.watchers-max)"))?;
+    let (sender, mut receiver) = mpsc::channel(1);
+    let out = Outbound { sender, shared: shared.clone(), backlog };
+    let run = async move {
+        let _place = place;
+        let work = async {
+            if method == Method::Watch {
+                watch::serve(&session, requests, &out, wishes.needs_leader).await
+            } else {
+                session.keep_alive(requests, &out).await
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = out.sender.closed() => return,
+            () = session.keyspace.host().stopped() => Err(Status::STOPPED),
+            outcome = guard(&session, wishes) => outcome,
+            outcome = work => outcome,
+        };
+        if let Err(status) = outcome {
+            // The client may have gone.
+            let _ = out.sender.send(Err(status)).await;
+        }
+    };
+    shared.host.spawn("etcd stream", Box::pin(run));
+    let mut has_ended = false;
+    let frames = stream::poll_fn(move |context| {
+        if has_ended {
+            return None.into();
+        }
+        receiver.poll_recv(context).map(|item| {
+            has_ended = !matches!(item, Some(Ok(_)));
+            frame_of(item, wishes.json).map(Ok::<_, Infallible>)
+        })
+    });
+    Ok(Body::new(StreamBody::new(frames)))
+}
+
+/// Fails when a stream must end, whether it is busy, idle or waits for its client.
+async fn guard(session: &Session, wishes: Wishes) -> Result<(), Status> {
+    let host = session.keyspace.host();
+    loop {
+        let left = wishes.deadline.map(|deadline| deadline.since(host.now()));
+        if left == Some(Duration::ZERO) {
+            return Err(Status::DEADLINE_EXCEEDED);
+        }
+        host.sleep(left.unwrap_or(CHECK_EVERY).min(CHECK_EVERY)).await;
+        session.demand_current()?;
+        if wishes.needs_leader && host.is_cut_off() {
+            return Err(Status::NO_LEADER);
+        }
+    }
+}
+
+/// The frame for a response of a stream, for its failure, or for its end.
+fn frame_of(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Option<Frame<Bytes>> {
+    Some(match (item, json) {
+        (Some(Ok(response)), None) => Frame::data(response),
+        (end, None) => Frame::trailers(grpc::trailers(end.and_then(Result::err).as_ref())),
+        (Some(Ok(response)), Some(fields)) => {
+            let mut line = b"{\"result\":".to_vec();
+            json::write(&response[PREFIX_BYTES..], fields, &mut line);
+            line.extend_from_slice(b"}\n");
+            Frame::data(holding(line.into(), Box::new(response)))
+        }
+        (Some(Err(status)), Some(_)) => Frame::data(json::stream_error(&status).into()),
+        (None, Some(_)) => return None,
+    })
+}

@@ -1,0 +1,272 @@
+//! Serves HTTP/1.1 on a connection. hyper runs over the Env's streams and clock, so the simulator uses it too.
+
+use std::{
+    convert::Infallible,
+    future::{pending, poll_fn},
+    pin::{Pin, pin},
+    sync::{Arc, Mutex, OnceLock},
+    task::Poll,
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, HttpBody},
+    extract::Request,
+    http::{HeaderValue, Version, header},
+    response::Response,
+};
+use futures_util::future::{BoxFuture, FutureExt};
+use http::{Method, StatusCode};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{io::AsyncWriteExt, sync::mpsc};
+
+use super::{
+    PortOwner,
+    connection::Connection,
+    guarded::Progress,
+    handler::Handler,
+    lent::Lent,
+    metered::{BUFFER_MIN, Buffers, Metered},
+    protocol::Protocol,
+    timer::EnvTimer,
+};
+use crate::{
+    budget::Full,
+    config::Limits,
+    env::{Env, within},
+    error::{Cause, Error},
+    log,
+    mutex::lock,
+    status::NodeStatus,
+};
+
+/// When the server stops, an idle connection stays for this time. A busy client sends a request meanwhile, and its
+/// answer announces the close. Otherwise that request would cross the close, with an unknown outcome.
+const LAST_REQUEST: Duration = Duration::from_millis(250);
+/// The time for the head of a request on a spare connection.
+const SPARE_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state that the connections of a port share.
+pub(super) struct Server {
+    pub limits: Limits,
+    status: Arc<NodeStatus>,
+    buffers: Buffers,
+    /// The header `Keep-Alive`, if the port closes idle connections.
+    keep_alive: Option<HeaderValue>,
+    /// Each [`Takeover`] keeps a clone until it ends.
+    streaming: mpsc::Sender<Infallible>,
+}
+
+/// An extension of a response that writes its body itself, for as long as its client stays. hyper gives such a
+/// connection up, since its buffers would take most of a watcher's memory. It then no longer counts as a connection.
+pub(crate) struct Takeover<E: Env>(Arc<Mutex<Option<Writer<E>>>>);
+
+/// Gets the stream, the head of the answer, and whether the client reads a body in chunks.
+type Writer<E> = Box<dyn FnOnce(<E as Env>::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
+
+impl<E: Env> Clone for Takeover<E> {
+    fn clone(&self) -> Self {
+        Takeover(self.0.clone())
+    }
+}
+
+impl<E: Env> Takeover<E> {
+    pub fn new(write: impl FnOnce(E::Stream, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send + 'static) -> Self {
+        Takeover(Arc::new(Mutex::new(Some(Box::new(write)))))
+    }
+}
+
+/// The state that the requests of a connection share.
+struct Exchange<'a, E: Env, H> {
+    server: &'a Server,
+    env: &'a E,
+    handler: &'a H,
+    progress: &'a Arc<Progress>,
+    is_spare: bool,
+    /// The answer that takes the connection over, with its head and whether it is chunked.
+    takeover: OnceLock<(Takeover<E>, Vec<u8>, bool)>,
+}
+
+impl Server {
+    /// The receiver ends when the server is dropped and no [`Takeover`] is left.
+    pub fn new(protocol: Protocol, owner: &PortOwner) -> (Arc<Server>, mpsc::Receiver<Infallible>) {
+        let (limits, status) = (owner.limits.clone(), owner.status.clone());
+        let keep_alive = protocol.closes_idle_connections().then(|| keep_alive(&limits));
+        let (streaming, streams) = mpsc::channel(1);
+        (Arc::new(Server { buffers: Buffers::new(&limits), limits, status, keep_alive, streaming }), streams)
+    }
+
+    /// Serves a connection until it ends.
+    pub async fn serve<E: Env, H: Handler>(self: Arc<Self>, mut connection: Connection<E>, handler: H) {
+        let Connection { stream, env, ends, .. } = &mut connection;
+        let (limits, progress, is_spare) = (&self.limits, stream.progress().clone(), ends.evicted.is_some());
+        let exchange = Exchange {
+            server: &self,
+            env,
+            handler: &handler,
+            progress: &progress,
+            is_spare,
+            takeover: OnceLock::new(),
+        };
+        // hyper's timeout also runs while a connection is idle. The guard of the stream ends a head that has begun.
+        let idle_max = if is_spare {
+            Some(limits.header_timeout.min(SPARE_HEADER_TIMEOUT))
+        } else {
+            self.keep_alive.is_some().then_some(limits.header_timeout)
+        };
+        let mut metered = Metered::new(stream, self.buffers.clone(), &progress, H::prefers_close);
+        let ended = {
+            let service = service_fn(|request| exchange.answer(request).map(Ok::<_, Infallible>));
+            let served = http1::Builder::new()
+                .timer(EnvTimer(env.clone()))
+                .header_read_timeout(idle_max)
+                .keep_alive(!is_spare)
+                .max_headers(limits.headers_max)
+                .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
+                // A client may close its side after its last request, and wait for the answer.
+                .half_close(true)
+                // The header `date` would need a wall clock.
+                .auto_date_header(false)
+                .serve_connection(TokioIo::new(&mut metered), service);
+            let mut served = pin!(served);
+            let stopped = async {
+                ends.closing.raised().await;
+                env.sleep(LAST_REQUEST).await;
+            };
+            tokio::select! {
+                biased;
+                ended = until_set(&exchange.takeover, served.as_mut()) => ended,
+                () = stopped => {
+                    served.as_mut().graceful_shutdown();
+                    until_set(&exchange.takeover, served).await
+                }
+                () = ends.evicted() => match progress.is_in_request() {
+                    true => until_set(&exchange.takeover, served).await,
+                    false => Ok(()),
+                },
+                () = handler.given_up() => return,
+            }
+        };
+        if let Err(error) = &ended {
+            log::debug!(target: "matrixkv::http::serve", %error, "an HTTP connection ended early");
+        }
+        let must_refuse_head = metered.is_full && !metered.prefers_close;
+        drop(metered);
+        if let Some((Takeover(write), head, is_chunked)) = exchange.takeover.into_inner() {
+            let write = lock(&write).take().expect("a response is sent once");
+            let (written, streaming) =
+                (write(connection.stream.into_inner(), head, is_chunked), self.streaming.clone());
+            return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
+        }
+        if must_refuse_head {
+            within(env, limits.request_deadline, stream.write_all(no_memory().as_bytes())).await;
+        }
+        if must_refuse_head || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
+            Box::pin(connection.close()).await;
+        }
+    }
+}
+
+impl<E: Env, H: Handler> Exchange<'_, E, H> {
+    async fn answer(&self, request: Request<Incoming>) -> Response {
+        self.progress.begin_request();
+        let (head, body) = request.into_parts();
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        let knows_chunks = head.version != Version::HTTP_10;
+        let wish = head.headers.get(header::CONNECTION);
+        let asks_to_stay = wish.is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+        // A read of the body would ask such a client to send it.
+        let awaits_leave = head.headers.contains_key(header::EXPECT);
+        let lent = (!body.is_end_stream()).then(|| Lent::new(body));
+        let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
+        let refusal =
+            if self.is_spare { self.handler.refuse_unless_probe(&request, too_many_connections()) } else { None };
+        let mut answer = match refusal {
+            Some(refusal) => {
+                drop(request);
+                refusal
+            }
+            None => self.handler.answer(request).await,
+        };
+        let may_stay = match lent.filter(|body| !body.is_end_stream()) {
+            // The call is a stream in both directions, and goes on reading.
+            Some(rest) if rest.is_kept() => {
+                rest.report_end_to(self.progress.clone());
+                true
+            }
+            Some(rest) if awaits_leave || !Box::pin(rest.clone().discard(self.env)).await => false,
+            _ => {
+                self.progress.end_request();
+                true
+            }
+        };
+        self.progress.set_streaming(answer.body().size_hint().exact().is_none());
+        // At a shutdown a pool would keep its connection until that breaks under a write.
+        if !may_stay || self.is_spare || self.server.status.is_stopping() {
+            answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if asks_to_stay
+            && !answer.headers().contains_key(header::CONNECTION)
+            && let Some(keep_alive) = &self.server.keep_alive
+        {
+            // Without `Connection: keep-alive`: at a shutdown hyper would add a second, contrary line.
+            answer.headers_mut().insert("keep-alive", keep_alive.clone());
+        }
+        if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
+            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if is_read {
+            // An answer from a cache would not be linearizable.
+            answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
+        if let Some(takeover) = answer.extensions_mut().remove() {
+            self.takeover.get_or_init(|| (takeover, head_of(&answer, knows_chunks), knows_chunks));
+            return pending().await;
+        }
+        answer
+    }
+}
+
+/// The header `Keep-Alive`, which makes a pool drop an idle connection a second before this node closes it. A write
+/// that crosses the close has an unknown outcome for its client. Some pools take a timeout of zero for none.
+fn keep_alive(limits: &Limits) -> HeaderValue {
+    let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
+    format!("timeout={seconds}").try_into().expect("it has only letters, digits and an equals sign")
+}
+
+/// Runs `connection` until it ends, or until its handler has set `cell`.
+fn until_set<T>(
+    cell: &OnceLock<T>,
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+) -> impl Future<Output = hyper::Result<()>> {
+    poll_fn(move |context| match connection.as_mut().poll(context) {
+        Poll::Pending if cell.get().is_some() => Poll::Ready(Ok(())),
+        polled => polled,
+    })
+}
+
+/// The head of an answer whose body has no known length.
+fn head_of(answer: &Response, is_chunked: bool) -> Vec<u8> {
+    let mut head = match is_chunked {
+        true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
+        false => b"HTTP/1.0 200 OK\r\n".to_vec(),
+    };
+    for (name, value) in answer.headers().iter().filter(|(name, _)| *name != "content-length") {
+        head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend(b"\r\n");
+    head
+}
+
+#[cold]
+fn too_many_connections() -> Error {
+    Error::new(Cause::Overloaded, "too many connections (limits.connections-max, limits.connections-per-client-max)")
+}
+
+/// The answer to a head for which there is no memory. No handler has seen its request.
+fn no_memory() -> String {
+    let body = format!(r#"{{"key":"","error":"{Full}","code":"no-memory"}}"#);
+    let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
+    format!("{head}\r\nretry-after: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}

@@ -1,0 +1,162 @@
+//! Serves HTTP/2 on a connection. Nothing here is generic, so it is compiled once for all worlds.
+
+use std::{
+    convert::Infallible,
+    io,
+    ops::RangeInclusive,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    task::{Context, Poll, ready},
+};
+
+use axum::{body::Body, extract::Request};
+use futures_util::{FutureExt, future::BoxFuture};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::TokioIo;
+use pin_project_lite::pin_project;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{
+    cork::{Corked, Socket},
+    frames::Frames,
+    guarded::Progress,
+    handler::AnyHandler,
+};
+use crate::{config::Limits, env::Signal};
+
+/// Bytes that one call may send ahead of what the node has read and counted, by the node's memory. A long request takes
+/// a round trip for each window.
+const CALL_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
+/// The window of a connection is so many times that of a call. `h2` closes a connection whose unread frames, at 256
+/// bytes each, exceed half of its window, and one call may fill its own window with keep-alives of 7 bytes.
+const WINDOWS_OF_CALLS: usize = 128;
+/// Bytes of a call's responses that may wait for its client, beside the last response.
+const SEND_BUFFER_BYTES: usize = 16 << 10;
+
+/// Runs a task.
+pub(super) type Spawn = Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
+
+/// Serves a connection until it ends. After `closing` the calls under way are answered first.
+pub(super) async fn serve(
+    socket: Box<dyn Socket>,
+    progress: Arc<Progress>,
+    handler: Arc<dyn AnyHandler>,
+    spawn: Spawn,
+    limits: &Limits,
+    closing: Signal,
+) {
+    let is_broken = Arc::<AtomicBool>::default();
+    let socket =
+        Corked::new(Box::new(Framed { socket, progress, frames: Frames::new(), is_broken: is_broken.clone() }));
+    let service = service_fn(|request: Request<Incoming>| {
+        handler.clone().answer(request.map(Body::new)).map(Ok::<_, Infallible>)
+    });
+    let window = (limits.bodies_bytes_max() / (2 * WINDOWS_OF_CALLS))
+        .clamp(*CALL_WINDOW_BYTES.start(), *CALL_WINDOW_BYTES.end());
+    let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
+    let mut builder = http2::Builder::new(Calls { spawn, is_broken });
+    builder
+        .auto_date_header(false)
+        .max_concurrent_streams(calls_max)
+        // A client whose deadlines pass together cancels all its calls at once.
+        .max_pending_accept_reset_streams(calls_max as usize)
+        .max_header_list_size(limits.header_bytes_max as u32)
+        .initial_connection_window_size((window * WINDOWS_OF_CALLS) as u32)
+        .initial_stream_window_size(window as u32)
+        .max_send_buf_size(SEND_BUFFER_BYTES);
+    let mut served = pin!(builder.serve_connection(TokioIo::new(&socket), service));
+    tokio::select! {
+        biased;
+        () = socket.drive(served.as_mut()) => {}
+        () = handler.given_up() => {}
+        () = closing.raised() => {
+            served.as_mut().graceful_shutdown();
+            socket.drive(served).await;
+        }
+    }
+}
+
+/// Runs each call of a connection in a task of its own.
+#[derive(Clone)]
+struct Calls {
+    spawn: Spawn,
+    /// Whether a call was dropped before its end, as happens when the node exits.
+    is_broken: Arc<AtomicBool>,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        (self.spawn)(Box::pin(Call { guard: BreaksConnection(Some(self.is_broken.clone())), call }));
+    }
+}
+
+pin_project! {
+    /// `h2` resets a call that is dropped with the code CANCEL. etcd's Go client then sends it again, also a write that
+    /// has happened. It does not after a broken connection, so such a call breaks its connection first.
+    struct Call<F> {
+        // Fields are dropped in this order.
+        guard: BreaksConnection,
+        #[pin]
+        call: F,
+    }
+}
+
+/// `None` once the call has ended.
+struct BreaksConnection(Option<Arc<AtomicBool>>);
+
+impl Drop for BreaksConnection {
+    fn drop(&mut self) {
+        if let Some(is_broken) = &self.0 {
+            is_broken.store(true, SeqCst);
+        }
+    }
+}
+
+impl<F: Future<Output = ()>> Future for Call<F> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let this = self.project();
+        this.call.poll(context).map(|()| this.guard.0 = None)
+    }
+}
+
+/// A socket that tells its guard where frames end, and writes nothing once it is broken.
+struct Framed {
+    socket: Box<dyn Socket>,
+    progress: Arc<Progress>,
+    frames: Frames,
+    is_broken: Arc<AtomicBool>,
+}
+
+impl AsyncRead for Framed {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = out.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(context, out))?;
+        if self.frames.pass(&out.filled()[before..]) {
+            self.progress.end_request();
+        }
+        self.progress.await_request(self.frames.has_part());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Framed {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.is_broken.load(SeqCst) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        Pin::new(&mut self.socket).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
