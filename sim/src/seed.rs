@@ -143,7 +143,7 @@ mod tests {
             for fault in *faults {
                 assert!(kinds.iter().any(|kind| kind.name == *fault), "{name}: {fault}");
             }
-            for area in areas {
+            for area in *areas {
                 assert!(probes.iter().any(|probe| probe.area == *area), "{name}: {area:?}");
             }
         }
