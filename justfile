@@ -55,7 +55,7 @@ bless:
 
 # A cluster of four nodes on this machine, until Ctrl-C
 demo:
-    cargo run -- demo
+    cargo demo
 
 # Debian's UnicodeData.txt through a cluster whose leader is killed meanwhile
 unicode:

@@ -68,7 +68,7 @@ fn follow_the_readme(node0: &str) {
     let readme = include_str!("../../README.md");
     let mut commands = readme.split("\n$ ").skip(1).map(|rest| rest.split_once('\n').unwrap_or((rest, "")));
     let (start, nodes) = commands.next().unwrap();
-    assert_eq!(start, "cargo run -- demo");
+    assert_eq!(start, "cargo demo");
     let send = |method: &str, url: &str, body: &str| {
         let (port, path) = url.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')).unwrap();
         let head = format!("{method} /{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}", body.len());

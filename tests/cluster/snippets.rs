@@ -81,7 +81,7 @@ fn the_readme_s_commands_print_what_it_shows() {
     let session = blocks(include_str!("../../README.md")).next().unwrap();
     let mut steps = session.split("$ ").skip(1).map(|step| step.split_once('\n').unwrap());
     let (start, shown) = steps.next().unwrap();
-    let mut demo = shell.start(&start.replace("cargo run --", "matrixkv"));
+    let mut demo = shell.start(&start.replace("cargo", "matrixkv"));
     let (node0, shown_pid) = shown.lines().next().unwrap().rsplit_once(' ').unwrap();
     let mut lines = BufReader::new(demo.0.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
     let pid = lines.find_map(|line| Some(line.strip_prefix(node0)?.trim().to_owned())).unwrap();
