@@ -23,6 +23,8 @@ const UNCOUNTED_BYTES: usize = 2 << 10;
 
 /// As events, the rows of a page take about so many times their bytes.
 const PAGE_GROWTH: usize = 4;
+/// Copies of a value while its page is fetched: the one that the store has read, and its text.
+const FETCH_COPIES: usize = 2;
 
 /// The places and the memory that the watchers of a node share.
 pub(super) struct Pools {
@@ -33,6 +35,8 @@ pub(super) struct Pools {
     pub pages: Pool,
     /// Bytes of the values in those pages that are longer than a page should be.
     pub long_values: Pool,
+    /// One place for each page that is on its way. Any page may turn out to have the longest value.
+    pub fetches: Pool,
 }
 
 impl Pools {
@@ -43,6 +47,7 @@ impl Pools {
             spans: Pool::new(limits.bodies_bytes_max() / 2),
             pages: Pool::new((event_bytes / 2 / (PAGE_GROWTH * LIST_BYTES.get())).max(4)),
             long_values: Pool::new(event_bytes),
+            fetches: Pool::new((limits.bodies_bytes_max() / (FETCH_COPIES * limits.value_bytes_max).max(1)).max(1)),
         }
     }
 }

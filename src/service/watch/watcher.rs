@@ -1,6 +1,6 @@
 //! A watcher's way through its list, the changes that it has missed, and its queue.
 
-use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
+use std::{collections::VecDeque, mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -33,6 +33,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(4);
 const OUTPUT_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Rows in a page of a list.
 const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
+/// A fetch that takes longer gives its place up, so that a shard which is down holds up no watcher of another one.
+const FETCH_MAX: Duration = Duration::from_millis(500);
 /// The pause after a poll that has brought nothing.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -265,6 +267,20 @@ impl<E: Env> Watcher<E> {
         Some(for_long_values)
     }
 
+    /// The page that `request` fetches, and the place that stands for its memory until that is counted.
+    fn fetched_by<F: Future>(&self, request: F) -> impl Future<Output = (F::Output, Option<Share>)> + use<E, F> {
+        let watches = self.watches.clone();
+        async move {
+            let place = watches.pools.fetches.wait_for(1).await;
+            let mut request = pin!(request);
+            if let Some(page) = within(watches.router.env(), FETCH_MAX, &mut request).await {
+                return (page, Some(place));
+            }
+            drop(place);
+            (request.await, None)
+        }
+    }
+
     /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
     fn reserve_long_values(&mut self, reserved: &mut Share, bytes: usize) -> bool {
         let pool = &self.watches.pools.long_values;
@@ -294,7 +310,8 @@ impl<E: Env> Watcher<E> {
 
     async fn list(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let Listed { rows, span } = self.watches.router.list(&range, PAGE_ROWS.get()).await?;
+            let (page, _place) = self.fetched_by(self.watches.router.list(&range, PAGE_ROWS.get())).await;
+            let Listed { rows, span } = page?;
             let has_reached =
                 borders_on_reserved(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
             if self.is_exposed && has_reached && self.hide_reserved().await? {
@@ -319,7 +336,8 @@ impl<E: Env> Watcher<E> {
         let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
-            let news = self.watches.stores.catch_up(self.cursor.missing()).await?;
+            let (news, place) = self.fetched_by(self.watches.stores.catch_up(self.cursor.missing())).await;
+            let news = news?;
             if !news.is_empty() {
                 let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.news)).sum();
                 if self.reserve_long_values(&mut reserved, long_bytes) {
@@ -328,6 +346,7 @@ impl<E: Env> Watcher<E> {
                 }
                 return Ok(());
             }
+            drop(place);
             if self.watches.router.env().now() >= deadline {
                 return Err(Error::new(
                     Cause::Unavailable,
