@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
-use http::{HeaderValue, Request, header};
+use http::{HeaderMap, HeaderValue, Request, header};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::{
     body::{Frame, Incoming},
@@ -27,6 +27,8 @@ pub struct Connection {
     address: String,
     /// The token that `Authenticate` has returned.
     pub token: Option<HeaderValue>,
+    /// Further headers of each call.
+    pub metadata: HeaderMap,
 }
 
 /// The sending half of a streaming call. Dropping it ends the requests.
@@ -49,7 +51,7 @@ impl Connection {
         let (sender, driver) = Builder::new(spawner.clone()).handshake(TokioIo::new(socket)).await.map_err(broken)?;
         // Each call learns of a failure by itself.
         spawner.execute(async move { drop(driver.await) });
-        Ok(Connection { sender, address: address.to_owned(), token: None })
+        Ok(Connection { sender, address: address.to_owned(), token: None, metadata: HeaderMap::new() })
     }
 
     /// Whether no further call can succeed.
@@ -82,7 +84,8 @@ impl Connection {
         if let Some(token) = &self.token {
             request = request.header("token", token);
         }
-        let request = request.body(body).map_err(Status::invalid)?;
+        let mut request = request.body(body).map_err(Status::invalid)?;
+        request.headers_mut().extend(self.metadata.clone());
         let response = self.sender.clone().send_request(request).await.map_err(broken)?;
         grpc::outcome(response.headers()).transpose()?;
         if !response.status().is_success() {

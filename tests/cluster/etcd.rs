@@ -24,15 +24,19 @@ use crate::{
 };
 
 /// A connection whose calls block.
-struct Client(Runtime, Connection);
+pub struct Client(pub Runtime, pub Connection);
 
 impl Client {
     fn connect(node: &Node, tls: Option<Tls>) -> Client {
-        let (runtime, address) = (Builder::new_current_thread().enable_all().build().unwrap(), etcd_address(node));
+        Client::at(&etcd_address(node), tls)
+    }
+
+    pub fn at(address: &str, tls: Option<Tls>) -> Client {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let connection = runtime.block_on(async {
             let env = RealEnv::connected(None, tls);
-            let socket = Box::new(env.connect(&address).await.unwrap());
-            Connection::open(socket, &address, Spawner(Arc::new(move |task| env.spawn("gRPC", task)))).await.unwrap()
+            let socket = Box::new(env.connect(address).await.unwrap());
+            Connection::open(socket, address, Spawner(Arc::new(move |task| env.spawn("gRPC", task)))).await.unwrap()
         });
         Client(runtime, connection)
     }
@@ -45,16 +49,16 @@ impl Client {
         Ok(client)
     }
 
-    fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+    pub fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         self.0.block_on(self.1.call(method, request))
     }
 
-    fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
+    pub fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
         let request = PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
         self.call("KV/Put", &request).map(|response: PutResponse| response.header.unwrap().revision)
     }
 
-    fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+    pub fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         self.call("KV/Range", &request)
     }
 

@@ -46,6 +46,7 @@ mod openapi;
 mod operators;
 mod outages;
 mod outdated;
+mod ports;
 mod preflight;
 mod program_failures;
 mod programs;

@@ -160,3 +160,39 @@ impl AsyncWrite for Framed {
         Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::{Router, routing::any};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+    use crate::{config::Config, env::Raise, mutex::lock};
+
+    /// A node that exits drops its tasks in any order. Here the call goes first.
+    #[test]
+    fn a_call_that_is_dropped_breaks_its_connection_and_is_not_reset() {
+        const RESET: u8 = 3;
+        // The preface, empty settings, and the headers of `POST /` on the first stream.
+        let request = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x83\x86\x84";
+        let (mut client, server) = duplex(4096);
+        let (limits, closing) = (Config::default().limits, Raise::new());
+        let calls = Arc::<std::sync::Mutex<Vec<_>>>::default();
+        let spawned = calls.clone();
+        let spawn = Arc::new(move |call| lock(&spawned).push(call));
+        let handler = Arc::new(Router::new().fallback(any(std::future::pending::<()>)));
+        let mut served = Box::pin(serve(Box::new(server), Arc::default(), handler, spawn, &limits, closing.signal()));
+        client.write_all(request).now_or_never().unwrap().unwrap();
+        assert!(served.as_mut().now_or_never().is_none());
+        assert_eq!(std::mem::take(&mut *lock(&calls)).len(), 1);
+        assert!(served.now_or_never().is_some(), "the connection goes on");
+
+        let mut sent = Vec::new();
+        client.read_to_end(&mut sent).now_or_never().unwrap().unwrap();
+        let mut frames = &sent[..];
+        while let [_, high, low, kind, ..] = *frames {
+            assert_ne!(kind, RESET);
+            frames = &frames[9 + usize::from(u16::from_be_bytes([high, low]))..];
+        }
+    }
+}
