@@ -335,9 +335,9 @@ configuration! {
         headers_max: usize = "limits.headers-max", Value("64"), Count(1, 1024);
         /// bytes of all headers of one request together
         header_bytes_max: usize = "limits.header-bytes-max", Value(r#""64KB""#), Size(8 * KB, MB);
-        /// how long a connection may take to send its headers
+        /// how long a connection may take to send its headers, or stall in a request
         header_timeout: Duration = "limits.header-timeout", Value(r#""10s""#), Duration(10, HOUR);
-        /// connections of HTTP clients at once, and as many of clients of Redis
+        /// connections of clients at once, on each port
         connections_max: usize = "limits.connections-max", Value("4096"), Count(1, MANY);
         /// the same, of clients at one address; lower it so that one of them cannot take all places, but not behind a
         /// proxy

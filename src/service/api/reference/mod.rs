@@ -16,6 +16,14 @@ fn the_description_is_current() {
 }
 
 #[test]
+fn the_manual_explains_each_error_code() {
+    let page = include_str!("../../../../docs/reference/http.md");
+    for code in <super::ErrorCode as strum::VariantNames>::VARIANTS {
+        assert!(page.contains(&format!("`{code}`")), "docs/reference/http.md lacks {code}");
+    }
+}
+
+#[test]
 fn the_page_of_the_admin_api_is_current() {
     keep_current("docs/reference/admin-api.md", &page::page(&routes::describe()));
 }
