@@ -103,7 +103,7 @@ impl Inbound {
     }
 
     /// Reads more bytes. False at their end.
-    async fn fill(&mut self) -> Result<bool, Status> {
+    pub async fn fill(&mut self) -> Result<bool, Status> {
         let frame = match self.body.frame().now_or_never() {
             Some(frame) => frame,
             None => self.wait_for_frame().await?,

@@ -99,13 +99,17 @@ impl Connection {
         &self,
         headers: &HeaderMap,
         route: &Route,
-        requests: Inbound,
+        mut requests: Inbound,
         wishes: Wishes,
     ) -> Result<Response<Body>, Status> {
         let (layer, host) = (&*self.layer, &*self.layer.shared.host);
         let content_type = if wishes.json.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
             let session = layer.session(login::caller(&*self.peer, headers).await?).await?;
+            // hyper asks such a client for its body at the first read, but only before the answer has begun.
+            if headers.contains_key(header::EXPECT) {
+                requests.fill().await?;
+            }
             let body = streams::begin(session, route.method, requests, wishes, self.backlog.clone())?;
             return Ok(with_type(content_type, body));
         }

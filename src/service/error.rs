@@ -175,8 +175,23 @@ impl Error {
         self.outcome == Outcome::NotDone && !self.is_final()
     }
 
+    /// Whether the request or its caller must change before it can succeed.
     fn is_final(&self) -> bool {
-        matches!(self.cause, Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied)
+        match self.cause {
+            Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied => true,
+            Cause::Starting
+            | Cause::Stopping
+            | Cause::NeedsVersion { .. }
+            | Cause::NoMajority
+            | Cause::Unavailable
+            | Cause::NoProphet
+            | Cause::Contended
+            | Cause::Overloaded
+            | Cause::NoMemory
+            | Cause::DiskFull { .. }
+            | Cause::ValueLost
+            | Cause::Internal => false,
+        }
     }
 }
 

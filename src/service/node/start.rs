@@ -57,7 +57,7 @@ const LOCAL_CALLS: usize = 16_384;
 /// The time for leaderships to move when the node stops.
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// The time for requests in flight when the node stops.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN: Duration = port::GRACE.saturating_add(Duration::from_secs(1));
 /// The time for the last answers to other nodes, and for those nodes to close their connections.
 const GOODBYE: Duration = Duration::from_secs(6);
 /// The interval at which a starting node is checked for readiness.

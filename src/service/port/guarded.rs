@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{FutureExt, future::BoxFuture, task::AtomicWaker};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::{config::Limits, env::Env};
@@ -21,8 +21,8 @@ use crate::{config::Limits, env::Env};
 /// A request that is not whole gets more time whenever so many more bytes have arrived. A slow link so carries a long
 /// request, and a client that sends a byte now and then keeps no connection.
 const PROGRESS_BYTES: usize = 16 << 10;
-/// Bytes that are read ahead while an answer is streamed.
-const READ_AHEAD_BYTES: usize = 512;
+/// Bytes that are read ahead while an answer is streamed. After them the client counts as one that has closed its side.
+const READ_AHEAD_BYTES: usize = 4 << 10;
 
 /// How far the present request of a connection has come, as its stream and its protocol share it.
 #[derive(Default)]
@@ -35,6 +35,8 @@ pub(crate) struct Progress {
     has_ended: AtomicBool,
     /// Whether the last answer has no known end.
     is_streaming: AtomicBool,
+    /// Wakes the connection when another task has read the end of a request.
+    connection: AtomicWaker,
 }
 
 impl Progress {
@@ -48,6 +50,12 @@ impl Progress {
         self.is_in_request.store(false, Relaxed);
         self.has_ended.store(true, Relaxed);
         self.bytes.store(0, Relaxed);
+    }
+
+    /// As [`Self::end_request`], for the task of a stream whose answer has begun.
+    pub(super) fn end_streamed_request(&self) {
+        self.end_request();
+        self.connection.wake();
     }
 
     /// The protocol waits for bytes, and has a part of the next request or not.
@@ -135,8 +143,8 @@ impl<E: Env> Guarded<E> {
     /// Fails if the client of a streamed answer has closed its side, and the answer has been silent for as long as any
     /// request may take. A client that is gone looks the same as one that waits, and hyper reads nothing meanwhile.
     fn check_listener(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.silence.is_none() {
-            let mut bytes = [0; READ_AHEAD_BYTES];
+        if self.silence.is_none() && self.unread.len() < READ_AHEAD_BYTES {
+            let mut bytes = [0; 512];
             let mut ahead = ReadBuf::new(&mut bytes);
             if Pin::new(&mut self.stream).poll_read(context, &mut ahead)?.is_pending() {
                 return Ok(());
@@ -197,8 +205,11 @@ impl<E: Env> AsyncWrite for Guarded<E> {
     /// hyper flushes in each poll of a connection, also if it has written nothing.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        if self.progress.is_streaming.load(Relaxed) && !self.progress.is_in_request() && self.unread.is_empty() {
-            self.check_listener(context)?;
+        if self.progress.is_streaming.load(Relaxed) {
+            self.progress.connection.register(context.waker());
+            if !self.progress.is_in_request() {
+                self.check_listener(context)?;
+            }
         }
         Poll::Ready(Ok(()))
     }

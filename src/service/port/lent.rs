@@ -68,7 +68,7 @@ impl Lent {
 impl State {
     fn report_end(&mut self) {
         if let Some(progress) = self.progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream)) {
-            progress.end_request();
+            progress.end_streamed_request();
         }
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! - All ports together leave file descriptors to the disk and to other nodes, and take probes when they are full.
 //! - A request that has begun and gets no further ends its connection.
-//! - A client reads a refusal that comes before its body, and a client that has closed its side gets its answers.
+//! - A client reads a refusal that comes before its body, and one that has closed its side of an HTTP/1 or Redis
+//!   connection, or of a gRPC stream, gets its answers.
 //! - A node that shuts down answers the requests in flight.
 //! - A node that exits on an error resets no call, since clients would send it again.
 
@@ -41,8 +42,8 @@ use crate::{
     status::NodeStatus,
 };
 
-/// The time for requests in flight when the node stops.
-const GRACE: Duration = Duration::from_secs(3);
+/// The time for requests in flight when the node stops: a little more than the default of `limits.request-deadline`.
+pub(crate) const GRACE: Duration = Duration::from_millis(5500);
 /// The pause after a failed accept, for instance without a free file descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The pause before another attempt to bind a port that was closed.

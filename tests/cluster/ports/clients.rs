@@ -137,6 +137,19 @@ pub fn half_closed(folder: &Folder) {
         line.close_own_side();
         assert!(line.rest().contains(first_answer), "{column:?}");
     }
+    // The body of a stream may end after its answer has begun, and further bytes may follow it.
+    let create = r#"{"create_request":{"key":"YQ=="}}"#;
+    let head = "POST /v3/watch HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n";
+    let lines = ["0\r\n\r\n", "0\r\n\r\n\r\n"].map(|end| {
+        let mut line = Line::open(&Column::Gateway.address(host));
+        line.send(format!("{head}{:x}\r\n{create}\r\n", create.len()).as_bytes());
+        assert_eq!(line.head().status, 200);
+        line.0.read_exact(&mut [0]).unwrap();
+        line.send(end.as_bytes());
+        line.close_own_side();
+        line
+    });
+    lines.into_iter().for_each(|mut line| drop(line.rest()));
 }
 
 /// The longest legal value arrives.
