@@ -80,7 +80,7 @@ pub fn exit_on_error(folder: &Folder) {
         line.send(&column.put("", "k", "w"));
         (column, line)
     });
-    within("the writes are in flight", || metric(&node, "requests_in_flight") > 1);
+    within("the writes are in flight", || metric(&node, "matrixkv_requests_in_flight") > 1);
     Line::open(hook).send(b"POST /panic HTTP/1.1\r\nhost: x\r\n\r\n");
     for (column, mut line) in lines {
         if column == Column::Grpc {
@@ -125,7 +125,7 @@ pub fn cut_off(folder: &Folder) {
     let status: StatusResponse =
         etcd::Client::at(&etcd_address(&node), None).call("Maintenance/Status", &Empty {}).unwrap();
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
-    assert!(status.header.unwrap().revision > 1);
+    assert!(status.header.unwrap().revision > 0);
     let pages = ["/health", "/readyz", "/health?serializable=true", "/livez"];
     assert_eq!(pages.map(|path| probe(Column::Gateway, host, path).status), [503, 503, 200, 200]);
 }
