@@ -41,7 +41,10 @@ fn a_session_repeats_its_last_answer_and_refuses_earlier_numbers() {
     // The last transaction has acknowledged lower numbers in both of its shards.
     assert_eq!(["a 6", "a 7"].map(|session| ask(&node, "PUT /kv/z", session, "late").0), [409, 409]);
     let (status, body) = take_lock();
-    assert!(status == 409 && body.contains(r#"the next valid number is 8","code":"stale-number","next-number":8}"#), "{status} {body}");
+    assert!(
+        status == 409 && body.contains(r#"the next valid number is 8","code":"stale-number","next-number":8}"#),
+        "{status} {body}"
+    );
 
     let too_high = format!("a {}", u64::MAX);
     for wrong in

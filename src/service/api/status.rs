@@ -61,7 +61,7 @@ pub struct HotKey {
 pub struct Problem {
     /// Its kind, which keeps its meaning. Later releases may add codes, and nodes before 0.1.5 send none.
     #[serde(default)]
-    #[cfg_attr(test, schemars(extend("examples" = <crate::wire::ProblemCode as strum::VariantNames>::VARIANTS)))]
+    #[cfg_attr(test, schemars(extend("examples" = <matrixkv_base::wire::ProblemCode as strum::VariantNames>::VARIANTS)))]
     pub code: String,
     /// Its urgency.
     pub severity: Severity,

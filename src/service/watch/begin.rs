@@ -6,6 +6,7 @@ use super::{
     Ids, Start, Subscriber, Watches,
     admission::Place,
     cursor::{Cursor, joined},
+    demand_readable,
     hub::parts,
     issuers::Issuer,
     revisions::{LOST, UNWATCHED},
@@ -133,14 +134,4 @@ impl<E: Env> Watches<E> {
             unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect(),
         )
     }
-}
-
-pub(super) fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
-    let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
-    for range in ranges {
-        if !range.without(caller.readable(range.clone())?).is_empty() {
-            return Err(denied("not all keys of this watch may be read"));
-        }
-    }
-    if ranges.is_empty() { Err(denied("none of these keys may be read")) } else { Ok(()) }
 }

@@ -33,6 +33,7 @@ use crate::{
     api::watch::Token,
     config::Limits,
     env::{Env, Signal},
+    error::Error,
     metrics::Metrics,
     router::Router,
     types::KeyRange,
@@ -110,4 +111,15 @@ impl<E: Env> Watches<E> {
             stop,
         }
     }
+}
+
+/// Refuses a watch of `ranges` unless `caller` may read them all.
+fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Error> {
+    let denied = |why| Error::denied(format!("{why}, by the user {:?}", caller.name()));
+    for range in ranges {
+        if !range.without(caller.readable(range.clone())?).is_empty() {
+            return Err(denied("not all keys of this watch may be read"));
+        }
+    }
+    if ranges.is_empty() { Err(denied("none of these keys may be read")) } else { Ok(()) }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::{
     Ids, Subscriber, Watches,
     admission::{Place, Pools},
-    begin::demand_readable,
     cursor::Cursor,
+    demand_readable,
     feeds::Subscription,
     queue::{Entry, Item},
 };
