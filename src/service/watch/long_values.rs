@@ -3,15 +3,23 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
+    io::{self, Write},
     sync::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
 
+use base64::{display::Base64Display, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use serde::Serializer;
 
-use crate::{api::watch::Event, mutex::lock, router::LIST_BYTES};
+use crate::{
+    api::watch::{Data, Event},
+    mutex::lock,
+    router::LIST_BYTES,
+};
 
 /// The end of the line `data`.
 const DATA_END: &str = "}\n";
@@ -37,11 +45,11 @@ impl LongValues {
         self.bytes.load(Relaxed)
     }
 
-    /// The length of `value` if it is long and has no text yet; otherwise zero.
+    /// The length of the text of `value` if it is long and has no text yet; otherwise zero.
     pub fn unshared_bytes(&self, key: &Bytes, version: u64, value: &[u8]) -> usize {
         let is_shared =
             || lock(&self.by_version).get(&(key.clone(), version)).is_some_and(|long| long.strong_count() > 0);
-        if value.len() <= LIST_BYTES.get() || is_shared() { 0 } else { value.len() }
+        if value.len() <= LIST_BYTES.get() || is_shared() { 0 } else { text_bytes(key, version, value) }
     }
 
     /// The lines of `event`: a shared beginning if it has a long value, and the rest.
@@ -66,14 +74,54 @@ impl LongValues {
         // Encoding takes milliseconds, for which watchers of other values must not wait.
         drop(by_version);
         long.text.get_or_init(|| {
-            let put = Event::Put { key: key.clone(), value: value.clone(), version, ttl_ms: None, listed: false };
-            let mut text = put.lines();
-            text.truncate(text.len() - DATA_END.len());
+            let mut text = Vec::with_capacity(text_bytes(key, version, value));
+            write_text(&mut text, key, version, value).expect("a vector takes all bytes");
             self.bytes.fetch_add(text.len(), Relaxed);
             text.into()
         });
         long
     }
+}
+
+/// The text of a [`LongValue`]. A binary value is shown twice and has four times its length, so the text is written
+/// straight to its place, without the strings of which [`Event::lines`] makes it.
+fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> io::Result<()> {
+    let empty = Event::Put { key: key.clone(), value: Bytes::new(), version, ttl_ms: None, listed: false };
+    let fields = serde_json::to_vec(&Data { value: None, ..empty.data() })?;
+    write!(out, "event: {}\ndata: ", empty.name())?;
+    out.write_all(fields.strip_suffix(b"}").expect("it is an object"))?;
+    out.write_all(br#","value":"#)?;
+    let lossy = fmt::from_fn(|text| {
+        value.utf8_chunks().try_for_each(|chunk| {
+            text.write_str(chunk.valid())?;
+            text.write_str(if chunk.invalid().is_empty() { "" } else { "\u{fffd}" })
+        })
+    });
+    serde_json::Serializer::new(&mut out).collect_str(&lossy)?;
+    if str::from_utf8(value).is_err() {
+        write!(out, r#","value-base64":"{}""#, Base64Display::new(value, &BASE64_STANDARD))?;
+    }
+    Ok(())
+}
+
+/// The length of what [`write_text`] writes.
+fn text_bytes(key: &Bytes, version: u64, value: &[u8]) -> usize {
+    struct Count(usize);
+
+    impl Write for Count {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0 += bytes.len();
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let mut count = Count(0);
+    write_text(&mut count, key, version, value).expect("a count takes all bytes");
+    count.0
 }
 
 impl LongValue {
@@ -85,5 +133,27 @@ impl LongValue {
 impl Drop for LongValue {
     fn drop(&mut self) {
         self.all_bytes.fetch_sub(self.text().len(), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_of_a_long_value_has_the_fields_of_any_event_and_its_announced_length() {
+        for piece in [&b"plain"[..], b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
+            let (key, value) = (Bytes::from_static(b"k\xff"), Bytes::from(piece.repeat(LIST_BYTES.get())));
+            let long_values = LongValues::default();
+            let announced = long_values.unshared_bytes(&key, 7, &value);
+            let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };
+            let (long, rest) = long_values.lines(&event);
+            let text = long.as_ref().unwrap().text();
+            let fields = |lines: &[u8]| {
+                serde_json::from_slice::<serde_json::Value>(lines.strip_prefix(b"event: put\ndata: ").unwrap()).unwrap()
+            };
+            assert!(fields(&[text, &rest].concat()) == fields(&event.lines()));
+            assert_eq!(text.len(), announced);
+        }
     }
 }

@@ -284,8 +284,8 @@ impl<E: Env> Watcher<E> {
     /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
     fn reserve_long_values(&mut self, reserved: &mut Share, bytes: usize) -> bool {
         let pool = &self.watches.pools.long_values;
-        // One slow watcher never takes all.
-        self.lacking = bytes.min(pool.size() / 2);
+        // One slow watcher does not take all, unless two such texts would take several times the pool.
+        self.lacking = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
         if pool.resize(reserved, self.lacking.max(reserved.size())).is_err() {
             return false;
         }

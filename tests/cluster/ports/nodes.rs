@@ -155,7 +155,8 @@ pub fn full_disk(folder: &Folder) {
 pub fn large_answers(folder: &Folder) {
     let node = start(single(folder, "memory-max = \"128MB\""));
     let host = &node.plan.host;
-    assert_eq!(Client::open(Column::Http, host).put("long", &"v".repeat(8 * MB)), Reply::Done);
+    // As JSON, bytes that are no text take four times their length.
+    assert_eq!(node.request("PUT", "/kv/long", &Vec::from_iter((0..8 * MB).map(|byte| byte as u8))).status, 200);
     assert_eq!(Client::open(Column::Grpc, host).put("long", &"v".repeat(MB)), Reply::Done);
     thread::scope(|scope| {
         for _ in 0..12 {
