@@ -15,21 +15,23 @@ use std::{
 };
 
 use bytes::Bytes;
+use tokio::sync::Notify;
+
+use crate::{
+    Status,
+    host::Space,
+    keyspace::{Keyspace, deposed, number_value},
+    log::Batch,
+    proto::Event,
+    rows::{Head, current_value},
+};
+
 use matrixkv_base::{
     log,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
     wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
-};
-use tokio::sync::Notify;
-
-use crate::{
-    Status,
-    keyspace::{Keyspace, deposed, number_value},
-    log::Batch,
-    proto::Event,
-    rows::{Head, current_value},
 };
 
 /// Rows of one transaction, which may have 1,024 keys.
@@ -60,6 +62,8 @@ struct State {
     /// The last revision and the bytes of each commit that is not applied.
     unapplied: VecDeque<(i64, usize)>,
     lag: usize,
+    /// Whether a full disk has refused the last try to apply them.
+    lacks_space: bool,
     /// Parts that no log row can name any more.
     abandoned: Vec<Attempts>,
 }
@@ -76,8 +80,14 @@ impl Progress {
         // The size of an inherited lag is not known, so writes wait until it is gone.
         let unapplied = VecDeque::from_iter((head.applied < head.revision).then_some((head.revision, lag_max)));
         let lag = unapplied.len() * lag_max;
-        let state =
-            Mutex::new(State { head: head.clone(), applied: head.applied, unapplied, lag, abandoned: Vec::new() });
+        let state = Mutex::new(State {
+            head: head.clone(),
+            applied: head.applied,
+            unapplied,
+            lag,
+            lacks_space: false,
+            abandoned: Vec::new(),
+        });
         Progress {
             state,
             committed: Notify::new(),
@@ -98,6 +108,11 @@ impl Progress {
     /// Whether writes must wait.
     pub fn is_behind(&self) -> bool {
         self.lock().lag >= self.lag_max
+    }
+
+    /// Whether the log cannot be applied, since a disk is full.
+    pub fn lacks_space(&self) -> bool {
+        self.lock().lacks_space
     }
 
     pub fn committed(&self, head: &Head, batch: Option<&Batch>) {
@@ -138,11 +153,13 @@ pub(crate) struct Applier<'a> {
     trimmed: i64,
     /// The history before this revision may go from this time on.
     trim_next: Option<(i64, Instant)>,
+    /// The space that the present pass over the log may take.
+    space: Space,
 }
 
 impl<'a> Applier<'a> {
     pub fn new(keyspace: &'a Keyspace, head: &Head, progress: &'a Progress) -> Applier<'a> {
-        Applier { keyspace, progress, name: head.sequencer, step: 0, trimmed: 1, trim_next: None }
+        Applier { keyspace, progress, name: head.sequencer, step: 0, trimmed: 1, trim_next: None, space: Space::Free }
     }
 
     /// Works until its sequencer ends.
@@ -151,6 +168,7 @@ impl<'a> Applier<'a> {
         loop {
             match self.work().await {
                 Ok(true) => {}
+                Ok(false) if self.progress.lacks_space() => host.sleep(PAUSE).await,
                 Ok(false) => {
                     host.within(TRIM_DELAY, self.progress.committed.notified()).await;
                     host.within(GATHER, self.progress.hurry.notified()).await;
@@ -169,8 +187,17 @@ impl<'a> Applier<'a> {
     async fn work(&mut self) -> Result<bool, Status> {
         let head = self.progress.lock().head.clone();
         if self.progress.applied() < head.revision {
-            self.apply(&head).await?;
-            self.progress.advance(head.revision);
+            // The backlog could take more than half of the reserve, below which even a compaction is refused. So it waits
+            // until all other history is gone that may go, and then takes the reserve only if more of it may go.
+            let frees_space = head.compacted > self.progress.applied() && self.trimmed >= self.progress.applied();
+            self.space = if frees_space { Space::Reserve } else { Space::Free };
+            let applied = self.apply(&head).await;
+            self.progress.lock().lacks_space = applied == Err(Status::NO_SPACE);
+            match applied {
+                Ok(()) => self.progress.advance(head.revision),
+                Err(status) if status == Status::NO_SPACE => {}
+                Err(status) => return Err(status),
+            }
             self.keyspace.inbox.work.notify_one();
         }
         Ok(self.remove_abandoned().await? || self.trim(&head).await?)
@@ -223,7 +250,7 @@ impl<'a> Applier<'a> {
         program.conditions.push((step_key.clone(), Test::Value(number_value(step))));
         program.then.push(Step::Write(step_key.clone(), Edit::Put(number_value(step + 1)), Lifetime::Forever));
         program.otherwise.push(Step::Get(step_key));
-        let ran = self.keyspace.host().transact(program).await?;
+        let ran = self.keyspace.host().transact(program, self.space).await?;
         let next_row = number_value(step + 1);
         let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);
         probe!(Etcd, was_late, "a transaction of an etcd applier has happened after its timeout");

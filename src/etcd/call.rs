@@ -53,6 +53,11 @@ impl Command {
         !self.may_log() && !matches!(self, Command::Compact(_) | Command::Grant(_))
     }
 
+    /// Whether it may add rows, so that a full disk refuses it.
+    pub fn needs_space(&self) -> bool {
+        self.may_log() || matches!(self, Command::Grant(_))
+    }
+
     /// Whether it may add to the log.
     pub fn may_log(&self) -> bool {
         matches!(self, Command::Txn(_) | Command::Put(_) | Command::Revoke(_))

@@ -70,8 +70,10 @@ pub trait Host: Send + Sync + 'static {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
     /// Reads rows in order. Each is read linearizably, but not all at one moment.
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage>;
-    /// Runs a transaction.
-    fn transact(&self, program: Program) -> Pending<'_, Ran>;
+    /// Runs a transaction. It fails with [`Status::NO_SPACE`] if the disks lack that kind of `space`.
+    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran>;
+    /// The ids of the nodes whose full disks keep a shard of the layer from taking writes, by their last heartbeats.
+    fn full_nodes(&self) -> Vec<u64>;
 
     /// The ids of the cluster and of this node.
     fn identity(&self) -> (u64, u64);
@@ -91,6 +93,15 @@ pub struct Node {
     pub id: u64,
     /// Its name.
     pub name: String,
+}
+
+/// The space on the disks that a transaction may take. One that only removes rows always has the reserve.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Space {
+    /// That beyond `limits.disk-reserve`.
+    Free,
+    /// Half of the reserve too. It is for the writes that a compaction needs, since only that frees the history.
+    Reserve,
 }
 
 /// A part of `memory-max`.

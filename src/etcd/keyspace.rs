@@ -9,21 +9,22 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{
-    probe::probe,
-    types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
-};
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
 
 use crate::{
     Host, Status,
     counts::Counts,
-    host::{Limits, PAGE_ROWS},
+    host::{Limits, PAGE_ROWS, Space},
     inbox::Inbox,
     log::{Batch, Tail},
     proto::Event,
     rows::{Head, Rows},
+};
+
+use matrixkv_base::{
+    probe::probe,
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
 };
 
 /// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
@@ -269,7 +270,7 @@ impl Keyspace {
     /// Writes and removes rows, unless another sequencer or a tool has taken over. Each write must be harmless while
     /// `sequencer` is the applier, however late it comes, since a failure may hide that it still will.
     pub async fn write_as(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Status> {
-        match self.host().transact(self.fenced(sequencer, writes)).await {
+        match self.host().transact(self.fenced(sequencer, writes), Space::Free).await {
             Ok(ran) if ran.is_then => Ok(()),
             Ok(_) => Err(deposed()),
             Err(status) if status == Status::TIMED_OUT => Err(Status::unavailable("a shard did not answer in time")),

@@ -43,7 +43,7 @@ mod watch;
 mod watcher;
 
 pub use grpc::{Socket, Spawner};
-pub use host::{Caller, Host, Node, Peer, Pending, Permit, Pool, REQUEST_BYTES, RowPage};
+pub use host::{Caller, Host, Node, Peer, Pending, Permit, Pool, REQUEST_BYTES, RowPage, Space};
 pub use layer::Layer;
 pub use prost::Message;
 pub use serve::Connection;

@@ -44,7 +44,7 @@ methods! {
         LeaseTimeToLiveRequest LeaseTimeToLiveResponse,
     Leases "Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"] "etcd_lease" Empty LeaseLeasesResponse,
     Status "Maintenance/Status" ["maintenance/status"] "etcd_status" Empty StatusResponse,
-    Alarm "Maintenance/Alarm" ["maintenance/alarm"] "etcd_status" AlarmRequest HeaderResponse,
+    Alarm "Maintenance/Alarm" ["maintenance/alarm"] "etcd_status" AlarmRequest AlarmResponse,
     Members "Cluster/MemberList" ["cluster/member/list"] "etcd_status" MemberListRequest MemberListResponse,
     Authenticate "Auth/Authenticate" ["auth/authenticate"] "etcd_status" AuthenticateRequest AuthenticateResponse,
 }

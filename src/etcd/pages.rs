@@ -14,13 +14,16 @@ use crate::{
 /// The status and the JSON of the page at `uri`.
 pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value), Status> {
     let host = &*layer.shared.host;
-    let is_serializable = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"));
+    let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
     let health = match uri.path() {
         "/version" => return Ok((StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": "3.5.0" }))),
         "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
         "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
+        "/health" if !has("exclude=NOSPACE") && !host.full_nodes().is_empty() => {
+            Err(Status::new(Code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
+        }
         // kubeadm's probe of liveness, which must not kill a node for the loss of the others.
-        "/health" if is_serializable => Ok(()),
+        "/health" if has("serializable=true") => Ok(()),
         "/health" | "/readyz" => serves(host).await,
         _ => {
             let why = "matrixkv: the calls of etcd's v3 API take POST; metrics and the console are on the HTTP port";

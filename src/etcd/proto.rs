@@ -202,6 +202,14 @@ messages! {
         2 member_id as "memberID": u64 [uint64],
         3 alarm: i32 [int32] in ALARM_TYPES,
     }
+    AlarmMember {
+        1 member_id as "memberID": u64 [uint64],
+        2 alarm: i32 [int32] in ALARM_TYPES,
+    }
+    AlarmResponse {
+        1 header: Option<ResponseHeader> [message, optional],
+        2 alarms: Vec<AlarmMember> [message, repeated],
+    }
     MemberListRequest {
         1 linearizable: bool [bool],
     }

@@ -5,7 +5,9 @@
 //! - any number of sequencers may run, and only the one whose name the head has can commit;
 //! - no result of an evaluation leaves before a commit or a read has shown the head unchanged. So that also confirms
 //!   range reads, errors and keep-alives;
-//! - after any failure of a commit it ends, and its successor takes over from the rows alone.
+//! - after any failure of a commit it ends, and its successor takes over from the rows alone. The exception is a full
+//!   disk, which has certainly refused the commit;
+//! - a commit that adds no row may use the reserve of a full disk, so a compaction always works.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,13 +16,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{
-    log,
-    planted::{Bug, planted},
-    probe::probe,
-    types::{Attempts, Instant},
-    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
-};
 use prost::Message;
 
 use crate::{
@@ -28,6 +23,7 @@ use crate::{
     applier::{Applier, Progress},
     call::{Command, Reply},
     draft::Draft,
+    host::Space,
     inbox::Job,
     keyspace::{Keyspace, demand_open, deposed, number_value},
     leases::Leases,
@@ -37,6 +33,14 @@ use crate::{
     view::View,
 };
 
+use matrixkv_base::{
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Attempts, Instant},
+    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
+};
+
 /// Commands of one commit, and as many expiries. Each may write the row of a lease, and a transaction has 1,024 keys.
 const COMMANDS_MAX: usize = 500;
 /// An idle sequencer looks at the head at this interval.
@@ -44,6 +48,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed. It
 /// is above [`TICK`], and below the two thirds of the shortest TTL that clients leave between keep-alives.
 const OUTAGE: Duration = Duration::from_millis(1200);
+/// After a full disk has refused a commit, writes are refused for so long without a try. The others get their turn then.
+const FULL_PAUSE: Duration = Duration::from_millis(300);
 /// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
 const COMMIT_TRIES: usize = 3;
 
@@ -85,6 +91,8 @@ struct Sequencer<'a> {
     committed_at: Instant,
     leases: Leases,
     progress: Arc<Progress>,
+    /// Until then the disks count as full.
+    full_until: Instant,
 }
 
 impl<'a> Sequencer<'a> {
@@ -95,7 +103,8 @@ impl<'a> Sequencer<'a> {
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let (name, progress) = (keyspace.host().random(), Arc::new(Progress::new(keyspace, &head)));
         let committed_at = keyspace.host().now();
-        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases: Leases::default(), progress };
+        let (leases, full_until) = Default::default();
+        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases, progress, full_until };
         let next = Head { sequencer: name, node: keyspace.host().identity().1, ..sequencer.next_head() };
         let fence = [(keyspace.rows.applier(), name), (keyspace.rows.step(), 0)];
         sequencer.commit(next, None, fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into()).await?;
@@ -118,9 +127,9 @@ impl<'a> Sequencer<'a> {
             }
             last_round = now;
             self.keyspace.inbox.move_to(jobs);
-            let is_behind = self.progress.is_behind();
-            let batch = take_batch(jobs, is_behind, now);
-            let expiry = self.leases.first_deadline().filter(|_| !is_behind);
+            let room = self.room(now);
+            let batch = take_batch(jobs, room, now);
+            let expiry = self.leases.first_deadline().filter(|_| room == Room::Enough);
             let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.propose(batch, jobs, now).await
             } else if now >= next_tick {
@@ -134,6 +143,16 @@ impl<'a> Sequencer<'a> {
             if let Err(why) = outcome {
                 return why;
             }
+        }
+    }
+
+    fn room(&self, now: Instant) -> Room {
+        if now < self.full_until || self.progress.lacks_space() {
+            Room::DiskFull
+        } else if self.progress.is_behind() {
+            Room::Behind
+        } else {
+            Room::Enough
         }
     }
 
@@ -155,19 +174,25 @@ impl<'a> Sequencer<'a> {
         queue: &mut VecDeque<Job>,
         now: Instant,
     ) -> Result<(), Status> {
+        let may_expire = self.room(now) == Room::Enough;
         let draft = Draft::new(View::of_sequencer(self.keyspace, self.head.clone()));
         let (lease_changes, compacted) = (BTreeMap::new(), self.head.compacted);
         let mut proposal = Proposal { draft, leases: &mut self.leases, lease_changes, compacted };
         // A keep-alive that has waited behind a slow commit still renews its lease.
         let renewal = batch.iter().chain(&*queue).find(|job| matches!(job.command, Command::KeepAlive(_)));
         let time = renewal.map_or(now, |job| job.arrived.min(now));
-        let expired = if self.progress.is_behind() { Ok(()) } else { expire(&mut proposal, time).await };
+        let expired = if may_expire { expire(&mut proposal, time).await } else { Ok(()) };
         let done = if expired.is_ok() { evaluate(&mut proposal, &mut batch).await } else { Vec::new() };
         batch.into_iter().rev().for_each(|job| queue.push_front(job));
-        expired?;
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
+        let has_parts = draft.has_parts();
+        if expired == Err(Status::NO_SPACE) {
+            drop(draft);
+            return self.abandon_for_space(has_parts).await;
+        }
+        expired?;
         if draft.is_revision_open() {
-            let (has_parts, mut done) = (draft.has_parts(), done);
+            let mut done = done;
             drop(draft);
             let (job, failure) = done.pop().expect("it has opened the revision");
             done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
@@ -175,14 +200,28 @@ impl<'a> Sequencer<'a> {
             job.answer(if outcome.is_ok() { failure } else { Err(deposed()) });
             return outcome;
         }
+        let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
         let outcome = match draft.into_row().await? {
             None if lease_changes.is_empty() && compacted == self.head.compacted => self.confirm().await,
             row => self.commit_changes(row, lease_changes, compacted).await,
         };
+        if adds_rows && outcome == Err(Status::NO_SPACE) {
+            // Their results stem from a draft that is lost. The next round refuses the writes, and runs the others again.
+            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
+            return self.abandon_for_space(has_parts).await;
+        }
         for (job, result) in done {
             job.answer(outcome.clone().and(result));
         }
         outcome
+    }
+
+    /// Gives up a draft that a full disk has refused.
+    async fn abandon_for_space(&mut self, has_parts: bool) -> Result<(), Status> {
+        probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
+        self.abandon(has_parts).await?;
+        self.full_until = self.keyspace.host().now() + FULL_PAUSE;
+        Ok(())
     }
 
     /// Gives up a draft. With parts its count of commits must be used up, or the next attempt would share their keys.
@@ -244,6 +283,8 @@ impl<'a> Sequencer<'a> {
         );
         let (rows, next_row) = (&self.keyspace.rows, Bytes::from(next.encode_to_vec()));
         let passed = self.keyspace.host().now().since(self.committed_at);
+        let is_grant = |(key, edit): &(Bytes, Edit)| matches!(edit, Edit::Put(_)) && rows.leases().contains(key);
+        let space = if row.is_some() || writes.iter().any(is_grant) { Space::Free } else { Space::Reserve };
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
@@ -253,7 +294,7 @@ impl<'a> Sequencer<'a> {
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
             otherwise: vec![Step::Get(rows.head())],
         };
-        self.swap_head(program, &next_row).await?;
+        self.swap_head(program, &next_row, space).await?;
         // The tail decodes the row again, so that it keeps no buffer of a request.
         let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
         self.keyspace.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));
@@ -264,10 +305,10 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
-    async fn swap_head(&self, program: Program, next_row: &Bytes) -> Result<(), Status> {
+    async fn swap_head(&self, program: Program, next_row: &Bytes, space: Space) -> Result<(), Status> {
         let mut attempts = Attempts::default();
         for _ in 0..COMMIT_TRIES {
-            match self.keyspace.host().transact(program.clone()).await {
+            match self.keyspace.host().transact(program.clone(), space).await {
                 Ok(ran) if ran.is_then => return Ok(()),
                 Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
@@ -287,8 +328,18 @@ impl<'a> Sequencer<'a> {
     }
 }
 
+/// Whether a keyspace takes writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Room {
+    Enough,
+    /// They wait for the applier.
+    Behind,
+    /// They are refused. No lease expires meanwhile, since that writes the history of its keys.
+    DiskFull,
+}
+
 /// The next jobs that may run. Writes stay in `jobs` while the applier is behind, and end when their time is over.
-fn take_batch(jobs: &mut VecDeque<Job>, is_behind: bool, now: Instant) -> VecDeque<Job> {
+fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Job> {
     let (mut batch, mut held) = (VecDeque::new(), Vec::new());
     while batch.len() < COMMANDS_MAX
         && let Some(job) = jobs.pop_front()
@@ -296,7 +347,9 @@ fn take_batch(jobs: &mut VecDeque<Job>, is_behind: bool, now: Instant) -> VecDeq
         // A late keep-alive still shows that the holder of its lease lives.
         if (job.deadline <= now || job.reply.is_closed()) && !matches!(job.command, Command::KeepAlive(_)) {
             job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
-        } else if is_behind && job.command.may_log() {
+        } else if room == Room::DiskFull && job.command.needs_space() {
+            job.answer(Err(Status::NO_SPACE));
+        } else if room == Room::Behind && job.command.may_log() {
             probe!(Etcd, "an etcd write waits for the applier");
             held.push(job);
         } else {

@@ -69,6 +69,7 @@ impl Status {
         LEASE_EXISTS = FAILED_PRECONDITION "etcdserver: lease already exists",
         TTL_TOO_LARGE = OUT_OF_RANGE "etcdserver: too large lease TTL",
         TOO_MANY_REQUESTS = RESOURCE_EXHAUSTED "etcdserver: too many requests",
+        NO_SPACE = RESOURCE_EXHAUSTED "etcdserver: mvcc: database space exceeded",
         USER_EMPTY = INVALID_ARGUMENT "etcdserver: user name is empty",
         AUTH_FAILED = INVALID_ARGUMENT "etcdserver: authentication failed, invalid user ID or password",
         AUTH_NOT_ENABLED = FAILED_PRECONDITION "etcdserver: authentication is not enabled",

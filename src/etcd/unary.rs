@@ -27,6 +27,11 @@ const READ_TRIES: usize = 4;
 /// Keep-alives of one stream that are under way at once.
 const RENEWALS_AT_ONCE: usize = 64;
 
+/// Actions of an [`AlarmRequest`], and the only type of alarm that is ever raised.
+const GET: i32 = 0;
+const DEACTIVATE: i32 = 2;
+const NO_SPACE: i32 = 1;
+
 /// Answers a call that needs no keyspace. Clients ask for these before they log in.
 pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) -> Result<Bytes, Status> {
     let header = layer.shared.header(0);
@@ -36,10 +41,14 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
         layer.shared.host.demand_version()?;
         return Ok(frame(&MemberListResponse { header, members: layer.members().await }));
     }
-    // No quota and no hash can raise an alarm.
-    match decode::<AlarmRequest>(request)?.action {
-        0 => Ok(frame(&HeaderResponse { header })),
-        _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: there are no alarms to set; use `matrixkv ctl status`")),
+    let AlarmRequest { action, alarm, .. } = decode(request)?;
+    let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: NO_SPACE });
+    match action {
+        // With the type NONE it lists all alarms.
+        GET => Ok(frame(&AlarmResponse { header, alarms: full.filter(|_| alarm <= NO_SPACE).collect() })),
+        // The answer lists the alarms that are disarmed. Ours ends by itself when there is space, and not before.
+        DEACTIVATE => Ok(frame(&AlarmResponse { header, alarms: Vec::new() })),
+        _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: no alarm can be set; use `matrixkv ctl status`")),
     }
 }
 

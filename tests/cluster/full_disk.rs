@@ -8,11 +8,19 @@ use std::{
     process::Command,
 };
 
-use matrixkv::client::{Client, Step, Txn};
+use matrixkv::{
+    client::{Client, Step, Txn},
+    etcd_layer::Status,
+};
+use serde_json::{Value, json};
 
-use crate::damage::{SMALL_JOURNAL, fill, key};
-use crate::skipped::skipped;
-use crate::support::{Folder, PATIENCE, Plan, ctl, next_host, single, within};
+use crate::{
+    damage::{SMALL_JOURNAL, fill, key},
+    etcd,
+    keyspaces::{call, etcd_address, open_etcd_port},
+    skipped::skipped,
+    support::{Folder, Node, PATIENCE, Plan, ctl, done, next_host, single, within},
+};
 
 const MB: usize = 1 << 20;
 
@@ -178,4 +186,51 @@ fn verify_fails_while_a_wrong_block_waits_for_space() {
     filler.set_len(0).unwrap();
     within("the file is rewritten", || ctl(&node, &["verify"]).0 == 0);
     node.stop().start().wait_until_ready();
+}
+
+/// A node with etcd's port, whose disk is full of the history of one key. It has the lease 7.
+fn full_of_history(folder: &Folder) -> Option<(Node, Mounted)> {
+    let plan = Plan::member(&folder.0, &next_host(), "", "[limits]\ndisk-reserve = \"64MB\"\n");
+    let disk = Mounted::new(plan.data(), 192 * MB)?;
+    let node = open_etcd_port(plan);
+    let client = etcd::Client::at(&etcd_address(&node), None);
+    within("a lease is granted", || call(&etcd_address(&node), "lease/grant", json!({ "ID": 7, "TTL": 600 })).is_ok());
+    // The first refusals pass, when the raft log is compacted.
+    let mut refusals = 0;
+    within("the disk stays full", || {
+        let refusal = (0..1000).find_map(|_| client.put("one", vec![7; MB / 2]).err());
+        refusals = if client.put("small", "1").is_err() { refusals + 1 } else { 0 };
+        refusal == Some(Status::NO_SPACE) && refusals > 60
+    });
+    Some((node, disk))
+}
+
+fn revision(node: &Node) -> Value {
+    call(&etcd_address(node), "kv/range", json!({ "key": "AA==" })).unwrap()["header"]["revision"].take()
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_compaction_cures_a_disk_that_is_full_of_history_also_after_a_restart() {
+    let folder = Folder::new();
+    let Some((node, _disk)) = full_of_history(&folder) else { return skipped("this user may not mount a disk") };
+    let mut node = node.stop().start();
+    node.wait_until_ready();
+    let address = etcd_address(&node);
+    within("the lease is kept", || {
+        call(&address, "lease/timetolive", json!({ "ID": 7 })).is_ok_and(|lease| lease["grantedTTL"] == "600")
+    });
+    call(&address, "kv/compaction", json!({ "revision": revision(&node) })).unwrap();
+    let client = etcd::Client::at(&address, None);
+    within("writes are taken again", || (0..20).all(|_| client.put("one", vec![8; MB / 2]).is_ok()));
+    within("the alarm ends", || call(&address, "maintenance/alarm", json!({})).unwrap()["alarms"].is_null());
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_keyspace_is_deleted_from_a_full_disk() {
+    let folder = Folder::new();
+    let Some((node, _disk)) = full_of_history(&folder) else { return skipped("this user may not mount a disk") };
+    done(&node, &["etcd", "delete", "default", "--yes"]);
+    within("writes are taken again", || node.writes("small", "2"));
 }

@@ -462,7 +462,8 @@ impl Observed {
                 what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
                 since_ms: None,
                 under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
-                remedy: format!("give its disk more space, delete keys (long values free it soonest), or {drain}"),
+                remedy: format!("give its disk more space, delete keys (long values free it soonest), compact the history of etcd's API \
+                     (`etcdctl compact`), or {drain}"),
             }
         })
     }

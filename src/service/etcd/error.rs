@@ -13,6 +13,7 @@ pub(super) fn status_of(error: Error) -> Status {
         Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied => {
             Status::new(Code::FAILED_PRECONDITION, format!("matrixkv: {error}"))
         }
+        Cause::DiskFull { .. } => Status::NO_SPACE,
         Cause::Starting
         | Cause::Stopping
         | Cause::NeedsVersion { .. }
@@ -22,7 +23,6 @@ pub(super) fn status_of(error: Error) -> Status {
         | Cause::Contended
         | Cause::Overloaded
         | Cause::NoMemory
-        | Cause::DiskFull { .. }
         | Cause::ValueLost
         | Cause::Internal => Status::unavailable(error),
     }

@@ -1,10 +1,10 @@
 //! A node, as the etcd layer uses it. Its rows pass no check of a user, and do not count as requests of clients.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Status};
+use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Space, Status, rows::RESERVED};
 
 use super::error::status_of;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     router::{CallError, Origin, Router, Scanned},
     status::Check,
     types::{ClusterVersion, Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail},
+    wire::{EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail, StoreInfo},
 };
 
 pub(super) struct NodeHost<E: Env> {
@@ -104,8 +104,26 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
     }
 
-    fn transact(&self, program: Program) -> Pending<'_, Ran> {
-        self.front.transact_for_layer(program).map(|ran| ran.map_err(status_of)).boxed()
+    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
+        self.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
+    }
+
+    fn full_nodes(&self) -> Vec<u64> {
+        let is_full = |store: &&StoreInfo| store.capacity > 0 && store.available == 0;
+        let full = Vec::from_iter(self.router.address_book().stores.values().filter(is_full).map(|store| store.id));
+        if full.is_empty() {
+            return Vec::new();
+        }
+        let reserved = KeyRange::of_prefix(RESERVED);
+        let mut blocking = BTreeSet::new();
+        for route in self.router.routes().all().iter().filter(|route| route.shard.range.overlaps(&reserved)) {
+            let own = Vec::from_iter(route.shard.voters().map(|peer| peer.store).filter(|store| full.contains(store)));
+            // With a majority that has space, the leadership moves there and writes go on.
+            if 2 * own.len() >= route.shard.voters().count() {
+                blocking.extend(own.into_iter().map(|store| store.0));
+            }
+        }
+        blocking.into_iter().collect()
     }
 
     fn identity(&self) -> (u64, u64) {

@@ -6,14 +6,19 @@ use super::{Front, subject::Subject};
 use crate::{
     env::Env,
     error::Error,
+    etcd_layer::Space,
     wire::{Program, Ran},
 };
 
 impl<E: Env> Front<E> {
     /// Runs a program on the rows of the layer. It is no request of a client, and the layer keeps the limits itself.
-    pub(crate) async fn transact_for_layer(&self, program: Program) -> Result<Ran, Error> {
+    pub(crate) async fn transact_for_layer(&self, program: Program, space: Space) -> Result<Ran, Error> {
         self.router.demand_store()?;
-        self.transactions.run(&self.transactions.prepare(program, None, |_, _| Ok(()))?).await
+        let run = self.transactions.prepare(program, None, |_, _| Ok(()))?;
+        match space {
+            Space::Free => self.transactions.run(&run).await,
+            Space::Reserve => Box::pin(self.transactions.run_with_reserve(&run)).await,
+        }
     }
 
     /// Measures a request with this first key and so many bytes, whose answer is encoded.

@@ -16,6 +16,9 @@ use crate::{
     wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, Test, When, Write, WriteId, encoded_bytes},
 };
 
+/// Bytes of a tool's transaction on the rows of the etcd layer, up to which it may use the reserve of a full disk.
+const HEAD_BYTES_MAX: usize = 1 << 10;
+
 /// Keys that a transaction holds. Dropping it releases them.
 pub struct Holding<E: Env> {
     front: Front<E>,
@@ -28,10 +31,15 @@ impl<E: Env> Front<E> {
         let id = id.map(|id| self.own_id(id));
         let run = self.transactions.prepare(program, id, |program, uses| self.check_program(program, uses))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
+        let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
+        // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.
+        if self.has_etcd_rows && run.program().bytes() <= HEAD_BYTES_MAX && run.keys().any(|key| is_reserved_key(key)) {
+            let send = || self.measured_on("txn", subject, encoded_bytes, self.transactions.run_with_reserve(&run));
+            return self.guarded(may_write(), send).await;
+        }
         let send = || self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.transactions.run(&run));
         if run.keys().any(|key| is_reserved_key(key)) {
-            let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
-            return self.guarded(may_write, send).await;
+            return self.guarded(may_write(), send).await;
         }
         send().await
     }

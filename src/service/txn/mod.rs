@@ -62,11 +62,19 @@ pub(crate) struct Prepared {
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: Strategy,
+    /// Whether a disk takes it although only its reserve is left, as it takes a deletion.
+    uses_reserve: bool,
 }
 
 impl Prepared {
     pub fn program(&self) -> &Program {
         self.op.program().expect("it was made of one")
+    }
+
+    /// The same program, for a disk of which only the reserve is left. It must be short, or lead to free space.
+    fn in_reserve(&self) -> Prepared {
+        // A shard judges a program by its steps, but a lock by what its coordinator says.
+        Prepared { op: self.op.clone(), id: self.id, strategy: Strategy::LockAll, uses_reserve: true }
     }
 
     /// Its keys, with repetitions.
@@ -119,7 +127,7 @@ impl<E: Env> Transactions<E> {
             Strategy::choose(&program, &uses, situation)
         };
         let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
-        Ok(Prepared { op: Arc::new(TxnOp::Run(program, in_one_shard)), id, strategy })
+        Ok(Prepared { op: Arc::new(TxnOp::Run(program, in_one_shard)), id, strategy, uses_reserve: false })
     }
 
     /// The deadline of a transaction that begins now.

@@ -46,6 +46,16 @@ impl<E: Env> Transactions<E> {
         }
     }
 
+    /// As [`Self::run`]. If a full disk refuses the program, it takes its space from that disk's reserve.
+    pub async fn run_with_reserve(&self, run: &Prepared) -> Result<Ran, Error> {
+        match self.run(run).await {
+            Err(error) if error.is_transient() && matches!(error.cause(), Cause::DiskFull { .. }) => {
+                Box::pin(self.run(&run.in_reserve())).await
+            }
+            result => result,
+        }
+    }
+
     /// Runs a program that takes more than one command. `tried` is the answer to that command, if it was sent.
     async fn run_in_steps(
         &self,
@@ -60,7 +70,7 @@ impl<E: Env> Transactions<E> {
             let seen = Box::pin(self.read_at_once(&keys)).await?;
             return Ok(self.evaluate(program, &keys, &seen)?.0);
         };
-        let may_grow = run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes();
+        let may_grow = !run.uses_reserve && (run.id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes());
         let id = run.id.map(|id| (place_of_id, id));
         let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline };
         let mut attempts = Attempts::default();

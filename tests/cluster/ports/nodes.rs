@@ -130,7 +130,7 @@ pub fn cut_off(folder: &Folder) {
     assert_eq!(pages.map(|path| probe(Column::Gateway, host, path).status), [503, 503, 200, 200]);
 }
 
-/// Writes get the protocol's error for that, and `status` says it. The probes of liveness keep their meaning.
+/// Writes get the protocol's error for that, and `status` and etcd's alarm say it. The probes of liveness keep their meaning.
 pub fn full_disk(folder: &Folder) {
     let plan = start(single(folder, "")).stop();
     let mut node = Plan { config: plan.config + "disk-reserve = \"1000TB\"\n", ..plan }.start();
@@ -142,11 +142,15 @@ pub fn full_disk(folder: &Folder) {
             Column::Http => r#""code":"disk-full""#,
             // Clients of released nodes know this word for a write that did not happen.
             Column::Redis => "-LOADING",
-            Column::Grpc | Column::Gateway => "limits.disk-reserve",
+            Column::Grpc | Column::Gateway => "database space exceeded",
         };
         let refusal = Client::open(column, host).put("k", "v");
-        assert!(refusal.is_refusal_with(words) && refusal.is_refusal_with("disk"), "{refusal:?}");
+        assert!(refusal.is_refusal_with(words), "{refusal:?}");
     });
+    within("an alarm is listed", || {
+        call(&etcd_address(&node), "maintenance/alarm", json!({})).unwrap()["alarms"][0]["alarm"] == "NOSPACE"
+    });
+    assert!(probe(Column::Gateway, host, "/health").body.contains("ALARM NOSPACE"));
     let probes = [(Column::Http, "/health"), (Column::Http, "/ready"), (Column::Gateway, "/livez")];
     assert_eq!(probes.map(|(column, path)| probe(column, host, path).status), [200; 3]);
 }
