@@ -1,27 +1,35 @@
 //! The revisions that a sequencer has evaluated and not yet committed, on top of its view. A read is a draft that stays
 //! empty.
 
-use std::{collections::BTreeSet, mem, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    ops::Bound,
+};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use matrixkv_base::{
-    probe::probe,
-    types::KeyRange,
-    wire::{Edit, ScanDetail},
-};
 use prost::Message;
 
 use crate::{
     Status,
     host::PAGE_ROWS,
+    keyspace::Keyspace,
     proto::{DELETE, Event, KeyValue, PUT},
     rows::{LogRow, PartBounds},
     view::{Changes, Page, View, Want},
 };
 
+use matrixkv_base::{
+    probe::probe,
+    types::KeyRange,
+    wire::{Edit, ScanDetail},
+};
+
 /// Keys that are read at once.
 const KEYS_AT_ONCE: usize = 128;
+/// Keys of each lease that are read ahead when many leases expire. Most leases have one.
+const KEYS_AHEAD: usize = 4;
 
 pub(crate) struct Draft<'a> {
     pub view: View<'a>,
@@ -197,17 +205,38 @@ impl<'a> Draft<'a> {
 
     /// Begins to list the keys of `lease`.
     pub async fn keys_of(&self, lease: i64) -> Result<LeasedKeys, Status> {
+        Ok(self.keys_of_each(&[lease]).await?.pop().expect("there is one for each lease"))
+    }
+
+    /// Begins to list the keys of each of `leases`, with one pass over the log.
+    async fn keys_of_each(&self, leases: &[i64]) -> Result<Vec<LeasedKeys>, Status> {
         let (keyspace, head) = (self.view.keyspace, self.view.head().await?);
-        let own = self.known.values().flatten().filter(|kv| kv.lease == lease);
-        let mut recent: BTreeSet<Bytes> = own.map(|kv| kv.key.clone()).collect();
-        let attach = |event: &Event| {
-            if let Some(kv) = event.after().filter(|kv| kv.lease == lease) {
-                recent.insert(Bytes::copy_from_slice(&kv.key));
+        let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
+        let mut attach = |kv: &KeyValue| {
+            if let Some(keys) = recent.get_mut(&kv.lease) {
+                keys.insert(Bytes::copy_from_slice(&kv.key));
             }
         };
-        keyspace.visit_log(&KeyRange::all(), head.applied, head, attach).await?;
-        let prefix = keyspace.rows.attachment(lease, &[]);
-        Ok(LeasedKeys { lease, candidates: recent, next_row: Some(prefix.clone()), prefix })
+        self.known.values().flatten().for_each(&mut attach);
+        keyspace
+            .visit_log(&KeyRange::all(), head.applied, head, |event| event.after().into_iter().for_each(&mut attach))
+            .await?;
+        let begin = |lease: &i64| {
+            let (prefix, candidates) =
+                (keyspace.rows.attachment(*lease, &[]), recent.remove(lease).unwrap_or_default());
+            LeasedKeys { lease: *lease, candidates, next_row: Some(prefix.clone()), prefix }
+        };
+        Ok(leases.iter().map(begin).collect())
+    }
+
+    /// As [`Self::keys_of`] for each of `leases`, whose first keys are read together. A key has one lease, so the lists
+    /// stay right while these leases are revoked one after the other.
+    pub async fn read_leases_ahead(&mut self, leases: &[i64]) -> Result<Vec<LeasedKeys>, Status> {
+        let (keyspace, mut lists) = (self.view.keyspace, self.keys_of_each(leases).await?);
+        try_join_all(lists.iter_mut().map(|list| list.read_attachments(keyspace, KEYS_AHEAD))).await?;
+        let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(KEYS_AHEAD).cloned());
+        self.read_ahead(first_keys.collect()).await?;
+        Ok(lists)
     }
 }
 
@@ -222,6 +251,21 @@ pub(crate) struct LeasedKeys {
 }
 
 impl LeasedKeys {
+    pub fn lease(&self) -> i64 {
+        self.lease
+    }
+
+    /// Makes candidates of the next attachments.
+    async fn read_attachments(&mut self, keyspace: &Keyspace, rows_max: usize) -> Result<(), Status> {
+        let Some(start) = self.next_row.take() else { return Ok(()) };
+        let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
+        let (rows, next) =
+            keyspace.host().scan(range, ScanDetail::Keys, rows_max, keyspace.limits().part_bytes).await?;
+        self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
+        self.next_row = next;
+        Ok(())
+    }
+
     /// Some more keys, perhaps none; `None` at the end.
     pub async fn next(&mut self, draft: &Draft<'_>) -> Result<Option<Vec<KeyValue>>, Status> {
         let mut keys = Vec::new();
@@ -232,13 +276,10 @@ impl LeasedKeys {
             keys.extend(self.candidates.pop_first());
         }
         if keys.is_empty() {
-            let Some(start) = self.next_row.take() else { return Ok(None) };
-            let (keyspace, end) = (draft.view.keyspace, KeyRange::of_prefix(&self.prefix).end);
-            let range = KeyRange { start: start.into(), end };
-            let page = keyspace.host().scan(range, ScanDetail::Keys, PAGE_ROWS.get(), keyspace.limits().part_bytes);
-            let (rows, next) = page.await?;
-            self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
-            self.next_row = next;
+            if self.next_row.is_none() {
+                return Ok(None);
+            }
+            self.read_attachments(draft.view.keyspace, PAGE_ROWS.get()).await?;
         }
         let found = try_join_all(keys.iter().map(|key| draft.get(key))).await?;
         Ok(Some(found.into_iter().flatten().filter(|kv| kv.lease == self.lease).collect()))

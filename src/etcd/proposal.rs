@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     Status,
     call::{Command, Reply},
-    draft::Draft,
+    draft::{Draft, LeasedKeys},
     host::{Budget, Pool},
     leases::{Leases, TTL_MAX, TTL_MIN},
     proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
@@ -87,16 +87,20 @@ impl Proposal<'_> {
     }
 
     /// Ends a lease, and deletes its keys in one revision.
-    pub async fn revoke(&mut self, id: i64) -> Result<(), Status> {
+    async fn revoke(&mut self, id: i64) -> Result<(), Status> {
         self.ttl_of(id).ok_or(Status::LEASE_NOT_FOUND)?;
-        let mut keys = self.draft.keys_of(id).await?;
+        self.end_lease(self.draft.keys_of(id).await?).await
+    }
+
+    /// As [`Self::revoke`], for a lease whose `keys` have begun to be listed.
+    pub async fn end_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Status> {
         while let Some(kvs) = keys.next(&self.draft).await? {
             for kv in kvs {
                 self.draft.delete_leased(kv).await?;
             }
         }
         self.draft.end_revision();
-        self.lease_changes.insert(id, None);
+        self.lease_changes.insert(keys.lease(), None);
         Ok(())
     }
 

@@ -41,8 +41,10 @@ use matrixkv_base::{
     wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
 };
 
-/// Commands of one commit, and as many expiries. Each may write the row of a lease, and a transaction has 1,024 keys.
+/// Commands of one commit. Each of them, and each expiry, may write the row of a lease, and a transaction has 1,024 keys.
 const COMMANDS_MAX: usize = 500;
+/// Expiries of one commit. Their reads go together, so a round takes a few round trips however many leases end.
+const EXPIRIES_MAX: usize = 100;
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
 /// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed. It
@@ -390,12 +392,17 @@ async fn evaluate(proposal: &mut Proposal<'_>, batch: &mut VecDeque<Job>) -> Vec
 
 /// Revokes the leases that had expired at `time`.
 async fn expire(proposal: &mut Proposal<'_>, time: Instant) -> Result<(), Status> {
-    for id in proposal.leases.expired(time).take(COMMANDS_MAX).collect::<Vec<_>>() {
+    let expired = Vec::from_iter(proposal.leases.expired(time).take(EXPIRIES_MAX));
+    if expired.is_empty() {
+        return Ok(());
+    }
+    probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
+    for keys in Box::pin(proposal.draft.read_leases_ahead(&expired)).await? {
         if proposal.draft.is_full() {
             break;
         }
         probe!(Etcd, "an etcd lease expires");
-        Box::pin(proposal.revoke(id)).await?;
+        Box::pin(proposal.end_lease(keys)).await?;
     }
     Ok(())
 }
