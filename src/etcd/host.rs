@@ -93,6 +93,8 @@ pub struct Node {
     pub id: u64,
     /// Its name.
     pub name: String,
+    /// Where it serves etcd's clients, if it has told the cluster; empty if it has no such port.
+    pub url: Option<String>,
 }
 
 /// The space on the disks that a transaction may take. One that only removes rows always has the reserve.

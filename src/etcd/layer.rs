@@ -8,20 +8,21 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
-use matrixkv_base::{config::Config, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
 use crate::{
     Caller, Code, Host, Status,
     call::{Call, Command, Reply},
-    host::{Budget, Limits, Pool},
+    host::{Budget, Limits, Node, Pool},
     inbound::decode,
     keyspace::{Keyspace, Shared},
     proto::{Empty, Member, ResponseHeader},
     routing,
     rows::{self, Head, Rows},
 };
+
+use matrixkv_base::{config::Config, wire::ScanDetail};
 
 /// Reads of the log from the cluster that a node makes at once.
 const LOG_READERS: usize = 4;
@@ -164,30 +165,28 @@ impl Layer {
         }
     }
 
-    /// The nodes that serve etcd's clients. One that does not answer stays in the list, as in etcd.
-    pub(crate) async fn members(&self) -> Vec<Member> {
+    /// The nodes that serve etcd's clients. One that does not answer stays in the list, as in etcd. Clients replace their
+    /// endpoints with the list, so it is whole or refused.
+    pub(crate) async fn members(&self) -> Result<Vec<Member>, Status> {
         let (host, nodes) = (&self.shared.host, self.shared.host.nodes());
         let call = Bytes::from(Call { command: Some(Command::Url(Empty {})), ..Call::default() }.encode_to_vec());
-        let ask = async |id: u64| {
-            if id == host.identity().1 {
-                return Ok(self.url.clone());
-            }
-            Reply::decode_outcome(host.call(id, call.clone(), URL_TIMEOUT).await?).map(|reply| reply.text)
+        let ask = async |node: &Node| match &node.url {
+            _ if node.id == host.identity().1 => Ok(self.url.clone()),
+            Some(url) => Ok(url.clone()),
+            // It has just joined, or the cluster is being upgraded.
+            None => Reply::decode_outcome(host.call(node.id, call.clone(), URL_TIMEOUT).await?).map(|reply| reply.text),
         };
-        let answers = join_all(nodes.iter().map(|node| ask(node.id))).await;
+        let answers = join_all(nodes.iter().map(ask)).await;
         let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
-        for (node, answer) in nodes.into_iter().zip(answers) {
-            urls.extend(answer.map(|url| (node.id, url)));
-            if let Some(url) = urls.get(&node.id).filter(|url| !url.is_empty()) {
-                members.push(Member {
-                    id: node.id,
-                    name: node.name,
-                    peer_urls: Vec::new(),
-                    client_urls: vec![url.clone()],
-                });
+        for (Node { id, name, .. }, answer) in nodes.into_iter().zip(answers) {
+            urls.extend(answer.map(|url| (id, url)));
+            let silent = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
+            let url = urls.get(&id).ok_or_else(silent)?;
+            if !url.is_empty() {
+                members.push(Member { id, name, peer_urls: Vec::new(), client_urls: vec![url.clone()] });
             }
         }
-        members
+        Ok(members)
     }
 }
 

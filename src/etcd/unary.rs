@@ -39,7 +39,7 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
         decode::<MemberListRequest>(request)?;
         // A node of an older build drops the connection on which it is asked.
         layer.shared.host.demand_version()?;
-        return Ok(frame(&MemberListResponse { header, members: layer.members().await }));
+        return Ok(frame(&MemberListResponse { header, members: layer.members().await? }));
     }
     let AlarmRequest { action, alarm, .. } = decode(request)?;
     let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: NO_SPACE });

@@ -10,7 +10,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
-    support::{Folder, Line, Node, Plan, ctl, done, next_host, single, within},
+    support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
     users::add,
 };
 
@@ -202,4 +202,18 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
     done(&restored, &["restore", &backup]);
     let all = listed(&restored, &["--token", &root]);
     assert_eq!([&all[0]["user"], &all[1]["name"], &all[1]["state"]], ["first", "second", "serving"]);
+}
+
+#[test]
+fn the_list_of_members_has_a_dead_node_that_was_never_asked() {
+    let folder = Folder::new();
+    let first = open_etcd_port(Plan::member(&folder.0, &next_host(), "", ""));
+    let second = open_etcd_port(Plan::store(&folder.0, &next_host(), &[&first.plan.host]));
+    let url = format!("http://{}", etcd_address(&second));
+    // The store's record changes once more with its first heartbeat, and the next one shows that it has arrived.
+    let heard = || asked(&first, "/stores")["stores"][1]["shard-count"].as_u64() > Some(0);
+    within("the second node has a replica", heard);
+    second.kill();
+    let members = call(&etcd_address(&first), "cluster/member/list", json!({})).unwrap()["members"].take();
+    assert_eq!(members[1]["clientURLs"], json!([url]), "{members}");
 }

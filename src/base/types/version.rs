@@ -74,6 +74,9 @@ impl ClusterVersion {
     /// Every node challenges a restarted one, and answers such a challenge. A folder records where it has run.
     pub const ADMISSION: ClusterVersion = ClusterVersion(15);
 
+    /// Each node names the URL of its port for etcd's clients in a label, so that the others know it while it is away.
+    pub const ETCD_MEMBERS: ClusterVersion = ClusterVersion(15);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::ADMISSION;
 }

@@ -64,15 +64,22 @@ impl StoreInfo {
     /// The label of a node that an administrator has asked to finish the upgrade to this version.
     pub const FINISHES: &str = "matrixkv-finishes-upgrade";
 
-    /// The labels of its configuration, without those of an upgrade.
+    /// The label with the URL at which a node serves etcd's clients; empty if it does not.
+    pub const ETCD_URL: &str = "matrixkv-etcd-url";
+
+    /// The labels of its configuration, without those that a node adds itself.
     pub fn configured_labels(&self) -> impl Iterator<Item = &(String, String)> {
-        self.labels.iter().filter(|(name, _)| name != Self::HOLDS && name != Self::FINISHES)
+        self.labels.iter().filter(|(name, _)| ![Self::HOLDS, Self::FINISHES, Self::ETCD_URL].contains(&name.as_str()))
+    }
+
+    /// The value of the label `name`.
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.labels.iter().find(|(label, _)| label == name).map(|(_, value)| value.as_str())
     }
 
     /// The version in the label `name`.
     pub fn labelled_version(&self, name: &str) -> Option<ClusterVersion> {
-        let (_, value) = self.labels.iter().find(|(label, _)| label == name)?;
-        value.parse().ok().map(ClusterVersion)
+        self.label(name)?.parse().ok().map(ClusterVersion)
     }
 
     /// The newest version that its build knows, also if it holds an upgrade.

@@ -133,7 +133,8 @@ impl<E: Env> Host for NodeHost<E> {
     fn nodes(&self) -> Vec<Node> {
         let address_book = self.router.address_book();
         let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
-        stores.map(|store| Node { id: store.id.0, name: store.name.clone() }).collect()
+        let url = |store: &StoreInfo| store.label(StoreInfo::ETCD_URL).map(String::from);
+        stores.map(|store| Node { id: store.id.0, name: store.name.clone(), url: url(store) }).collect()
     }
 
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64> {

@@ -32,7 +32,7 @@ pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Confi
 }
 
 /// The URL in the list of members. For a port on all interfaces it has the host that other nodes use.
-fn client_url(config: &Config) -> Option<String> {
+pub(crate) fn client_url(config: &Config) -> Option<String> {
     let address =
         config.etcd_advertise_addr.as_ref().filter(|_| config.etcd_addr.is_some()).or(config.etcd_addr.as_ref())?;
     let (mut host, port) = address.rsplit_once(':')?;

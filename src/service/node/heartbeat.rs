@@ -16,7 +16,7 @@ use super::{
 use crate::{
     config::ClusterSettings,
     env::{Channel, Disk, Env, Space},
-    log,
+    etcd, log,
     planted::{Bug, planted},
     router::AddressBook,
     store::{self, StoreStats},
@@ -137,6 +137,10 @@ impl<E: Env> HeartbeatClient<E> {
         if !store.is_none() {
             let version = self.parts.address_book.lock().expect("no holder panics").version;
             self.parts.status.upgrade.mark(&mut info, version);
+            if version >= ClusterVersion::ETCD_MEMBERS {
+                info.labels
+                    .push((StoreInfo::ETCD_URL.into(), etcd::client_url(&self.parts.config).unwrap_or_default()));
+            }
         }
         info
     }
