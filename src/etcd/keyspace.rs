@@ -3,9 +3,12 @@
 //! Invariant: the known head is one that was committed, and within a generation it never goes back, unless a recovery
 //! of the cluster has lost commits.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,7 +19,7 @@ use crate::{
     counts::Counts,
     host::{Limits, PAGE_ROWS, Space},
     inbox::Inbox,
-    log::{Batch, Tail},
+    log::{Batch, History, Tail},
     proto::Event,
     rows::{Head, Rows},
 };
@@ -29,6 +32,8 @@ use matrixkv_base::{
 
 /// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
 const SYNC_PAGES: usize = 8;
+/// Older rows of the log stay in memory for so long after their last reader.
+const HISTORY_LASTS: Duration = Duration::from_secs(10);
 
 /// The state that the keyspaces of a node share.
 pub(crate) struct Shared {
@@ -50,6 +55,7 @@ struct Known {
     /// `None` before the first sync.
     head: Option<Head>,
     tail: Tail,
+    history: History,
     /// When a head was last read or committed.
     confirmed: Instant,
 }
@@ -80,7 +86,12 @@ impl Keyspace {
         Keyspace {
             name: name.to_owned(),
             rows: Rows::of(name),
-            known: Mutex::new(Known { head: None, tail: Tail::default(), confirmed: shared.host.now() }),
+            known: Mutex::new(Known {
+                head: None,
+                tail: Tail::default(),
+                history: History::default(),
+                confirmed: shared.host.now(),
+            }),
             advanced: Notify::new(),
             syncs_begun: AtomicU64::new(0),
             last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
@@ -133,6 +144,7 @@ impl Keyspace {
         let has_advanced = is_new || known.head.as_ref().is_some_and(|known| known.revision < head.revision);
         if is_new {
             known.tail = Tail::after(head.applied);
+            known.history.clear();
         } else {
             batches.into_iter().for_each(|batch| known.tail.push(batch, bytes_max));
         }
@@ -212,8 +224,16 @@ impl Keyspace {
         if let Some(batches) = self.cached_log(revision, head) {
             return Ok(batches);
         }
-        probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
+        if let Ok(batches) = self.read_lately(revision, head) {
+            return Ok(batches);
+        }
         let _reading = self.shared.log_readers.acquire().await;
+        // A reader ahead in the queue may have wanted the same rows.
+        let epoch = match self.read_lately(revision, head) {
+            Ok(batches) => return Ok(batches),
+            Err(epoch) => epoch,
+        };
+        probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let range =
             KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
         let (rows, _) = self.host().scan(range, ScanDetail::Values, PAGE_ROWS.get(), self.limits().part_bytes).await?;
@@ -225,7 +245,27 @@ impl Keyspace {
             }
             batches.push(batch);
         }
+        let mut known = self.lock();
+        if known.is_of(head) {
+            known.history.add(epoch, &batches, self.tail_bytes());
+        }
         if batches.is_empty() { Err(Status::COMPACTED) } else { Ok(batches) }
+    }
+
+    /// Some rows of the log after `revision` from the history, or else its epoch.
+    fn read_lately(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, u64> {
+        let (now, mut known) = (self.host().now(), self.lock());
+        known.history.used_at = now;
+        let batches = known.history.rows_after(revision, self.limits().part_bytes);
+        if known.is_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
+    }
+
+    /// Frees the history if no reader has used it lately.
+    pub fn forget_history(&self) {
+        let (now, mut known) = (self.host().now(), self.lock());
+        if now.since(known.history.used_at) > HISTORY_LASTS {
+            known.history.clear();
+        }
     }
 
     /// A staged part of `batch`.

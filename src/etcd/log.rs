@@ -1,9 +1,11 @@
 //! The log of a keyspace in memory: a decoded row, and the latest rows.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use matrixkv_base::types::KeyRange;
 use prost::Message;
 
 use crate::{
@@ -11,6 +13,8 @@ use crate::{
     proto::{Event, KeyValue},
     rows::{LogRow, PartBounds},
 };
+
+use matrixkv_base::types::{Instant, KeyRange};
 
 /// Bytes of a key that the bounds of a part keep, so that a log row can name thousands of parts.
 const BOUND_BYTES: usize = 64;
@@ -81,6 +85,53 @@ impl PartBounds {
     }
 }
 
+/// Older rows of the log that were read lately. Watchers that are behind, and the pages of a list at an old revision,
+/// pass the same rows one after the other, and so share one read of each. It is only a cache.
+#[derive(Default)]
+pub(crate) struct History {
+    /// By their last revisions.
+    batches: BTreeMap<i64, Arc<Batch>>,
+    /// Those revisions, in the order of their reads.
+    order: VecDeque<i64>,
+    bytes: usize,
+    /// Rises when the rows are dropped, so that a read which has begun before adds none.
+    pub epoch: u64,
+    pub used_at: Instant,
+}
+
+impl History {
+    /// Adds rows whose read has begun in `epoch`, and drops the earliest reads beyond `bytes_max`.
+    pub fn add(&mut self, epoch: u64, batches: &[Arc<Batch>], bytes_max: usize) {
+        for batch in batches.iter().filter(|_| epoch == self.epoch) {
+            if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
+                self.bytes += new.insert(batch.clone()).bytes;
+                self.order.push_back(batch.row.last);
+            }
+        }
+        while self.bytes > bytes_max {
+            let earliest = self.order.pop_front().and_then(|last| self.batches.remove(&last));
+            self.bytes -= earliest.expect("the bytes are theirs").bytes;
+        }
+    }
+
+    /// As [`Tail::rows_after`].
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+        let (mut rows, mut bytes, mut end) = (Vec::new(), 0, revision);
+        for (last, batch) in self.batches.range(revision + 1..) {
+            if batch.row.after > end || bytes >= bytes_max {
+                break;
+            }
+            (bytes, end) = (bytes + batch.bytes, *last);
+            rows.push(batch.clone());
+        }
+        rows
+    }
+
+    pub fn clear(&mut self) {
+        *self = History { epoch: self.epoch + 1, ..History::default() };
+    }
+}
+
 /// The latest rows of the log, without a gap. It is only a cache: a reader that misses a row gets it from the cluster.
 #[derive(Default)]
 pub(crate) struct Tail {
@@ -129,5 +180,31 @@ impl Tail {
     /// Whether a key of `range` is known to have an event after `revision`.
     pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
         self.since(revision).any(|batch| batch.row.after >= revision && !batch.places_in(range).is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    fn batch(after: i64, last: i64) -> Arc<Batch> {
+        Batch::decode(LogRow { after, last, ..LogRow::default() }.encode_to_vec().into()).unwrap()
+    }
+
+    #[test]
+    fn the_history_gives_rows_without_a_gap_and_none_of_an_earlier_epoch() {
+        let lasts = |history: &History, revision| {
+            Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
+        };
+        let (mut history, three) = (History::default(), 3 * batch(1, 2).bytes);
+        history.add(0, &[batch(1, 3), batch(3, 4), batch(6, 7)], three);
+        assert_eq!([2, 4, 6].map(|revision| lasts(&history, revision)), [vec![3, 4], vec![], vec![7]]);
+        history.add(0, &[batch(3, 4), batch(4, 6)], three);
+        assert_eq!([1, 3].map(|revision| lasts(&history, revision)), [vec![], vec![4, 6, 7]]);
+        history.clear();
+        history.add(0, &[batch(1, 3)], three);
+        assert!(lasts(&history, 1).is_empty());
     }
 }

@@ -125,6 +125,7 @@ pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout:
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let (host, mut search) = (keyspace.host(), Search::default());
     loop {
+        keyspace.forget_history();
         let first_stream = keyspace.first_stream.notified();
         let (before, is_watched) = (keyspace.known(), keyspace.streams.load(SeqCst) > 0);
         let revision = before.as_ref().map_or(0, |head| head.revision);

@@ -236,6 +236,14 @@ impl Stream<'_> {
                 let last = batches.last().map_or(first, |batch| batch.row.last);
                 let (header, mut bytes) = (self.session.header(0).unwrap_or_default(), 0);
                 for watcher in self.watchers.values_mut().filter(|watcher| (first..=last).contains(&watcher.next)) {
+                    // The rows in memory are bounded, but their parts are not, so that memory is granted before they are read.
+                    let staged = watcher.staged_bytes(&keyspace, &batches);
+                    let granted = (staged > 0).then(|| keyspace.host().memory(Pool::Events, staged));
+                    if matches!(granted, Some(None)) {
+                        keyspace.shared.refused_events.fetch_add(1, SeqCst);
+                        has_all = false;
+                        break;
+                    }
                     let responses = match watcher.responses(&keyspace, &batches, &header).await {
                         Ok(responses) => responses,
                         Err(why) => {
@@ -244,7 +252,10 @@ impl Stream<'_> {
                         }
                     };
                     if responses.events > 0 {
-                        let Some(permit) = keyspace.host().memory(Pool::Events, responses.bytes) else {
+                        let enough =
+                            granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
+                        let Some(permit) = enough.or_else(|| keyspace.host().memory(Pool::Events, responses.bytes))
+                        else {
                             keyspace.shared.refused_events.fetch_add(1, SeqCst);
                             has_all = false;
                             break;

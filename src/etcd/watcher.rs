@@ -45,6 +45,13 @@ pub(crate) struct Responses {
 }
 
 impl Watcher {
+    /// The most bytes that the staged parts of `batches` may add to its responses.
+    pub fn staged_bytes(&self, keyspace: &Keyspace, batches: &[Arc<Batch>]) -> usize {
+        let unseen = batches.iter().filter(|batch| batch.row.last >= self.next);
+        let limits = keyspace.limits();
+        unseen.map(|batch| (batch.parts_in(&self.range).len() * limits.part_bytes).min(limits.answer_bytes)).sum()
+    }
+
     /// The responses for the events of `batches` that it has not got.
     pub async fn responses(
         &self,
