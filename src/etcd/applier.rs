@@ -15,6 +15,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use matrixkv_base::{
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
+};
 use tokio::sync::Notify;
 
 use crate::{
@@ -24,14 +31,6 @@ use crate::{
     log::Batch,
     proto::Event,
     rows::{Head, current_value},
-};
-
-use matrixkv_base::{
-    log,
-    probe::probe,
-    threshold::{Threshold, threshold},
-    types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
 };
 
 /// Rows of one transaction, which may have 1,024 keys.

@@ -9,6 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use matrixkv_base::{
+    probe::probe,
+    types::KeyRange,
+    wire::{Edit, ScanDetail},
+};
 use prost::Message;
 
 use crate::{
@@ -18,12 +23,6 @@ use crate::{
     proto::{DELETE, Event, KeyValue, PUT},
     rows::{LogRow, PartBounds},
     view::{Changes, Page, View, Want},
-};
-
-use matrixkv_base::{
-    probe::probe,
-    types::KeyRange,
-    wire::{Edit, ScanDetail},
 };
 
 /// Keys that are read at once.

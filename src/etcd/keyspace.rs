@@ -12,6 +12,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use matrixkv_base::{
+    probe::probe,
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+};
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
 
 use crate::{
@@ -22,12 +27,6 @@ use crate::{
     log::{Batch, History, Tail},
     proto::Event,
     rows::{Head, Rows},
-};
-
-use matrixkv_base::{
-    probe::probe,
-    types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
 };
 
 /// Pages of the log that one sync reads at most. Readers fetch the rest themselves.

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
+use matrixkv_base::{config::Config, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -21,8 +22,6 @@ use crate::{
     routing,
     rows::{self, Head, Rows},
 };
-
-use matrixkv_base::{config::Config, wire::ScanDetail};
 
 /// Reads of the log from the cluster that a node makes at once.
 const LOG_READERS: usize = 4;

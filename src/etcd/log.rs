@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use matrixkv_base::types::{Instant, KeyRange};
 use prost::Message;
 
 use crate::{
@@ -13,8 +14,6 @@ use crate::{
     proto::{Event, KeyValue},
     rows::{LogRow, PartBounds},
 };
-
-use matrixkv_base::types::{Instant, KeyRange};
 
 /// Bytes of a key that the bounds of a part keep, so that a log row can name thousands of parts.
 const BOUND_BYTES: usize = 64;

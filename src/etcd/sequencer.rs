@@ -16,6 +16,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use matrixkv_base::{
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Attempts, Instant},
+    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
+};
 use prost::Message;
 
 use crate::{
@@ -31,14 +38,6 @@ use crate::{
     proposal::Proposal,
     rows::{Head, LogRow, lease_value},
     view::View,
-};
-
-use matrixkv_base::{
-    log,
-    planted::{Bug, planted},
-    probe::probe,
-    types::{Attempts, Instant},
-    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
 };
 
 /// Commands of one commit. Each of them, and each expiry, may write the row of a lease, and a transaction has 1,024 keys.

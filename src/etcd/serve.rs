@@ -8,6 +8,7 @@ use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use matrixkv_base::log;
 
 use crate::{
     Code, Layer, Peer, Status,
@@ -22,8 +23,6 @@ use crate::{
     streams::{self, Wishes},
     unary,
 };
-
-use matrixkv_base::log;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// `Status` waits so long for a majority, and then says that there is no leader. etcdctl waits for five seconds.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use matrixkv_base::types::Instant;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -22,8 +23,6 @@ use crate::{
     schema::Field,
     watch,
 };
-
-use matrixkv_base::types::Instant;
 
 /// The interval at which the user of a stream, and the contact of its node with the cluster, are checked.
 const CHECK_EVERY: Duration = Duration::from_millis(500);

@@ -13,6 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use matrixkv_base::{
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 use crate::{
     Code, Status,
@@ -26,11 +30,6 @@ use crate::{
     streams::Outbound,
     validate::key_range,
     watcher::Watcher,
-};
-
-use matrixkv_base::{
-    planted::{Bug, planted},
-    probe::probe,
 };
 
 /// The id in a response that concerns no single watcher.
