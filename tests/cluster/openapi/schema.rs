@@ -4,8 +4,17 @@
 use serde_json::{Value, json};
 
 /// Keywords that say nothing about the shape of a value.
-const IGNORED: [&str; 8] =
-    ["description", "x-enum-descriptions", "default", "format", "minimum", "maximum", "pattern", "minLength"];
+const IGNORED: [&str; 9] = [
+    "description",
+    "x-enum-descriptions",
+    "examples",
+    "default",
+    "format",
+    "minimum",
+    "maximum",
+    "pattern",
+    "minLength",
+];
 
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
