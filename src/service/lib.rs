@@ -38,6 +38,7 @@ pub mod node;
 pub mod port;
 #[cfg(feature = "server")]
 pub mod redis;
+#[cfg(feature = "server")]
 mod released;
 #[cfg(feature = "server")]
 #[doc(hidden)]

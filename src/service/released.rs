@@ -1,29 +1,15 @@
 //! Reads the sentences that stand for a type, because released nodes and files have nothing else. The fixtures below
 //! are their texts, which must stay byte for byte. No other module of the server decides by a sentence.
 
-#[cfg(feature = "server")]
 use crate::{
     api::status::Problem, engine::ZEROED, env::ReadFault, health::code_by_words, store::BLAME, types::ShardId,
     wire::ProblemCode,
 };
 
-/// Begins the refusal with which a node that stops ends a connection.
-const GOODBYE: &str = "it stops, and the last envelope that it took is ";
 /// Stands in the text of each error of the system.
 const OS_ERROR: &str = "(os error ";
 
-/// The goodbye of a node whose last envelope was this one.
-pub(crate) fn goodbye(last_taken: u64) -> String {
-    format!("{GOODBYE}{last_taken}")
-}
-
-/// The last envelope that a node has taken, if its `refusal` is a goodbye.
-pub(crate) fn last_taken(refusal: &str) -> Option<u64> {
-    refusal.strip_prefix(GOODBYE)?.parse().ok()
-}
-
 /// A line of the file `store.damaged`: an error that has ended a run of the node.
-#[cfg(feature = "server")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FileFault {
     pub line: String,
@@ -34,7 +20,6 @@ pub(crate) struct FileFault {
     pub shard: Option<ShardId>,
 }
 
-#[cfg(feature = "server")]
 impl FileFault {
     /// An error of this run, with a line that each release reads as this `fault`.
     pub fn new(fault: ReadFault, why: &str) -> FileFault {
@@ -56,7 +41,6 @@ impl FileFault {
     }
 }
 
-#[cfg(feature = "server")]
 impl Problem {
     /// Whether it has this code. A node before 0.1.5 sends none.
     pub fn is(&self, code: ProblemCode) -> bool {
@@ -68,15 +52,12 @@ impl Problem {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_sentences_of_releases_are_read_and_written() {
-        let text = "it stops, and the last envelope that it took is 12";
-        assert_eq!((last_taken(text), goodbye(12).as_str()), (Some(12), text));
-
         let fields = |line| {
             let FileFault { fault, is_zeroed, shard, .. } = FileFault::parse(line);
             (fault, is_zeroed, shard)

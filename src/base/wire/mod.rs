@@ -16,6 +16,7 @@ mod data;
 mod disk;
 mod edit;
 mod forward;
+mod goodbye;
 mod health;
 mod key;
 mod knowledge;
@@ -49,6 +50,8 @@ pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal, 
 pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, Fullness, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
+#[doc(hidden)]
+pub use goodbye::Goodbye;
 pub use health::{Health, Oversight, Problem, ProblemCode, Severity};
 pub use key::{Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};

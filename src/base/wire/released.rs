@@ -1,12 +1,19 @@
 //! Reads the sentences that stand for a type, because released nodes send nothing else. The fixtures below are their
 //! texts, which must stay byte for byte. No other module of this crate decides by a sentence.
 
-use super::{MergeRefusal, OperatorOutcome, Refusal, StaleNumber, StoreState, data::DISK_FULL};
+use super::{Goodbye, MergeRefusal, OperatorOutcome, Refusal, StaleNumber, StoreState, data::DISK_FULL};
 
 impl StaleNumber {
     /// The refusal with this text, if it is one.
     pub fn parse(text: &str) -> Option<StaleNumber> {
         Some(StaleNumber { next: text.strip_prefix(Self::TEXT)?.parse().ok()? })
+    }
+}
+
+impl Goodbye {
+    /// The goodbye in the text of a refusal, if it is one.
+    pub fn parse(refusal: &str) -> Option<Goodbye> {
+        Some(Goodbye { last_taken: refusal.strip_prefix(Self::TEXT)?.parse().ok()? })
     }
 }
 
@@ -60,6 +67,9 @@ mod tests {
         let stale = "client-session: this attempt changed nothing, since its number is acknowledged, expired or that of \
                      another request; the next valid number is 7";
         assert_eq!(StaleNumber::parse(stale).map(|stale| stale.to_string()).as_deref(), Some(stale));
+
+        let (text, goodbye) = ("it stops, and the last envelope that it took is 12", Goodbye { last_taken: 12 });
+        assert_eq!((Goodbye::parse(text), goodbye.to_string().as_str()), (Some(goodbye), text));
 
         let inside = "key: no border between two shards is there; it is in shard-2";
         assert_eq!(MergeRefusal::no_boundary(ShardId(2)), ProphetReply::Refused(inside.into()));

@@ -12,9 +12,8 @@ use std::{
 use super::lock;
 use crate::{
     env::SentWrites,
-    released,
     types::CallId,
-    wire::{Body, Request},
+    wire::{Body, Goodbye, Request},
 };
 
 /// Writes that each end remembers. An earlier one keeps its unknown outcome.
@@ -85,7 +84,7 @@ impl Writes {
     /// The text of the goodbye, after [`Self::close`].
     pub fn goodbye(&self) -> Option<String> {
         let state = lock(&self.0);
-        state.is_closed.then(|| released::goodbye(state.last_taken))
+        state.is_closed.then(|| Goodbye { last_taken: state.last_taken }.to_string())
     }
 
     /// The writes that this side has sent.
@@ -96,7 +95,7 @@ impl Writes {
 
     /// The calls that the other side has not taken, if its `refusal` is a goodbye.
     pub fn not_taken(&self, refusal: &str) -> Option<Vec<CallId>> {
-        let last = released::last_taken(refusal)?;
+        let last = Goodbye::parse(refusal)?.last_taken;
         Some(lock(&self.0).sent.iter().filter(|(seq, _)| *seq > last).map(|(_, call)| *call).collect())
     }
 }
