@@ -4,10 +4,11 @@
 use serde_json::{Value, json};
 
 /// Keywords that say nothing about the shape of a value.
-const IGNORED: [&str; 9] = [
+const IGNORED: [&str; 10] = [
     "description",
     "x-enum-descriptions",
     "examples",
+    "readOnly",
     "default",
     "format",
     "minimum",
