@@ -55,7 +55,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     let mut read = Read::new(format!("an export through node{node}"), asked_at..=moment.end, KeyRange::all());
     read.is_one_moment = true;
     note_rows(&mut read, &opening);
-    add(&mut rows, &from, &opening, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+    add(&mut rows, from.as_bytes(), &opening, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
     let (mut next, mut pauses) = (opening.next, 0..PAUSES);
     let mut failure = None;
     while let Some(Next { from, view }) = &next {
@@ -64,7 +64,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         }
         let later = page(client, node, from, Some(view)).await;
         let Ok(later) = later.map_err(|why| failure = Some(why)) else { break };
-        add(&mut rows, &plain(from), &later, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+        add(&mut rows, &exact(from), &later, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
         note_rows(&mut read, &later);
         record.count("later pages of exports", 1);
         next = later.next;
@@ -74,9 +74,9 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });
     record.observer.note_read(read);
-    let end = plain(&end);
+    let end = exact(&end);
     let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));
-    for key in keys.take_while(|key| end.is_empty() || *key < end) {
+    for key in keys.take_while(|key| end.is_empty() || key.as_bytes() < &end[..]) {
         write_down(client, node, &moment, rows.remove(&key), key);
     }
     record.count("exports done", failure.is_none().into());
@@ -116,19 +116,23 @@ fn plain(escaped: &str) -> String {
 }
 
 /// Adds the lines of a page that begins at `from`, of an export that ends at the escaped key `end`.
-fn add(rows: &mut Rows, from: &str, page: &Page, end: &str) -> Result<(), String> {
+fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), String> {
     if page.end != end {
         return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
     }
-    let end = plain(page.next.as_ref().map_or(end, |next| &next.from));
+    // A bound need not be UTF-8, and a replacement character sorts before the characters of four bytes.
+    let end = exact(page.next.as_ref().map_or(end, |next| &next.from));
+    // Earlier pages have ended before `from`.
+    let mut least = from.to_vec();
     for line in page.rows.lines() {
         let (key, value) = line.split_once('\t').ok_or_else(|| format!("has a line without a TAB: {line:?}"))?;
-        let key = plain(key);
-        let is_in_range = *from <= *key && (end.is_empty() || key < end);
-        if !is_in_range || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
+        let (bytes, key) = (exact(key), plain(key));
+        let is_in_range = least <= bytes && (end.is_empty() || bytes < end);
+        if !is_in_range {
             return Err(format!("returns {key:?} out of order or out of range"));
         }
         rows.insert(key, plain(value));
+        least = [&bytes[..], &[0]].concat();
     }
     Ok(())
 }
@@ -140,5 +144,20 @@ async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: 
         Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
         Some(Err(error)) => Err(error.to_string()),
         None => Err("no answer in time".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_compared_with_the_bytes_of_a_bound() {
+        let added = |end: &[u8]| {
+            let page = serde_json::json!({ "rows": "🦀\tvalue\n", "end": escape(end), "error": "" });
+            let page: Page = serde_json::from_value(page).unwrap();
+            add(&mut Rows::new(), b"", &page, &page.end).is_ok()
+        };
+        assert_eq!([added(b"\xff"), added(b"\xf0")], [true, false]);
     }
 }
