@@ -2,6 +2,7 @@
 
 use std::{io::Read, net::TcpStream, sync::Barrier, thread};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use matrixkv::etcd_layer::{
     Status,
     proto::{Empty, LeaseId, LeaseResponse, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse},
@@ -77,19 +78,32 @@ pub fn exit_on_error(folder: &Folder) {
     signal("-STOP", other.pid());
     let lines = COLUMNS.map(|column| {
         let mut line = Line::open(&column.address(&node.plan.host));
-        line.send(&column.put("", "k", "w"));
+        line.send(&column.put("", &format!("{column:?}"), "w"));
         (column, line)
     });
     within("the writes are in flight", || metric(&node, "matrixkv_requests_in_flight") > 1);
     Line::open(hook).send(b"POST /panic HTTP/1.1\r\nhost: x\r\n\r\n");
+    let mut refused = Vec::new();
     for (column, mut line) in lines {
         if column == Column::Grpc {
             assert!(std::iter::from_fn(|| line.frame_of_call()).all(|(kind, _)| kind != RESET));
-        } else {
-            assert!(matches!(reply(column, &mut line), Reply::Closed | Reply::Unknown), "{column:?}");
+            continue;
+        }
+        match reply(column, &mut line) {
+            Reply::Done => panic!("{column:?}: a write is done without a majority"),
+            Reply::Refused(_) => refused.push(column),
+            Reply::Closed | Reply::Unknown => {}
         }
     }
     within("the node exits", || node.exit_status() == Some(1));
+    // A slow node may not have sent a write yet. Its refusal is right if the write never happens.
+    signal("-CONT", other.pid());
+    let node = start(node.plan.clone());
+    for column in refused {
+        let key = format!("{column:?}");
+        let range = call(&etcd_address(&node), "kv/range", json!({ "key": BASE64_STANDARD.encode(&key) })).unwrap();
+        assert!(node.has_nothing_at(&key) && range["kvs"].is_null(), "{column:?}: a refused write has happened");
+    }
 }
 
 /// Readiness fails, and clients that ask for it are refused at once.
