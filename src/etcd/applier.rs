@@ -67,6 +67,13 @@ struct State {
     abandoned: Vec<Attempts>,
 }
 
+impl State {
+    fn add(&mut self, revision: i64, bytes: usize) {
+        self.unapplied.push_back((revision, bytes));
+        self.lag += bytes;
+    }
+}
+
 /// The attempts at a revision with fewer commits than these.
 struct Attempts {
     revision: i64,
@@ -74,26 +81,43 @@ struct Attempts {
 }
 
 impl Progress {
-    pub fn new(keyspace: &Keyspace, head: &Head) -> Progress {
-        let lag_max = keyspace.tail_bytes().div_ceil(2).max(1);
-        // The size of an inherited lag is not known, so writes wait until it is gone.
-        let unapplied = VecDeque::from_iter((head.applied < head.revision).then_some((head.revision, lag_max)));
-        let lag = unapplied.len() * lag_max;
-        let state = Mutex::new(State {
+    /// The progress of a new sequencer, which finds the log of `head` applied up to its mark.
+    pub async fn inherit(keyspace: &Keyspace, head: &Head) -> Progress {
+        let state = State {
             head: head.clone(),
             applied: head.applied,
-            unapplied,
-            lag,
+            unapplied: VecDeque::new(),
+            lag: 0,
             lacks_space: false,
             abandoned: Vec::new(),
-        });
-        Progress {
-            state,
+        };
+        let progress = Progress {
+            state: Mutex::new(state),
             committed: Notify::new(),
             hurry: Notify::new(),
-            lag_max,
+            lag_max: keyspace.tail_bytes().div_ceil(2).max(1),
             part_bytes: keyspace.limits().part_bytes,
+        };
+        let mut done = head.applied;
+        while done < head.revision
+            && !progress.is_behind()
+            && let Ok(batches) = keyspace.log(done, head).await
+        {
+            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+                done = batch.row.last;
+                progress.lock().add(done, progress.lag_of(batch));
+            }
         }
+        if done < head.revision {
+            // The size of the rest is not known, so writes wait until it is gone.
+            progress.lock().add(head.revision, progress.lag_max);
+        }
+        progress
+    }
+
+    /// Staged parts need no room in the tail, so one revision of any size holds up no write. Two such revisions do.
+    fn lag_of(&self, batch: &Batch) -> usize {
+        batch.bytes + (batch.row.parts.len() * self.part_bytes).min(self.lag_max / 2)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -118,9 +142,7 @@ impl Progress {
         let mut state = self.lock();
         state.head = head.clone();
         if let Some(batch) = batch {
-            let bytes = batch.bytes + batch.row.parts.len() * self.part_bytes;
-            state.unapplied.push_back((head.revision, bytes));
-            state.lag += bytes;
+            state.add(head.revision, self.lag_of(batch));
         }
         if state.lag >= self.lag_max / 4 {
             self.hurry.notify_one();

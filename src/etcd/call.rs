@@ -16,7 +16,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub command: Option<Command>,
 }
 
@@ -45,6 +45,9 @@ pub(crate) enum Command {
     /// A transaction that stands for a single put. It differs only in the order of its errors.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
+    /// From a successor to the sequencer with this name. Since [`matrixkv_base::types::ClusterVersion::ETCD_MOVES`].
+    #[prost(uint64, tag = 13)]
+    Resign(u64),
 }
 
 impl Command {
@@ -89,6 +92,9 @@ pub(crate) struct Reply {
     pub keys: Vec<Bytes>,
     #[prost(message, optional, boxed, tag = 9)]
     pub head: Option<Box<Head>>,
+    /// The time that each of `leases` has left.
+    #[prost(uint64, repeated, tag = 10)]
+    pub millis_left: Vec<u64>,
 }
 
 impl Reply {

@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, Either, select};
 use matrixkv_base::{
     config::Config,
     threshold::{Threshold, threshold},
-    types::{Instant, KeyRange},
+    types::{ClusterVersion, Instant, KeyRange},
     wire::{Program, Ran, ScanDetail},
 };
 
@@ -62,6 +62,8 @@ pub trait Host: Send + Sync + 'static {
 
     /// Fails unless the cluster has the version in which all nodes know the layer.
     fn demand_version(&self) -> Result<(), Status>;
+    /// Whether all nodes know what this version has added.
+    fn knows(&self, version: ClusterVersion) -> bool;
     /// Whether the range of the layer is reserved. Until it is, its keys are those of other clients.
     fn is_reserved(&self) -> Pending<'_, bool>;
     /// Reserves that range for good, if the cluster has the version and no key lies in the range.
@@ -82,6 +84,8 @@ pub trait Host: Send + Sync + 'static {
     /// The id of the node that leads the shard of `key`, as far as this node knows. After `failures` wrong guesses it
     /// may name another replica.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
+    /// The time to wait for an answer that takes up to `usual` between near nodes.
+    fn patience(&self, usual: Duration) -> Duration;
     /// Passes `message` to [`crate::Layer::answer`] on another node, at most once. Only a node whose
     /// [`Self::demand_version`] has succeeded, or that was called itself, knows that all others understand it.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes>;
@@ -95,6 +99,8 @@ pub struct Node {
     pub name: String,
     /// Where it serves etcd's clients, if it has told the cluster; empty if it has no such port.
     pub url: Option<String>,
+    /// Its `auto-compaction-retention`, if it has that port and has told the cluster.
+    pub retention: Option<Duration>,
 }
 
 /// The space on the disks that a transaction may take. One that only removes rows always has the reserve.
@@ -146,7 +152,7 @@ pub trait Caller: Send + Sync + 'static {
 /// The limits of the layer, which follow from those of the node.
 pub(crate) struct Limits {
     pub deadline: Duration,
-    /// Zero if only clients compact.
+    /// Of this node; zero if only clients compact.
     pub retention: Duration,
     /// Of a row.
     pub key_bytes: usize,

@@ -15,7 +15,6 @@ use crate::{
 
 pub(crate) struct Job {
     pub command: Command,
-    pub arrived: Instant,
     /// Its caller waits no longer.
     pub deadline: Instant,
     pub reply: oneshot::Sender<Result<Reply, Status>>,
@@ -32,6 +31,7 @@ impl Job {
 struct State {
     jobs: VecDeque<Job>,
     has_sequencer: bool,
+    is_busy: bool,
 }
 
 /// The limits on requests in flight bound it.
@@ -59,6 +59,15 @@ impl Inbox {
 
     pub fn has_sequencer(&self) -> bool {
         self.lock().has_sequencer
+    }
+
+    /// Whether the sequencer is in a round with commands.
+    pub fn is_busy(&self) -> bool {
+        self.lock().is_busy
+    }
+
+    pub fn set_busy(&self, is_busy: bool) {
+        self.lock().is_busy = is_busy;
     }
 
     pub fn move_to(&self, jobs: &mut VecDeque<Job>) {

@@ -17,13 +17,16 @@ use matrixkv_base::{
     types::{Instant, KeyRange},
     wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
 };
+use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore};
 
 use crate::{
     Host, Status,
+    call::{Call, Command, Reply},
     counts::Counts,
     host::{Limits, PAGE_ROWS, Space},
     inbox::Inbox,
+    leases::Leases,
     log::{Batch, History, Tail},
     proto::Event,
     rows::{Head, Rows},
@@ -75,6 +78,9 @@ pub(crate) struct Keyspace {
     pub first_stream: Notify,
     pub counts: Counts,
     pub inbox: Inbox,
+    leases: Mutex<Leases>,
+    /// Notified when a sequencer on this node begins, ends, or has ended a round that changes leases.
+    pub leases_changed: Notify,
     /// Whether this node has begun to [follow](crate::routing::follow) it.
     pub is_followed: AtomicBool,
 }
@@ -98,6 +104,8 @@ impl Keyspace {
             first_stream: Notify::new(),
             counts: Counts::default(),
             inbox: Inbox::default(),
+            leases: Mutex::default(),
+            leases_changed: Notify::new(),
             is_followed: AtomicBool::new(false),
             shared,
         }
@@ -113,6 +121,16 @@ impl Keyspace {
 
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().expect("no holder panics")
+    }
+
+    pub fn leases(&self) -> MutexGuard<'_, Leases> {
+        self.leases.lock().expect("no holder panics")
+    }
+
+    /// Sends `command` to another node, once.
+    pub async fn call(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Status> {
+        let call = Call { keyspace: self.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
+        Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
     pub fn tail_bytes(&self) -> usize {
@@ -315,6 +333,15 @@ impl Keyspace {
             Err(status) if status == Status::TIMED_OUT => Err(Status::unavailable("a shard did not answer in time")),
             Err(status) => Err(status),
         }
+    }
+}
+
+impl Shared {
+    /// The longest retention among the nodes that serve etcd's clients, so that it does not depend on where a sequencer
+    /// runs. Zero, with which only clients compact, is the longest.
+    pub fn retention(&self) -> Duration {
+        let named = self.host.nodes().into_iter().filter_map(|node| node.retention);
+        named.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.retention)
     }
 }
 

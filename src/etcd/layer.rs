@@ -8,13 +8,14 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
-use matrixkv_base::{config::Config, wire::ScanDetail};
+use matrixkv_base::{config::Config, probe::probe, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
 use crate::{
     Caller, Code, Host, Status,
     call::{Call, Command, Reply},
+    handover,
     host::{Budget, Limits, Node, Pool},
     inbound::decode,
     keyspace::{Keyspace, Shared},
@@ -25,6 +26,10 @@ use crate::{
 
 /// Reads of the log from the cluster that a node makes at once.
 const LOG_READERS: usize = 4;
+/// A stopping node tries for so long to hand a sequencer over, and beyond that only while it is in a round.
+const HAND_OVER: Duration = Duration::from_secs(2);
+/// The pause between two of those tries.
+const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 /// The time for another node to name its URL.
 const URL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -88,6 +93,23 @@ impl Layer {
             }
         };
         Reply::encode_outcome(outcome.await)
+    }
+
+    /// Moves the sequencers of a stopping node to the nodes that have got its leaderships.
+    pub async fn hand_over(&self) {
+        let all = Vec::from_iter(self.keyspaces.lock().expect("no holder panics").values().cloned());
+        let hand_over = async |keyspace: &Arc<Keyspace>| {
+            let began = self.shared.host.now();
+            while keyspace.inbox.has_sequencer()
+                && (keyspace.inbox.is_busy() || self.shared.host.now().since(began) < HAND_OVER)
+                && let Some(node) = handover::successor(keyspace)
+            {
+                probe!(Etcd, "a stopping node hands an etcd sequencer over");
+                handover::invite(keyspace, node).await;
+                self.shared.host.sleep(HAND_OVER_POLL).await;
+            }
+        };
+        join_all(all.iter().map(hand_over)).await;
     }
 
     /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.
@@ -173,7 +195,8 @@ impl Layer {
             _ if node.id == host.identity().1 => Ok(self.url.clone()),
             Some(url) => Ok(url.clone()),
             // It has just joined, or the cluster is being upgraded.
-            None => Reply::decode_outcome(host.call(node.id, call.clone(), URL_TIMEOUT).await?).map(|reply| reply.text),
+            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.patience(URL_TIMEOUT)).await?)
+                .map(|reply| reply.text),
         };
         let answers = join_all(nodes.iter().map(ask)).await;
         let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());

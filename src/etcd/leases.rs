@@ -1,23 +1,20 @@
-//! The timers of a keyspace's leases. Only the sequencer has them, so a new one gives each lease its full TTL. So does
-//! an outage, in which no keep-alive could be confirmed.
+//! The timers of a keyspace's leases. Only the node of the sequencer has them. A failover gives each lease its full TTL,
+//! and so does an outage, in which no keep-alive could be confirmed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use matrixkv_base::{
-    planted::{Bug, planted},
-    types::Instant,
-    wire::ScanDetail,
-};
-use prost::Message;
-
-use crate::{Status, host::PAGE_ROWS, keyspace::Keyspace, proto::LeaseGrantRequest};
+use matrixkv_base::{probe::probe, types::Instant};
 
 /// Seconds of the shortest and of the longest lease, as with etcd's defaults.
 pub(crate) const TTL_MIN: i64 = 2;
 pub(crate) const TTL_MAX: i64 = 9_000_000_000;
+
+/// A longer time without a read of the head shows that the cluster or this node stood still. It is below the two thirds
+/// of the shortest TTL that clients leave between keep-alives.
+const OUTAGE: Duration = Duration::from_millis(1200);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
@@ -31,31 +28,24 @@ pub(crate) struct Lease {
 /// The leases that are committed.
 #[derive(Default)]
 pub(crate) struct Leases {
+    /// The name of the sequencer that has loaded them; zero while none runs on this node.
+    pub sequencer: u64,
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
+    /// The leases that the present round may grant or end. Their keep-alives wait for its outcome.
+    pub changing: BTreeSet<i64>,
+    /// When a keep-alive could last be confirmed.
+    confirmed: Instant,
+}
+
+/// A TTL as a time.
+pub(crate) fn seconds(ttl: i64) -> Duration {
+    Duration::from_secs(ttl.max(0) as u64)
 }
 
 impl Leases {
-    /// Reads the leases. The caller's name must be in the head already: until then an earlier sequencer can confirm a
-    /// keep-alive, and the TTLs must count from a later time.
-    pub async fn load(keyspace: &Keyspace) -> Result<Leases, Status> {
-        let (mut range, mut granted) = (keyspace.rows.leases(), Vec::new());
-        loop {
-            let page =
-                keyspace.host().scan(range.clone(), ScanDetail::Values, PAGE_ROWS.get(), keyspace.limits().part_bytes);
-            let (rows, next) = page.await?;
-            for (_, row) in rows {
-                granted
-                    .push(LeaseGrantRequest::decode(row).map_err(|_| Status::torn("the row of a lease is malformed"))?);
-            }
-            let Some(next) = next else { break };
-            range.start = next.into();
-        }
-        let now = keyspace.host().now();
-        let now = if planted(Bug::EtcdExpireAtTakeover) { Instant::default() } else { now };
-        let mut leases = Leases::default();
-        granted.into_iter().for_each(|lease| leases.start(lease.id, lease.ttl, now));
-        Ok(leases)
+    pub fn new(sequencer: u64, now: Instant) -> Leases {
+        Leases { sequencer, confirmed: now, ..Leases::default() }
     }
 
     pub fn get(&self, id: i64) -> Option<Lease> {
@@ -66,25 +56,11 @@ impl Leases {
         self.by_id.keys().copied()
     }
 
-    /// Lets a new or a renewed lease last for `ttl` seconds from `now`.
-    pub fn start(&mut self, id: i64, ttl: i64, now: Instant) {
+    /// Sets the timer of a new or a renewed lease.
+    pub fn start(&mut self, id: i64, ttl: i64, deadline: Instant) {
         self.remove(id);
-        self.insert(id, Lease { ttl, deadline: now + Duration::from_secs(ttl.max(0) as u64), was_spared: false });
-    }
-
-    fn insert(&mut self, id: i64, lease: Lease) {
-        self.by_id.insert(id, lease);
-        self.by_deadline.insert((lease.deadline, id));
-    }
-
-    /// Gives each lease its full TTL from `now`, after an outage. Until its next keep-alive, further outages only add
-    /// the time that they have `lost`. Otherwise no lease would expire in a cluster whose commits are all slow.
-    pub fn survive_outage(&mut self, lost: Duration, now: Instant) {
-        for (id, lease) in std::mem::take(self).by_id {
-            let full = now + Duration::from_secs(lease.ttl.max(0) as u64);
-            let deadline = if lease.was_spared { lease.deadline + lost } else { full };
-            self.insert(id, Lease { deadline, was_spared: true, ..lease });
-        }
+        self.by_id.insert(id, Lease { ttl, deadline, was_spared: false });
+        self.by_deadline.insert((deadline, id));
     }
 
     pub fn remove(&mut self, id: i64) {
@@ -93,12 +69,80 @@ impl Leases {
         }
     }
 
-    /// The leases that had expired at `time`, the oldest first.
-    pub fn expired(&self, time: Instant) -> impl Iterator<Item = i64> {
-        self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= time).map(|(_, id)| *id)
+    /// Restarts the timer of a lease. Gives its TTL, which is zero if it is gone, or `None` if that is not decided yet.
+    pub fn renew(&mut self, id: i64, now: Instant) -> Option<i64> {
+        let ttl = self.get(id).map(|lease| lease.ttl);
+        if let Some(ttl) = ttl {
+            self.start(id, ttl, now + seconds(ttl));
+        }
+        (self.sequencer != 0 && !self.changing.contains(&id)).then(|| ttl.unwrap_or(0))
     }
 
-    pub fn first_deadline(&self) -> Option<Instant> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    /// A keep-alive could be confirmed at `now`. After an outage each lease gets its full TTL. Until its next keep-alive,
+    /// further outages only add the time that they took. Otherwise no lease would expire in a cluster that is always slow.
+    pub fn confirm(&mut self, now: Instant) {
+        let lost = now.since(self.confirmed).saturating_sub(OUTAGE);
+        self.confirmed = now;
+        if lost.is_zero() {
+            return;
+        }
+        probe!(Etcd, !self.by_id.is_empty(), "an outage gives the etcd leases their TTL again");
+        for lease in self.by_id.values_mut() {
+            lease.deadline = if lease.was_spared { lease.deadline + lost } else { now + seconds(lease.ttl) };
+            lease.was_spared = true;
+        }
+        self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+    }
+
+    /// The first deadline. There is none during an outage, since [`Self::confirm`] will move them all.
+    pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline).filter(|_| now.since(self.confirmed) <= OUTAGE)
+    }
+
+    /// The oldest leases that have expired, which are [changing](Self::changing) from now on.
+    pub fn take_expired(&mut self, now: Instant, count_max: usize) -> Vec<i64> {
+        if self.next_expiry(now).is_none() {
+            return Vec::new();
+        }
+        let expired = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now);
+        let expired = Vec::from_iter(expired.map(|(_, id)| *id).take(count_max));
+        self.changing.extend(&expired);
+        expired
+    }
+
+    /// The time that each lease has left.
+    pub fn remaining(&self, now: Instant) -> impl Iterator<Item = (i64, Duration)> {
+        self.by_id.iter().map(move |(id, lease)| (*id, lease.deadline.since(now)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Instant {
+        Instant::default() + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn no_lease_expires_in_an_outage_and_only_the_first_outage_renews() {
+        let mut leases = Leases::new(1, at(0));
+        leases.start(7, 2, at(2000));
+        assert!(leases.take_expired(at(5000), 9).is_empty());
+        leases.confirm(at(5000));
+        assert_eq!(leases.next_expiry(at(5000)), Some(at(7000)));
+        leases.confirm(at(6500));
+        assert_eq!(leases.next_expiry(at(6500)), Some(at(7300)));
+        assert_eq!(leases.take_expired(at(7300), 9), [7]);
+    }
+
+    #[test]
+    fn a_keep_alive_gets_no_answer_while_its_lease_may_end() {
+        let mut leases = Leases::new(1, at(0));
+        leases.start(7, 2, at(100));
+        leases.start(8, 2, at(2000));
+        assert_eq!(leases.take_expired(at(100), 9), [7]);
+        assert_eq!([7, 8, 9].map(|id| leases.renew(id, at(200))), [None, Some(2), Some(0)]);
+        assert_eq!(Leases::default().renew(9, at(200)), None);
     }
 }

@@ -9,34 +9,34 @@ use crate::{
     call::{Command, Reply},
     draft::{Draft, LeasedKeys},
     host::{Budget, Pool},
-    leases::{Leases, TTL_MAX, TTL_MIN},
+    keyspace::Keyspace,
+    leases::{TTL_MAX, TTL_MIN},
     proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
     txn,
 };
 
 pub(crate) struct Proposal<'a> {
     pub draft: Draft<'a>,
-    pub leases: &'a mut Leases,
     /// The leases that it grants, with their TTLs, and those that it revokes.
     pub lease_changes: BTreeMap<i64, Option<i64>>,
     pub compacted: i64,
 }
 
 /// The TTL of a lease, if it exists after `changes`.
-fn ttl_of(id: i64, leases: &Leases, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
-    changes.get(&id).copied().unwrap_or_else(|| leases.get(id).map(|lease| lease.ttl))
+fn ttl_of(id: i64, keyspace: &Keyspace, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
+    changes.get(&id).copied().unwrap_or_else(|| keyspace.leases().get(id).map(|lease| lease.ttl))
 }
 
 impl Proposal<'_> {
     /// A command that fails has changed nothing, unless it leaves the draft's revision open.
     pub async fn execute(&mut self, command: &Command) -> Result<Reply, Status> {
-        let mut reply = Reply::default();
+        let (keyspace, mut reply) = (self.draft.view.keyspace, Reply::default());
         match command {
             Command::Put(request) if request.ops().any(|op| matches!(op, Op::Put(put) if self.lacks(put.lease))) => {
                 return Err(Status::LEASE_NOT_FOUND);
             }
             Command::Txn(request) | Command::Put(request) => {
-                let has_lease = |id| ttl_of(id, self.leases, &self.lease_changes).is_some();
+                let has_lease = |id| ttl_of(id, keyspace, &self.lease_changes).is_some();
                 reply.txn = Some(txn::run(&mut self.draft, request, &has_lease).await?);
             }
             Command::Compact(revision) if *revision <= self.compacted => return Err(Status::COMPACTED),
@@ -46,19 +46,20 @@ impl Proposal<'_> {
             Command::Compact(revision) => self.compacted = *revision,
             Command::Grant(request) => reply = self.grant(request)?,
             Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
-            Command::KeepAlive(id) => reply.ttl = self.renew(*id),
             Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
             Command::Leases(_) => {
-                reply.leases = self.leases.ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
+                reply.leases = keyspace.leases().ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
                 reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
             }
-            Command::Follow(_) | Command::Url(_) => unreachable!("a node answers these without its sequencer"),
+            Command::KeepAlive(_) | Command::Follow(_) | Command::Url(_) | Command::Resign(_) => {
+                unreachable!("these are in no round")
+            }
         }
         Ok(Reply { revision: self.draft.revision().await?, ..reply })
     }
 
     fn ttl_of(&self, id: i64) -> Option<i64> {
-        ttl_of(id, self.leases, &self.lease_changes)
+        ttl_of(id, self.draft.view.keyspace, &self.lease_changes)
     }
 
     fn lacks(&self, lease: i64) -> bool {
@@ -78,7 +79,7 @@ impl Proposal<'_> {
             return Err(Status::LEASE_EXISTS);
         }
         let leases_max = keyspace.limits().leases;
-        if self.leases.ids().len() >= leases_max {
+        if keyspace.leases().ids().len() >= leases_max {
             return Err(Status::exhausted(format_args!("the keyspace has {leases_max} leases (limits.memory-max)")));
         }
         let ttl = request.ttl.max(TTL_MIN);
@@ -104,18 +105,10 @@ impl Proposal<'_> {
         Ok(())
     }
 
-    /// Gives the TTL, or zero if the lease is gone. The timer starts again at once: that is harmless without a commit.
-    fn renew(&mut self, id: i64) -> i64 {
-        if let Some(lease) = self.leases.get(id) {
-            self.leases.start(id, lease.ttl, self.draft.view.keyspace.host().now());
-        }
-        self.ttl_of(id).unwrap_or(0)
-    }
-
     async fn time_to_live(&self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Status> {
         let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
         let keyspace = self.draft.view.keyspace;
-        let left = match self.leases.get(request.id) {
+        let left = match keyspace.leases().get(request.id) {
             Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(keyspace.host().now()),
             _ => Duration::from_secs(granted_ttl as u64),
         };

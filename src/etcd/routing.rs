@@ -1,6 +1,5 @@
 //! Brings commands to the sequencer. One starts on the node that leads the shard of the head, so that a commit costs no
-//! further hop, and stays there while it works. It does not follow that leadership: a growing log is split again and
-//! again, and since each successor gives the leases their full TTL, none would ever expire.
+//! further hop, and [follows](crate::handover) that leadership.
 //!
 //! All this is for speed and for progress. A sequencer on any other node would be as safe.
 
@@ -10,20 +9,17 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{
-    FutureExt,
-    future::{Either, select},
-};
+use futures_util::future::{Either, select};
 use matrixkv_base::probe::probe;
-use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::{
     Code, Status,
-    call::{Call, Command, Reply},
+    call::{Command, Reply},
+    handover,
     inbox::Job,
     keyspace::Keyspace,
-    sequencer,
+    lessor, sequencer,
 };
 
 /// The pause before a command is sent again, which doubles up to the longest.
@@ -58,12 +54,12 @@ impl Search {
             Some(node) if node == host.identity().1 => execute(keyspace, command.clone(), timeout).await,
             Some(node) => {
                 probe!(Etcd, !command.may_repeat(), "an etcd write goes to the sequencer on another node");
-                let (keyspace, command) = (keyspace.name.clone(), Some(command.clone()));
-                let call = Call { keyspace, timeout: timeout.as_millis() as u64, command };
-                host.call(node, call.encode_to_vec().into(), timeout).await.and_then(Reply::decode_outcome)
+                keyspace.call(node, command.clone(), timeout).await
             }
         };
         *self = match &outcome {
+            // A would-be successor has heard from the known sequencer, so that is the one to ask.
+            Err(why) if *why == Status::BUSY => Search::default(),
             Err(why) if why.code == Code::UNAVAILABLE => {
                 Search { failures: if self.failed == sequencer { self.failures + 1 } else { 0 }, failed: sequencer }
             }
@@ -102,10 +98,15 @@ pub(crate) async fn send(keyspace: &Arc<Keyspace>, command: Command) -> Result<R
 /// Executes a command on this node, if its sequencer runs or may start.
 pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout: Duration) -> Result<Reply, Status> {
     let host = keyspace.host();
-    let leads = host.leader_of(&keyspace.rows.head(), 0) == Some(host.identity().1);
-    // A node that shuts down has handed its leaderships over, and the writes must follow them before it exits.
-    if !leads && (!keyspace.inbox.has_sequencer() || host.stopped().now_or_never().is_some()) {
-        return Err(Status::NO_LEADER);
+    if !keyspace.inbox.has_sequencer() {
+        let leads = host.leader_of(&keyspace.rows.head(), 0) == Some(host.identity().1);
+        if !leads || matches!(command, Command::Resign(_)) {
+            return Err(Status::NO_LEADER);
+        }
+    }
+    if let Command::KeepAlive(id) = command {
+        sequencer::submit(keyspace, None);
+        return host.within(timeout, lessor::keep_alive(keyspace, id)).await.unwrap_or(Err(Status::TIMED_OUT));
     }
     if let Command::Follow(revision) = command {
         sequencer::submit(keyspace, None);
@@ -115,9 +116,13 @@ pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout:
         }
         return Ok(Reply { head: keyspace.known().map(Box::new), ..Reply::default() });
     }
-    let (arrived, (reply, replied)) = (host.now(), oneshot::channel());
-    sequencer::submit(keyspace, Some(Job { command, arrived, deadline: arrived + timeout, reply }));
-    host.within(timeout, replied).await.and_then(Result::ok).unwrap_or(Err(Status::TIMED_OUT))
+    let (timeout, late) = match command {
+        Command::Resign(_) => (handover::ROUND_WAIT, Status::BUSY),
+        _ => (timeout, Status::TIMED_OUT),
+    };
+    let (reply, replied) = oneshot::channel();
+    sequencer::submit(keyspace, Some(Job { command, deadline: host.now() + timeout, reply }));
+    host.within(timeout, replied).await.and_then(Result::ok).unwrap_or(Err(late))
 }
 
 /// Runs on each node whose clients have used `keyspace`. It keeps a sequencer running, so that leases expire although

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - any number of sequencers may run, and only the one whose name the head has can commit;
 //! - no result of an evaluation leaves before a commit or a read has shown the head unchanged. So that also confirms
-//!   range reads, errors and keep-alives;
+//!   range reads and errors;
 //! - after any failure of a commit it ends, and its successor takes over from the rows alone. The exception is a full
 //!   disk, which has certainly refused the commit;
 //! - a commit that adds no row may use the reserve of a full disk, so a compaction always works.
@@ -30,10 +30,12 @@ use crate::{
     applier::{Applier, Progress},
     call::{Command, Reply},
     draft::Draft,
+    handover,
     host::Space,
     inbox::Job,
     keyspace::{Keyspace, demand_open, deposed, number_value},
-    leases::Leases,
+    leases::{Leases, seconds},
+    lessor,
     log::Batch,
     proposal::Proposal,
     rows::{Head, LogRow, lease_value},
@@ -46,9 +48,6 @@ const COMMANDS_MAX: usize = 500;
 const EXPIRIES_MAX: usize = 100;
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
-/// A longer round shows that the cluster or this node stood still, so that no keep-alive could be confirmed. It
-/// is above [`TICK`], and below the two thirds of the shortest TTL that clients leave between keep-alives.
-const OUTAGE: Duration = Duration::from_millis(1200);
 /// After a full disk has refused a commit, writes are refused for so long without a try. The others get their turn then.
 const FULL_PAUSE: Duration = Duration::from_millis(300);
 /// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
@@ -67,10 +66,12 @@ async fn run(keyspace: Arc<Keyspace>) {
         Ok(mut sequencer) => {
             log::debug!(keyspace = keyspace.name, "this node sequences an etcd keyspace");
             let progress = sequencer.progress.clone();
-            let applier = Applier::new(&keyspace, &sequencer.head, &progress);
+            let (applier, name) = (Applier::new(&keyspace, &sequencer.head, &progress), sequencer.head.sequencer);
             tokio::select! {
                 biased;
                 why = sequencer.serve(&mut jobs) => why,
+                never = lessor::watch_for_outages(&keyspace, name) => match never {},
+                never = handover::follow_leader(&keyspace) => match never {},
                 never = applier.run() => match never {},
             }
         }
@@ -79,7 +80,9 @@ async fn run(keyspace: Arc<Keyspace>) {
     log::debug!(keyspace = keyspace.name, %why, "this node no longer sequences an etcd keyspace");
     // These jobs were in no commit, so their callers may try again.
     let why = if why == Status::TIMED_OUT { deposed() } else { why };
+    *keyspace.leases() = Leases::default();
     keyspace.inbox.close(&mut jobs);
+    keyspace.leases_changed.notify_waiters();
     jobs.into_iter().for_each(|job| job.answer(Err(why.clone())));
 }
 
@@ -90,7 +93,7 @@ struct Sequencer<'a> {
     head_row: Option<Bytes>,
     /// The time up to which [`Head::checkpoint_age`] counts.
     committed_at: Instant,
-    leases: Leases,
+    retention: Duration,
     progress: Arc<Progress>,
     /// Until then the disks count as full.
     full_until: Instant,
@@ -98,41 +101,44 @@ struct Sequencer<'a> {
 
 impl<'a> Sequencer<'a> {
     async fn take_over(keyspace: &'a Keyspace) -> Result<Sequencer<'a>, Status> {
-        keyspace.sync().await?;
+        let before = keyspace.sync().await?;
+        let remaining = handover::depose(keyspace, &before).await?;
         let head_row = keyspace.host().get(keyspace.rows.head()).await?;
         let head = demand_open(Head::read(head_row.as_ref())?)?;
+        // A third sequencer has come between, and may have confirmed keep-alives that `remaining` lacks.
+        if head.sequencer != before.sequencer {
+            return Err(deposed());
+        }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
-        let (name, progress) = (keyspace.host().random(), Arc::new(Progress::new(keyspace, &head)));
-        let committed_at = keyspace.host().now();
-        let (leases, full_until) = Default::default();
-        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, leases, progress, full_until };
+        let (name, progress) = (keyspace.host().random(), Arc::new(Progress::inherit(keyspace, &head).await));
+        let (committed_at, retention) = (keyspace.host().now(), keyspace.shared.retention());
+        let full_until = Instant::default();
+        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, retention, progress, full_until };
         let next = Head { sequencer: name, node: keyspace.host().identity().1, ..sequencer.next_head() };
         let fence = [(keyspace.rows.applier(), name), (keyspace.rows.step(), 0)];
         sequencer.commit(next, None, fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into()).await?;
         sequencer.progress.abandon_parts(&sequencer.head);
-        sequencer.leases = Leases::load(keyspace).await?;
+        lessor::load(keyspace, name, remaining).await?;
         Ok(sequencer)
     }
 
     /// Works until it must end, and says why.
     async fn serve(&mut self, jobs: &mut VecDeque<Job>) -> Status {
         let host = self.keyspace.host();
-        let (mut next_tick, mut last_round) = (host.now() + TICK, host.now());
+        let mut next_tick = host.now() + TICK;
         loop {
             host.let_others_run().await;
-            // The time comes first: a keep-alive that has arrived by then is among the jobs.
-            let now = host.now();
-            if now.since(last_round) > OUTAGE {
-                probe!(Etcd, self.leases.first_deadline().is_some(), "an outage gives the etcd leases their TTL again");
-                self.leases.survive_outage(now.since(last_round) - OUTAGE, now);
-            }
-            last_round = now;
             self.keyspace.inbox.move_to(jobs);
+            if let Some(successor) = take_successor(jobs, self.head.sequencer) {
+                successor.answer(Ok(handover::resign(self.keyspace)));
+                return deposed();
+            }
+            let now = host.now();
             let room = self.room(now);
             let batch = take_batch(jobs, room, now);
-            let expiry = self.leases.first_deadline().filter(|_| room == Room::Enough);
+            let expiry = self.keyspace.leases().next_expiry(now).filter(|_| room == Room::Enough);
             let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
-                self.propose(batch, jobs, now).await
+                self.round(batch, jobs, now).await
             } else if now >= next_tick {
                 next_tick = now + TICK;
                 self.tick().await
@@ -159,6 +165,7 @@ impl<'a> Sequencer<'a> {
 
     /// Publishes the mark and compacts while nothing is written, and notices a successor.
     async fn tick(&mut self) -> Result<(), Status> {
+        self.retention = self.keyspace.shared.retention();
         let next = self.next_head();
         let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
         if essence(&next) == essence(&self.head) {
@@ -166,6 +173,18 @@ impl<'a> Sequencer<'a> {
         } else {
             self.commit(next, None, Vec::new()).await
         }
+    }
+
+    /// Proposes `batch`, and lets the keep-alives go on that have waited for its outcome.
+    async fn round(&mut self, batch: VecDeque<Job>, queue: &mut VecDeque<Job>, now: Instant) -> Result<(), Status> {
+        self.keyspace.inbox.set_busy(true);
+        let outcome = self.propose(batch, queue, now).await;
+        self.keyspace.inbox.set_busy(false);
+        // After a failure the commit may still happen, so they wait until this sequencer has ended.
+        if outcome.is_ok() && !std::mem::take(&mut self.keyspace.leases().changing).is_empty() {
+            self.keyspace.leases_changed.notify_waiters();
+        }
+        outcome
     }
 
     /// Evaluates and commits `batch`, and the expiries up to `now`. Jobs that must wait return to the front of `queue`.
@@ -178,11 +197,8 @@ impl<'a> Sequencer<'a> {
         let may_expire = self.room(now) == Room::Enough;
         let draft = Draft::new(View::of_sequencer(self.keyspace, self.head.clone()));
         let (lease_changes, compacted) = (BTreeMap::new(), self.head.compacted);
-        let mut proposal = Proposal { draft, leases: &mut self.leases, lease_changes, compacted };
-        // A keep-alive that has waited behind a slow commit still renews its lease.
-        let renewal = batch.iter().chain(&*queue).find(|job| matches!(job.command, Command::KeepAlive(_)));
-        let time = renewal.map_or(now, |job| job.arrived.min(now));
-        let expired = if may_expire { expire(&mut proposal, time).await } else { Ok(()) };
+        let mut proposal = Proposal { draft, lease_changes, compacted };
+        let expired = if may_expire { expire(&mut proposal, now).await } else { Ok(()) };
         let done = if expired.is_ok() { evaluate(&mut proposal, &mut batch).await } else { Vec::new() };
         batch.into_iter().rev().for_each(|job| queue.push_front(job));
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
@@ -245,8 +261,9 @@ impl<'a> Sequencer<'a> {
         let passed = self.keyspace.host().now().since(self.committed_at).as_millis() as u64;
         let (commits, checkpoint_age) = (self.head.commits + 1, self.head.checkpoint_age + passed);
         let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
-        let retention = self.keyspace.limits().retention;
-        if !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention {
+        let is_due = |retention: Duration| !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention;
+        // The copy may be old, since a busy sequencer has no ticks.
+        if is_due(self.retention) && is_due(self.keyspace.shared.retention()) {
             probe!(Etcd, next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.checkpoint);
             (next.checkpoint, next.checkpoint_age) = (next.revision, 0);
@@ -266,12 +283,13 @@ impl<'a> Sequencer<'a> {
         let write = |(id, ttl): (&i64, &Option<i64>)| {
             (self.keyspace.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
         };
+        self.keyspace.leases().changing.extend(leases.keys());
         self.commit(next, row.map(|row| row.encode_to_vec().into()), leases.iter().map(write).collect()).await?;
         let now = self.keyspace.host().now();
         for (id, ttl) in leases {
             match ttl {
-                Some(ttl) => self.leases.start(id, ttl, now),
-                None => self.leases.remove(id),
+                Some(ttl) => self.keyspace.leases().start(id, ttl, now + seconds(ttl)),
+                None => self.keyspace.leases().remove(id),
             }
         }
         Ok(())
@@ -339,14 +357,25 @@ enum Room {
     DiskFull,
 }
 
+/// The request of a successor that still waits for the sequencer with this `name`. Other such requests are dropped.
+fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
+    while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
+        let job = jobs.remove(place).expect("it was found");
+        if job.command == Command::Resign(name) && !job.reply.is_closed() {
+            return Some(job);
+        }
+        job.answer(Err(Status::BUSY));
+    }
+    None
+}
+
 /// The next jobs that may run. Writes stay in `jobs` while the applier is behind, and end when their time is over.
 fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Job> {
     let (mut batch, mut held) = (VecDeque::new(), Vec::new());
     while batch.len() < COMMANDS_MAX
         && let Some(job) = jobs.pop_front()
     {
-        // A late keep-alive still shows that the holder of its lease lives.
-        if (job.deadline <= now || job.reply.is_closed()) && !matches!(job.command, Command::KeepAlive(_)) {
+        if job.deadline <= now || job.reply.is_closed() {
             job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
         } else if room == Room::DiskFull && job.command.needs_space() {
             job.answer(Err(Status::NO_SPACE));
@@ -391,7 +420,7 @@ async fn evaluate(proposal: &mut Proposal<'_>, batch: &mut VecDeque<Job>) -> Vec
 
 /// Revokes the leases that had expired at `time`.
 async fn expire(proposal: &mut Proposal<'_>, time: Instant) -> Result<(), Status> {
-    let expired = Vec::from_iter(proposal.leases.expired(time).take(EXPIRIES_MAX));
+    let expired = proposal.draft.view.keyspace.leases().take_expired(time, EXPIRIES_MAX);
     if expired.is_empty() {
         return Ok(());
     }

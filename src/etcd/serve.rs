@@ -173,7 +173,7 @@ impl Connection {
             session.call(route, request).await
         };
         if !host.is_cut_off()
-            && let Some(outcome) = host.within(STATUS_TIMEOUT, with_majority).await
+            && let Some(outcome) = host.within(host.patience(STATUS_TIMEOUT), with_majority).await
             && !outcome.as_ref().is_err_and(|status| status.code == Code::UNAVAILABLE)
         {
             return outcome;

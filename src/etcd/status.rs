@@ -76,6 +76,7 @@ impl Status {
         INVALID_TOKEN = UNAUTHENTICATED "etcdserver: invalid auth token",
         PERMISSION_DENIED = PERMISSION_DENIED "etcdserver: permission denied",
         NO_LEADER = UNAVAILABLE "etcdserver: no leader",
+        BUSY = UNAVAILABLE "matrixkv: the sequencer of this keyspace is busy with a long write",
         STOPPED = UNAVAILABLE "etcdserver: server stopped",
         DEADLINE_EXCEEDED = DEADLINE_EXCEEDED "context deadline exceeded",
         TIMED_OUT = UNAVAILABLE "etcdserver: request timed out",

@@ -1,7 +1,7 @@
 //! The calls with one request and one response, and the stream of keep-alives.
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::join_all, stream};
 use prost::Message;
 
 use crate::{
@@ -174,9 +174,12 @@ impl Session {
         let requests = stream::unfold(requests, async |mut requests| {
             requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
         });
-        let mut responses = Box::pin(requests.map(|request| self.renew(request)).buffered(RENEWALS_AT_ONCE));
-        while let Some(response) = responses.next().await {
-            out.send(response?).await?;
+        let mut chunks = Box::pin(requests.ready_chunks(RENEWALS_AT_ONCE));
+        while let Some(requests) = chunks.next().await {
+            // No renewal may be under way while the stream waits for its client: it may hold the read that all share.
+            for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
+                out.send(response?).await?;
+            }
         }
         Ok(())
     }

@@ -77,6 +77,8 @@ impl ClusterVersion {
     /// Each node names the URL of its port for etcd's clients in a label, so that the others know it while it is away.
     pub const ETCD_MEMBERS: ClusterVersion = ClusterVersion(15);
 
+    /// A sequencer of the etcd layer resigns for its successor, and each node names its retention in a label.
+    pub const ETCD_MOVES: ClusterVersion = ClusterVersion(15);
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::ADMISSION;
 }

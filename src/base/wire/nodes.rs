@@ -67,9 +67,13 @@ impl StoreInfo {
     /// The label with the URL at which a node serves etcd's clients; empty if it does not.
     pub const ETCD_URL: &str = "matrixkv-etcd-url";
 
+    /// The label with the milliseconds of `etcd.auto-compaction-retention`, on a node that serves etcd's clients.
+    pub const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
+
     /// The labels of its configuration, without those that a node adds itself.
     pub fn configured_labels(&self) -> impl Iterator<Item = &(String, String)> {
-        self.labels.iter().filter(|(name, _)| ![Self::HOLDS, Self::FINISHES, Self::ETCD_URL].contains(&name.as_str()))
+        const OWN: [&str; 4] = [StoreInfo::HOLDS, StoreInfo::FINISHES, StoreInfo::ETCD_URL, StoreInfo::ETCD_RETENTION];
+        self.labels.iter().filter(|(name, _)| !OWN.contains(&name.as_str()))
     }
 
     /// The value of the label `name`.

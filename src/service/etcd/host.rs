@@ -86,6 +86,10 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.demand_version(ClusterVersion::ETCD).map_err(status_of)
     }
 
+    fn knows(&self, version: ClusterVersion) -> bool {
+        self.router.knows(version)
+    }
+
     fn is_reserved(&self) -> Pending<'_, bool> {
         self.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
     }
@@ -133,12 +137,24 @@ impl<E: Env> Host for NodeHost<E> {
     fn nodes(&self) -> Vec<Node> {
         let address_book = self.router.address_book();
         let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
-        let url = |store: &StoreInfo| store.label(StoreInfo::ETCD_URL).map(String::from);
-        stores.map(|store| Node { id: store.id.0, name: store.name.clone(), url: url(store) }).collect()
+        let node = |store: &StoreInfo| Node {
+            id: store.id.0,
+            name: store.name.clone(),
+            url: store.label(StoreInfo::ETCD_URL).map(String::from),
+            retention: store
+                .label(StoreInfo::ETCD_RETENTION)
+                .and_then(|millis| millis.parse().ok())
+                .map(Duration::from_millis),
+        };
+        stores.map(node).collect()
     }
 
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64> {
         self.router.guess_leader(key, failures).map(|store| store.0)
+    }
+
+    fn patience(&self, usual: Duration) -> Duration {
+        self.router.rpc().patience(usual)
     }
 
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {

@@ -19,6 +19,7 @@ use crate::{
     front::Front,
     port::{AnyHandler, Port, PortOwner},
     router::Router,
+    wire::StoreInfo,
 };
 
 use self::{error::status_of, host::NodeHost, peer::Client};
@@ -31,8 +32,17 @@ pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Confi
     Arc::new(Layer::new(Box::new(NodeHost::new(front.clone(), router.clone())), config, client_url(config)))
 }
 
+/// The labels by which the other nodes know this node's port, also while it is away.
+pub(crate) fn labels(config: &Config) -> Vec<(String, String)> {
+    let mut labels = vec![(StoreInfo::ETCD_URL.into(), client_url(config).unwrap_or_default())];
+    if config.etcd_addr.is_some() {
+        labels.push((StoreInfo::ETCD_RETENTION.into(), config.etcd_retention.as_millis().to_string()));
+    }
+    labels
+}
+
 /// The URL in the list of members. For a port on all interfaces it has the host that other nodes use.
-pub(crate) fn client_url(config: &Config) -> Option<String> {
+fn client_url(config: &Config) -> Option<String> {
     let address =
         config.etcd_advertise_addr.as_ref().filter(|_| config.etcd_addr.is_some()).or(config.etcd_addr.as_ref())?;
     let (mut host, port) = address.rsplit_once(':')?;

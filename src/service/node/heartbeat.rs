@@ -138,8 +138,7 @@ impl<E: Env> HeartbeatClient<E> {
             let version = self.parts.address_book.lock().expect("no holder panics").version;
             self.parts.status.upgrade.mark(&mut info, version);
             if version >= ClusterVersion::ETCD_MEMBERS {
-                info.labels
-                    .push((StoreInfo::ETCD_URL.into(), etcd::client_url(&self.parts.config).unwrap_or_default()));
+                info.labels.extend(etcd::labels(&self.parts.config));
             }
         }
         info

@@ -5,7 +5,8 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join3;
+use futures_util::future::{join, join3};
+use matrixkv_etcd::Layer;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
@@ -107,6 +108,7 @@ struct Node<E: Env> {
     served: mpsc::Receiver<()>,
     /// Prophet's members and their leader, if this node is one of them.
     discovered: watch::Receiver<Discovery>,
+    layer: Arc<Layer>,
 }
 
 impl<E: Env> Node<E> {
@@ -235,6 +237,7 @@ impl<E: Env> Node<E> {
             PortOwner { limits, status: parts.status.clone(), metrics: parts.metrics.clone(), stop: stop.clone() };
         let (done, served) = mpsc::channel(1);
         let (config, cursors) = (parts.config.clone(), parts.cursors.clone());
+        let served_layer = layer.clone();
         let started = super::first_clients::wait(parts.clone(), stop.clone());
         parts.env.spawn("clients", async move {
             started.await;
@@ -245,7 +248,7 @@ impl<E: Env> Node<E> {
             };
             let etcd = async {
                 if let Some(port) = etcd_port {
-                    etcd::serve(front.clone(), port, &owner, layer).await;
+                    etcd::serve(front.clone(), port, &owner, served_layer).await;
                 }
             };
             join3(http::serve(front.clone(), api_port, &owner), redis, etcd).await;
@@ -253,7 +256,7 @@ impl<E: Env> Node<E> {
             let _ = done.send(()).await;
         });
         parts.env.spawn("first ready", log_when_ready(parts.env.clone(), parts.router.clone(), http_address));
-        Ok(Node { parts, served, discovered })
+        Ok(Node { parts, served, discovered, layer })
     }
 
     /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
@@ -273,7 +276,8 @@ impl<E: Env> Node<E> {
             }
         };
         within(&self.parts.env, HAND_OVER, handed_over).await;
-        within(&self.parts.env, DRAIN, self.served.recv()).await;
+        // The sequencers of etcd's keyspaces follow the leaderships, so those move first.
+        within(&self.parts.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
         if planted(Bug::LeaveWithoutGoodbye) {
             return;
         }

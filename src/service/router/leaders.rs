@@ -11,10 +11,20 @@ use crate::{
 };
 
 impl<E: Env> Router<E> {
-    /// The store that leads the shard of `key`, by the cache. After wrong guesses every other one is a replica in turn,
-    /// since the cache may stay stale while Prophet is away.
+    /// The store that leads the shard of `key`, by this node's own replica or else by the cache. After wrong guesses
+    /// every other one is a replica in turn, since the cache may stay stale while Prophet is away.
     pub(crate) fn guess_leader(&self, key: &[u8], failures: usize) -> Option<StoreId> {
-        let route = lock(&self.state).cache.share_before(key).filter(|route| route.shard.range.contains(key)).cloned();
+        let route = {
+            let state = lock(&self.state);
+            let has_key = |route: &&ShardRoute| route.shard.range.contains(key);
+            let cached = state.cache.find(key);
+            // The cache forgets a leader after any timeout, also one on this very node.
+            let own = match cached {
+                Some(cached) => state.local.get(&cached.shard.id).filter(|own| has_key(own) && own.term >= cached.term),
+                None => state.local.values().find(has_key),
+            };
+            own.filter(|own| own.leader.is_some()).or(cached).cloned()
+        };
         let leader = route.as_ref().and_then(|route| route.leader);
         if failures > 0 || leader.is_none() {
             self.refresh();

@@ -1,0 +1,83 @@
+//! Moves a sequencer to the node that leads the shard of its head.
+//!
+//! The old sequencer *invites* that node. Each new sequencer first asks its predecessor to *resign*, which that does
+//! between two rounds: it stops confirming keep-alives, and answers with the time that each lease has left. A predecessor
+//! in a long round answers that it is busy, and stays. Only one that does not answer is replaced by a failover.
+//!
+//! None of this is needed for safety. After any failure the successor takes over from the rows alone.
+
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+
+use matrixkv_base::{probe::probe, types::ClusterVersion};
+
+use crate::{
+    Status,
+    call::{Command, Reply},
+    keyspace::Keyspace,
+    rows::Head,
+};
+
+/// The time for a predecessor's node to answer. Each failover from a silent node takes that much longer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// That node waits so long for the end of its sequencer's round, and then says that it is busy.
+pub(crate) const ROUND_WAIT: Duration = Duration::from_millis(300);
+/// The interval at which a sequencer looks where the head is led. It moves if it finds the same other node twice.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Asks the sequencer of `head` to resign, and gives the remaining time of its leases. That is empty for a failover.
+pub(crate) async fn depose(keyspace: &Keyspace, head: &Head) -> Result<BTreeMap<i64, Duration>, Status> {
+    let host = keyspace.host();
+    if head.node == 0 || head.node == host.identity().1 || !host.knows(ClusterVersion::ETCD_MOVES) {
+        return Ok(BTreeMap::new());
+    }
+    match keyspace.call(head.node, Command::Resign(head.sequencer), host.patience(ANSWER_WITHIN)).await {
+        Ok(Reply { leases, millis_left, .. }) => {
+            probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
+            Ok(leases.into_iter().zip(millis_left.into_iter().map(Duration::from_millis)).collect())
+        }
+        Err(status) if status == Status::BUSY => {
+            probe!(Etcd, "an etcd sequencer is too busy to resign");
+            Err(status)
+        }
+        Err(_) => {
+            probe!(Etcd, "an etcd sequencer is replaced by a failover");
+            Ok(BTreeMap::new())
+        }
+    }
+}
+
+/// Stops the keep-alives on this node, and gives the answer to [`Command::Resign`].
+pub(crate) fn resign(keyspace: &Keyspace) -> Reply {
+    let (mut leases, now) = (std::mem::take(&mut *keyspace.leases()), keyspace.host().now());
+    // An outage that has not ended yet must not run the timers down.
+    leases.confirm(now);
+    let (leases, millis_left) = leases.remaining(now).map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
+    Reply { leases, millis_left, ..Reply::default() }
+}
+
+/// The node that should have the sequencer, if that is another one.
+pub(crate) fn successor(keyspace: &Keyspace) -> Option<u64> {
+    let host = keyspace.host();
+    host.leader_of(&keyspace.rows.head(), 0).filter(|leader| *leader != host.identity().1)
+}
+
+/// Starts a sequencer on `node`, if that leads the shard of the head.
+pub(crate) async fn invite(keyspace: &Keyspace, node: u64) {
+    // The caller looks again whether it has worked.
+    let _ = keyspace.call(node, Command::Follow(0), keyspace.host().patience(ANSWER_WITHIN)).await;
+}
+
+/// Runs beside a sequencer, and lets it follow the leader of the head's shard.
+pub(crate) async fn follow_leader(keyspace: &Keyspace) -> Infallible {
+    let (host, mut before) = (keyspace.host(), None);
+    loop {
+        host.sleep(LOOK_EVERY).await;
+        // In an older cluster each move would renew all leases, so that none might ever expire.
+        let found = successor(keyspace).filter(|_| host.knows(ClusterVersion::ETCD_MOVES));
+        if let Some(node) = found.filter(|_| found == before) {
+            probe!(Etcd, "an etcd sequencer follows the leader of its shard");
+            invite(keyspace, node).await;
+        }
+        before = found;
+    }
+}
