@@ -30,6 +30,7 @@ use crate::{
     log::{Batch, History, Tail},
     proto::Event,
     rows::{Head, Rows},
+    subscriptions::{Alarm, Subscription, Subscriptions},
 };
 
 /// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
@@ -72,7 +73,8 @@ pub(crate) struct Keyspace {
     syncs_begun: AtomicU64,
     /// The number and the result of the last sync.
     last_sync: AsyncMutex<(u64, Result<Head, Status>)>,
-    /// Open watch streams on this node.
+    pub subscriptions: Subscriptions,
+    /// The number of [`Listener`]s.
     pub streams: AtomicUsize,
     /// Notified when there is a first one.
     pub first_stream: Notify,
@@ -100,6 +102,7 @@ impl Keyspace {
             advanced: Notify::new(),
             syncs_begun: AtomicU64::new(0),
             last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
+            subscriptions: Subscriptions::default(),
             streams: AtomicUsize::new(0),
             first_stream: Notify::new(),
             counts: Counts::default(),
@@ -162,7 +165,10 @@ impl Keyspace {
         if is_new {
             known.tail = Tail::after(head.applied);
             known.history.clear();
+            self.subscriptions.restart(head.revision);
         } else {
+            // Under the lock, so that a stream which sees this head finds its watchers woken.
+            self.subscriptions.advance(head.revision, &batches);
             batches.into_iter().for_each(|batch| known.tail.push(batch, bytes_max));
         }
         if is_new || known.head.as_ref().is_some_and(|known| known.commits < head.commits) {
@@ -333,6 +339,32 @@ impl Keyspace {
             Err(status) if status == Status::TIMED_OUT => Err(Status::unavailable("a shard did not answer in time")),
             Err(status) => Err(status),
         }
+    }
+}
+
+/// A call that waits for events. While a keyspace has one, its node reads each new revision at once.
+pub(crate) struct Listener<'a> {
+    keyspace: &'a Keyspace,
+    pub alarm: Arc<Alarm>,
+}
+
+impl<'a> Listener<'a> {
+    pub fn new(keyspace: &'a Keyspace) -> Listener<'a> {
+        if keyspace.streams.fetch_add(1, SeqCst) == 0 {
+            keyspace.first_stream.notify_one();
+        }
+        Listener { keyspace, alarm: Arc::default() }
+    }
+
+    pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
+        self.alarm.forget(id);
+        self.keyspace.subscriptions.add(range, id, &self.alarm)
+    }
+}
+
+impl Drop for Listener<'_> {
+    fn drop(&mut self) {
+        self.keyspace.streams.fetch_sub(1, SeqCst);
     }
 }
 

@@ -37,6 +37,7 @@ mod sequencer;
 mod serve;
 mod status;
 mod streams;
+mod subscriptions;
 mod txn;
 mod unary;
 mod validate;

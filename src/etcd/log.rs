@@ -66,6 +66,12 @@ impl Batch {
         first?.prev_kv.as_ref()
     }
 
+    /// Ranges that have the keys of all its events, also of those in its parts.
+    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
+        self.row.events.iter().map(|event| KeyRange::of_key(&event.subject().key)).chain(of_parts)
+    }
+
     /// The numbers of its parts that may have events in `range`.
     pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =

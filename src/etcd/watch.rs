@@ -5,8 +5,7 @@
 //! - a notification of progress follows all events up to its revision.
 
 use std::{
-    collections::BTreeMap,
-    pin::pin,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
@@ -23,7 +22,7 @@ use crate::{
     grpc::frame,
     host::{Pool, holding},
     inbound::Inbound,
-    keyspace::demand_open,
+    keyspace::{Listener, demand_open},
     layer::Session,
     proto::{DELETE, PUT, WatchCreateRequest, WatchRequest, WatchResponse},
     rows::Head,
@@ -47,7 +46,10 @@ const ROUND_BYTES: usize = 1 << 20;
 
 struct Stream<'a> {
     session: &'a Session,
+    listener: Listener<'a>,
     watchers: BTreeMap<i64, Watcher>,
+    /// The watchers whose subscriptions do not rest. A round looks at no others.
+    awake: BTreeSet<i64>,
     next_id: i64,
     generation: u64,
     /// The client has asked for the progress of all watchers, when the keyspace had this revision.
@@ -57,7 +59,6 @@ struct Stream<'a> {
 
 impl Drop for Stream<'_> {
     fn drop(&mut self) {
-        self.session.keyspace.streams.fetch_sub(1, SeqCst);
         self.session.keyspace.host().count_watches(-(self.watchers.len() as i64), 0);
     }
 }
@@ -71,17 +72,21 @@ pub(crate) async fn serve(
 ) -> Result<(), Status> {
     let (keyspace, host) = (&session.keyspace, session.keyspace.host());
     let generation = keyspace.sync().await?.generation;
-    if keyspace.streams.fetch_add(1, SeqCst) == 0 {
-        keyspace.first_stream.notify_one();
-    }
-    let (watchers, outbox) = Default::default();
-    let mut stream = Stream { session, watchers, next_id: 0, generation, progress_wanted: None, outbox };
+    let (listener, (watchers, awake, outbox)) = (Listener::new(keyspace), Default::default());
+    let alarm = listener.alarm.clone();
+    let mut stream =
+        Stream { session, listener, watchers, awake, next_id: 0, generation, progress_wanted: None, outbox };
     let (mut check, mut next_progress) = (host.sleep(CHECK_EVERY), host.now() + PROGRESS_EVERY);
     let (mut has_requests, mut serves_oldest) = (true, false);
     loop {
-        // It is made before the head is looked at, so that no revision passes unnoticed.
-        let advanced = pin!(keyspace.advanced.notified());
         let head = demand_open(keyspace.known().expect("there was a sync"))?;
+        // After the look at the head, so that each watcher with an event up to there is among them.
+        for (id, next) in alarm.take() {
+            if let Some(watcher) = stream.watchers.get_mut(&id) {
+                watcher.next = watcher.next.max(next);
+                stream.awake.insert(id);
+            }
+        }
         // Watchers that keep up take turns with those that begin far back.
         serves_oldest = !serves_oldest;
         let is_stalled = !stream.advance(&head, serves_oldest).await;
@@ -90,18 +95,19 @@ pub(crate) async fn serve(
             next_progress = host.now() + PROGRESS_EVERY;
             stream.notify_quiet(&head);
         }
+        stream.awake.retain(|id| !stream.watchers[id].subscription.rest(stream.watchers[id].next));
         for response in stream.outbox.drain(..) {
             out.send(response).await?;
         }
         if !has_requests && stream.watchers.is_empty() {
             return Ok(());
         }
-        let has_work = stream.watchers.values().any(|watcher| watcher.next <= head.revision);
+        let has_work = !stream.awake.is_empty();
         let work = async {
             match (is_stalled, has_work) {
                 (true, _) => host.sleep(PAUSE).await,
                 (false, true) => host.let_others_run().await,
-                (false, false) => advanced.await,
+                (false, false) => alarm.rung.notified().await,
             }
         };
         tokio::select! {
@@ -178,7 +184,9 @@ impl Stream<'_> {
         (request.key, request.range_end) = Default::default();
         request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
         // The first revision has no events.
-        self.watchers.insert(id, Watcher { id, request, range, next: next.max(2), is_quiet: true, _place });
+        let subscription = self.listener.subscribe(range, id);
+        self.watchers.insert(id, Watcher { id, request, subscription, next: next.max(2), is_quiet: true, _place });
+        self.awake.insert(id);
         keyspace.host().count_watches(1, 0);
         self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if next < head.compacted {
@@ -188,6 +196,7 @@ impl Stream<'_> {
     }
 
     fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
+        self.awake.remove(&id);
         if self.watchers.remove(&id).is_some() {
             self.session.keyspace.host().count_watches(-1, 0);
             self.respond(id, revision, WatchResponse { canceled: true, ..response });
@@ -213,7 +222,7 @@ impl Stream<'_> {
     /// Serves some rows of the log to the watchers that are next to them. False if it must pause.
     async fn advance(&mut self, head: &Head, serves_oldest: bool) -> bool {
         self.drop_other_generation(head);
-        let behind = self.watchers.values().map(|watcher| watcher.next).filter(|next| *next <= head.revision);
+        let behind = self.awake.iter().map(|id| self.watchers[id].next).filter(|next| *next <= head.revision);
         let Some(first) = (if serves_oldest { behind.min() } else { behind.max() }) else { return true };
         let keyspace = Arc::clone(&self.session.keyspace);
         let (mut ended, mut has_all) = (Vec::new(), true);
@@ -234,7 +243,11 @@ impl Stream<'_> {
                 batches.retain(|batch| batch.row.after < head.revision);
                 let last = batches.last().map_or(first, |batch| batch.row.last);
                 let (header, mut bytes) = (self.session.header(0).unwrap_or_default(), 0);
-                for watcher in self.watchers.values_mut().filter(|watcher| (first..=last).contains(&watcher.next)) {
+                for id in &self.awake {
+                    let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
+                    if !(first..=last).contains(&watcher.next) {
+                        continue;
+                    }
                     // The rows in memory are bounded, but their parts are not, so that memory is granted before they are read.
                     let staged = watcher.staged_bytes(&keyspace, &batches);
                     let granted = (staged > 0).then(|| keyspace.host().memory(Pool::Events, staged));
@@ -272,7 +285,7 @@ impl Stream<'_> {
                 }
             }
             Err(why) => {
-                let waiting = self.watchers.values().filter(|watcher| watcher.next == first);
+                let waiting = self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next == first);
                 ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
             }
         }
@@ -288,27 +301,32 @@ impl Stream<'_> {
         has_all
     }
 
+    /// Whether `watcher` has got all events up to `head`. A client resumes after a reported revision, so that must not
+    /// be before the start of the watcher either.
+    fn is_at(&self, watcher: &Watcher, head: &Head) -> bool {
+        watcher.next == head.revision + 1 || watcher.next <= head.revision && !self.awake.contains(&watcher.id)
+    }
+
     /// Answers a request for progress, once all watchers have got the events up to `head`.
     fn report_progress(&mut self, head: &Head) {
-        // A client resumes after the reported revision, which must not be before the start of one of its watchers.
-        let has_all = self.watchers.values().all(|watcher| watcher.next == head.revision + 1);
+        if self.progress_wanted.is_none_or(|wanted| wanted > head.revision) {
+            return;
+        }
+        let has_all = self.watchers.values().all(|watcher| self.is_at(watcher, head));
         let has_all = if planted(Bug::EtcdProgressEarly) { true } else { has_all };
-        if self.progress_wanted.take_if(|wanted| has_all && *wanted <= head.revision).is_some()
-            && !self.watchers.is_empty()
-        {
+        if self.progress_wanted.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
             probe!(Etcd, "an etcd watch stream reports its progress");
             self.respond(NO_WATCHER, head.revision, WatchResponse::default());
         }
     }
 
     fn notify_quiet(&mut self, head: &Head) {
-        let mut quiet = Vec::new();
-        for watcher in self.watchers.values_mut() {
-            if watcher.request.progress_notify && watcher.is_quiet && watcher.next == head.revision + 1 {
-                quiet.push(watcher.id);
-            }
-            watcher.is_quiet = true;
+        let is_due =
+            |watcher: &&Watcher| watcher.request.progress_notify && watcher.is_quiet && self.is_at(watcher, head);
+        for id in Vec::from_iter(self.watchers.values().filter(is_due).map(|watcher| watcher.id)) {
+            probe!(Etcd, "a quiet etcd watcher is told the revision");
+            self.respond(id, head.revision, WatchResponse::default());
         }
-        quiet.into_iter().for_each(|id| self.respond(id, head.revision, WatchResponse::default()));
+        self.watchers.values_mut().for_each(|watcher| watcher.is_quiet = true);
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use matrixkv_base::{probe::probe, types::KeyRange};
+use matrixkv_base::probe::probe;
 use prost::{Message, encoding::message};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -13,6 +13,7 @@ use crate::{
     keyspace::Keyspace,
     log::Batch,
     proto::{Event, ResponseHeader, WatchCreateRequest, WatchResponse},
+    subscriptions::Subscription,
 };
 
 /// The number of [`WatchResponse::events`].
@@ -23,8 +24,8 @@ const RESPONSE_BYTES: usize = 1 << 20;
 pub(crate) struct Watcher {
     pub id: i64,
     pub request: WatchCreateRequest,
-    pub range: KeyRange,
-    /// It has got all events before this revision.
+    pub subscription: Subscription,
+    /// It has got all events before this revision. While its subscription rests, it has got the later ones too.
     pub next: i64,
     /// Whether it has got no event since the last notification of progress was due.
     pub is_quiet: bool,
@@ -49,7 +50,9 @@ impl Watcher {
     pub fn staged_bytes(&self, keyspace: &Keyspace, batches: &[Arc<Batch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next);
         let limits = keyspace.limits();
-        unseen.map(|batch| (batch.parts_in(&self.range).len() * limits.part_bytes).min(limits.answer_bytes)).sum()
+        unseen
+            .map(|batch| (batch.parts_in(&self.subscription.range).len() * limits.part_bytes).min(limits.answer_bytes))
+            .sum()
     }
 
     /// The responses for the events of `batches` that it has not got.
@@ -61,7 +64,7 @@ impl Watcher {
     ) -> Result<Responses, Status> {
         let mut responses = Responses::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next) {
-            for number in batch.parts_in(&self.range) {
+            for number in batch.parts_in(&self.subscription.range) {
                 let part = keyspace.part(batch, number).await?;
                 self.add(&mut responses, &part, keyspace, header)?;
             }
@@ -80,7 +83,7 @@ impl Watcher {
     ) -> Result<(), Status> {
         let is_wanted =
             |event: &&Event| event.subject().mod_revision >= self.next && !self.request.filters.contains(&event.kind);
-        for event in batch.events_in(&self.range).filter(is_wanted) {
+        for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
             let prev_kv = batch.before_revision(event).filter(|_| self.request.prev_kv).cloned();
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
             let (revision, bytes) = (event.subject().mod_revision, message::encoded_len(EVENTS_FIELD, event));

@@ -6,6 +6,7 @@ mod fact;
 mod id;
 mod layout;
 mod range;
+mod range_index;
 mod rng;
 mod shard;
 mod sort_key;
@@ -19,6 +20,8 @@ pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use layout::{Layout, newest};
 pub use range::{KeyRange, brief};
+#[doc(hidden)]
+pub use range_index::{RangeIndex, Topic};
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;

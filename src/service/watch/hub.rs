@@ -4,14 +4,11 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use super::{
-    index::Index,
-    queue::{Entry, Gap, Item, Memory, Queue, keys_of},
-};
+use super::queue::{Entry, Gap, Item, Memory, Queue, keys_of};
 use crate::{
     api::watch::{Code, RangeMap},
     threshold::{Threshold, threshold},
-    types::KeyRange,
+    types::{KeyRange, RangeIndex},
     wire::{Changed, Span},
 };
 
@@ -30,7 +27,7 @@ pub(super) enum Errand {
 }
 
 pub(super) struct Hub {
-    watchers: Index<Arc<Queue>>,
+    watchers: RangeIndex<Arc<Queue>>,
     /// The revision up to which the queues have got the changes of a key.
     positions: RangeMap<Option<u64>>,
     errands: RangeMap<Errand>,
@@ -44,7 +41,7 @@ pub(super) struct Hub {
 impl Hub {
     pub fn new(memory: Arc<Memory>) -> Hub {
         let (positions, errands) = Default::default();
-        Hub { watchers: Index::default(), positions, errands, due: Vec::new(), round: 0, memory }
+        Hub { watchers: RangeIndex::default(), positions, errands, due: Vec::new(), round: 0, memory }
     }
 
     /// Adds a watcher. Keys without a position get that of `now`, which stores have reported and which covers `ranges`.

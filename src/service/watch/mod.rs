@@ -16,7 +16,6 @@ mod begin;
 mod cursor;
 mod feeds;
 mod hub;
-mod index;
 mod issuers;
 mod long_values;
 mod queue;

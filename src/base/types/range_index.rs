@@ -8,27 +8,31 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use crate::types::KeyRange;
+use super::KeyRange;
 
 /// The watchers of one range, by their numbers.
-pub(super) struct Topic<W> {
+pub struct Topic<W> {
+    /// The range.
     pub range: KeyRange,
+    /// Its watchers.
     pub watchers: BTreeMap<u64, W>,
 }
 
-pub(super) struct Index<W> {
+/// Watchers, by their ranges.
+pub struct RangeIndex<W> {
     by_stem: BTreeMap<Vec<u8>, Vec<Topic<W>>>,
     /// The number of stems of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
-impl<W> Default for Index<W> {
+impl<W> Default for RangeIndex<W> {
     fn default() -> Self {
-        Index { by_stem: BTreeMap::new(), lengths: BTreeMap::new() }
+        RangeIndex { by_stem: BTreeMap::new(), lengths: BTreeMap::new() }
     }
 }
 
-impl<W> Index<W> {
+impl<W> RangeIndex<W> {
+    /// Adds a watcher. No other one of its range may have this `number`.
     pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
         let stem = stem(range);
         let topics = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
@@ -41,6 +45,7 @@ impl<W> Index<W> {
         }
     }
 
+    /// Removes a watcher that was inserted.
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let stem = stem(range);
         let topics = self.by_stem.get_mut(stem).expect("the watcher was inserted");
@@ -93,7 +98,7 @@ mod tests {
     proptest! {
         #[test]
         fn exactly_the_overlapping_watchers_are_found(ranges in vec((any_range(), any::<bool>()), 0..20), asked in any_range()) {
-            let mut index = Index::default();
+            let mut index = RangeIndex::default();
             let numbered = || (0..).zip(&ranges);
             numbered().for_each(|(number, (range, _))| index.insert(range, number, number));
             numbered().filter(|(_, (_, stays))| !stays).for_each(|(number, (range, _))| index.remove(range, number));
