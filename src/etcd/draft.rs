@@ -20,9 +20,10 @@ use crate::{
     Status,
     host::PAGE_ROWS,
     keyspace::Keyspace,
+    overlay::Changes,
     proto::{DELETE, Event, KeyValue, PUT},
     rows::{LogRow, PartBounds},
-    view::{Changes, Page, View, Want},
+    view::{Page, View, Want},
 };
 
 /// Keys that are read at once.

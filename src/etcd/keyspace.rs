@@ -28,6 +28,7 @@ use crate::{
     inbox::Inbox,
     leases::Leases,
     log::{Batch, History, Tail},
+    overlay::Overlays,
     proto::Event,
     rows::{Head, Rows},
     subscriptions::{Alarm, Subscription, Subscriptions},
@@ -59,6 +60,7 @@ struct Known {
     head: Option<Head>,
     tail: Tail,
     history: History,
+    overlays: Overlays,
     /// When a head was last read or committed.
     confirmed: Instant,
 }
@@ -97,6 +99,7 @@ impl Keyspace {
                 head: None,
                 tail: Tail::default(),
                 history: History::default(),
+                overlays: Overlays::default(),
                 confirmed: shared.host.now(),
             }),
             advanced: Notify::new(),
@@ -164,7 +167,7 @@ impl Keyspace {
         let has_advanced = is_new || known.head.as_ref().is_some_and(|known| known.revision < head.revision);
         if is_new {
             known.tail = Tail::after(head.applied);
-            known.history.clear();
+            known.forget_history();
             self.subscriptions.restart(head.revision);
         } else {
             // Under the lock, so that a stream which sees this head finds its watchers woken.
@@ -234,6 +237,19 @@ impl Keyspace {
         known.is_of(head) && known.tail.has_event(range, head.applied)
     }
 
+    /// Whether the tail has the row of the log after `revision`.
+    pub fn has_in_tail(&self, revision: i64, head: &Head) -> bool {
+        let known = self.lock();
+        known.is_of(head) && !known.tail.rows_after(revision, 1).is_empty()
+    }
+
+    /// Uses the overlays, which stay as long as the history.
+    pub fn overlays<T>(&self, work: impl FnOnce(&mut Overlays) -> T) -> T {
+        let (now, mut known) = (self.host().now(), self.lock());
+        known.history.used_at = now;
+        work(&mut known.overlays)
+    }
+
     /// Some rows of the log after `revision`, if the tail has the first of them.
     pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<Batch>>> {
         let known = self.lock();
@@ -287,15 +303,26 @@ impl Keyspace {
     pub fn forget_history(&self) {
         let (now, mut known) = (self.host().now(), self.lock());
         if now.since(known.history.used_at) > HISTORY_LASTS {
-            known.history.clear();
+            known.forget_history();
         }
     }
 
     /// A staged part of `batch`.
     pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Status> {
+        let key = self.rows.part(batch.row.after, batch.row.commits, number);
         let _reading = self.shared.log_readers.acquire().await;
-        let row = self.host().get(self.rows.part(batch.row.after, batch.row.commits, number)).await?;
-        Batch::decode(row.ok_or(Status::COMPACTED)?)
+        let epoch = {
+            let (now, mut known) = (self.host().now(), self.lock());
+            known.history.used_at = now;
+            match known.history.part(&key) {
+                Some(part) => return Ok(part),
+                None => known.history.epoch,
+            }
+        };
+        let part = Batch::decode(self.host().get(key.clone()).await?.ok_or(Status::COMPACTED)?)?;
+        let bytes_max = self.tail_bytes() / 4;
+        self.lock().history.add_part(epoch, key, part.clone(), bytes_max);
+        Ok(part)
     }
 
     /// Shows `visit` the events in `range` after `revision`, up to `head` and in order.
@@ -378,6 +405,11 @@ impl Shared {
 }
 
 impl Known {
+    fn forget_history(&mut self) {
+        self.history.clear();
+        self.overlays = Overlays::default();
+    }
+
     fn is_of(&self, head: &Head) -> bool {
         self.head.as_ref().is_some_and(|known| known.generation == head.generation)
     }

@@ -26,6 +26,7 @@ mod lessor;
 mod log;
 mod login;
 mod methods;
+mod overlay;
 mod pages;
 mod proposal;
 pub mod proto;

@@ -98,6 +98,8 @@ pub(crate) struct History {
     batches: BTreeMap<i64, Arc<Batch>>,
     /// Those revisions, in the order of their reads.
     order: VecDeque<i64>,
+    /// The latest staged parts, with their keys. Each read of a key in a part's bounds needs the whole part.
+    parts: VecDeque<(Bytes, Arc<Batch>)>,
     bytes: usize,
     /// Rises when the rows are dropped, so that a read which has begun before adds none.
     pub epoch: u64,
@@ -117,6 +119,20 @@ impl History {
             let earliest = self.order.pop_front().and_then(|last| self.batches.remove(&last));
             self.bytes -= earliest.expect("the bytes are theirs").bytes;
         }
+    }
+
+    /// As [`Self::add`], for a staged part.
+    pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<Batch>, bytes_max: usize) {
+        if epoch == self.epoch {
+            self.parts.push_front((key, part));
+        }
+        while self.parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
+            self.parts.pop_back();
+        }
+    }
+
+    pub fn part(&self, key: &Bytes) -> Option<Arc<Batch>> {
+        self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
     }
 
     /// As [`Tail::rows_after`].

@@ -4,7 +4,7 @@
 //! key without an event there had no change in all that time, so its row is right. Any other key has the contents after
 //! its last event up to the revision, or else those before its first later one.
 
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use matrixkv_base::{
@@ -19,7 +19,8 @@ use crate::{
     Status,
     host::{Budget, Pool},
     keyspace::Keyspace,
-    proto::{Event, KeyValue},
+    overlay::{Changes, Overlay},
+    proto::KeyValue,
     rows::Head,
 };
 
@@ -43,9 +44,6 @@ pub(crate) enum Want {
     /// About so many, of which only the keys count.
     Keys(usize),
 }
-
-/// Contents that replace those of rows; `None` for a key that is missing.
-pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 
 pub(crate) struct View<'a> {
     pub keyspace: &'a Keyspace,
@@ -100,7 +98,7 @@ impl<'a> View<'a> {
                 return Ok(page);
             }
             let revision = revision.unwrap_or(own.revision);
-            match self.correct(&mut page, range, revision, before.applied, &after).await {
+            match self.correct(&mut page, range, want, revision, before.applied, &after).await {
                 Err(status) if status == Status::COMPACTED && revision >= self.keyspace.sync().await?.compacted => {}
                 result => return result.map(|()| page),
             }
@@ -138,20 +136,56 @@ impl<'a> View<'a> {
         &self,
         page: &mut Page,
         range: &KeyRange,
+        want: Want,
         revision: i64,
         mark: i64,
         head: &Head,
     ) -> Result<(), Status> {
+        let (keyspace, after) = (self.keyspace, mark.min(revision));
         let window = KeyRange { start: range.start.clone(), end: page.next.clone().unwrap_or(range.end.clone()) };
-        let mut overlay = Overlay { revision, bytes_max: self.keyspace.limits().part_bytes, ..Overlay::default() };
-        self.keyspace.visit_log(&window, mark.min(revision), head, |event| overlay.add(event)).await?;
-        if let Some(end) = overlay.end {
+        if after >= head.revision || !window.contains(&window.start) {
+            return Ok(());
+        }
+        let page_bytes = keyspace.limits().part_bytes;
+        let is_costly = !matches!(want, Want::Key) && !keyspace.has_in_tail(after, head);
+        let for_all_pages = if is_costly { self.overlay_of_list(range, revision, after, head) } else { None };
+        let of_page = || Overlay::new(head, revision, window.clone(), after, page_bytes);
+        let mut overlay = self.extend(for_all_pages.unwrap_or_else(of_page), head).await?;
+        // New events of earlier pages have taken the room of this one.
+        if !overlay.range.contains(&window.start) {
+            overlay = self.extend(of_page(), head).await?;
+        }
+        let (changes, end) = overlay.first_in(&window, page_bytes);
+        if let Some(end) = end {
             probe!(Etcd, "the log ends a page of an etcd read early");
             page.kvs.retain(|kv| kv.key < end);
-            page.next = Some(end.into());
+            page.next = Some(end);
         }
-        page.change(overlay.changes);
+        page.change(changes);
+        if is_costly {
+            keyspace.overlays(|kept| kept.keep(overlay));
+        }
         Ok(())
+    }
+
+    /// Adds the events up to `head`.
+    async fn extend(&self, mut overlay: Overlay, head: &Head) -> Result<Overlay, Status> {
+        let (range, until) = (overlay.range.clone(), overlay.until);
+        self.keyspace.visit_log(&range, until, head, |event| overlay.add(event)).await?;
+        overlay.until = until.max(head.revision);
+        Ok(overlay)
+    }
+
+    /// The overlay of an earlier page of the same list, or a new one for all of `range` if there is memory for it.
+    fn overlay_of_list(&self, range: &KeyRange, revision: i64, after: i64, head: &Head) -> Option<Overlay> {
+        let keyspace = self.keyspace;
+        if let Some(kept) = keyspace.overlays(|kept| kept.take(head, revision, range, after)) {
+            probe!(Etcd, "a page of an etcd list uses the pass over the log of an earlier page");
+            return Some(kept);
+        }
+        let bytes_max = keyspace.limits().part_bytes.max(keyspace.tail_bytes() / 2);
+        let permit = keyspace.host().memory(Pool::Events, bytes_max)?;
+        Some(Overlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
     }
 }
 
@@ -168,41 +202,4 @@ impl Page {
 
 fn decode(key: Bytes, row: Bytes) -> Result<KeyValue, Status> {
     Ok(KeyValue { key, ..KeyValue::decode(row).map_err(|_| Status::torn("the row of a key is malformed"))? })
-}
-
-/// The contents at `revision` of the keys that have events.
-#[derive(Default)]
-struct Overlay {
-    revision: i64,
-    changes: Changes,
-    bytes: usize,
-    bytes_max: usize,
-    /// The keys from here on were dropped, to stay within `bytes_max`.
-    end: Option<Bytes>,
-}
-
-impl Overlay {
-    fn add(&mut self, event: &Event) {
-        let KeyValue { key, mod_revision, .. } = event.subject();
-        let is_later = *mod_revision > self.revision;
-        if self.end.as_ref().is_some_and(|end| key >= end) || is_later && self.changes.contains_key(key) {
-            return;
-        }
-        probe!(Etcd, is_later, "an etcd read takes back a later change");
-        let contents = if is_later { event.prev_kv.as_ref() } else { event.after() };
-        // Slices would keep whole rows of the log in memory.
-        let key = Bytes::copy_from_slice(key);
-        let contents =
-            contents.map(|kv| KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..*kv });
-        let bytes = |key: &Bytes, kv: &Option<KeyValue>| key.len() + kv.as_ref().map_or(0, |kv| kv.value.len());
-        self.bytes += bytes(&key, &contents);
-        if let Some(replaced) = self.changes.insert(key.clone(), contents) {
-            self.bytes -= bytes(&key, &replaced);
-        }
-        while self.bytes > self.bytes_max && self.changes.len() > 1 {
-            let (key, dropped) = self.changes.pop_last().expect("there are two");
-            self.bytes -= bytes(&key, &dropped);
-            self.end = Some(key);
-        }
-    }
 }
