@@ -44,9 +44,14 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
 
 /// Fills in the prefix of a message that follows zeros in its place.
 pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
-    let length = (frame.len() - PREFIX_BYTES) as u32;
-    frame[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+    let length = frame.len() - PREFIX_BYTES;
+    set_length(&mut frame, length);
     frame.into()
+}
+
+/// Writes the length of a message into the prefix with which `frame` begins.
+pub(crate) fn set_length(frame: &mut [u8], length: usize) {
+    frame[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
 }
 
 /// Takes the first message from `buffer`, if it has arrived whole. A long one is refused by its prefix.

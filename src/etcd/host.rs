@@ -119,7 +119,7 @@ pub enum Pool {
     Requests,
     /// For answers that their clients have not read.
     Answers,
-    /// For events that their watchers have not read.
+    /// For events that their watchers have not read, and for long lists.
     Events,
 }
 

@@ -23,6 +23,7 @@ mod keyspace;
 mod layer;
 mod leases;
 mod lessor;
+mod list;
 mod log;
 mod login;
 mod methods;

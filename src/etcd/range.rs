@@ -12,7 +12,7 @@ use crate::{
     host::{Budget, PAGE_ROWS},
     proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader},
     validate::key_range,
-    view::{Page, Want},
+    view::{Page, View, Want},
 };
 
 const NO_ORDER: i32 = 0;
@@ -32,6 +32,30 @@ pub(crate) fn bytes_of(kv: &KeyValue) -> usize {
 }
 
 impl RangeRequest {
+    /// Its limit.
+    pub(crate) fn keys_max(&self) -> usize {
+        usize::try_from(self.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    /// Whether its answer has keys in the order in which they are read.
+    pub(crate) fn is_ascending(&self) -> bool {
+        self.sort_target == BY_KEY && self.sort_order != DESCENDING
+    }
+
+    /// Fails unless the revision that it names, if any, can be read.
+    pub(crate) async fn check_revision(&self, view: &View<'_>) -> Result<(), Status> {
+        if self.revision > 0 {
+            let head = view.head().await?;
+            if self.revision > head.revision {
+                return Err(Status::FUTURE_REVISION);
+            }
+            if self.revision < head.compacted {
+                return Err(Status::COMPACTED);
+            }
+        }
+        Ok(())
+    }
+
     fn has_filters(&self) -> bool {
         [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision] != [0; 4]
     }
@@ -45,8 +69,7 @@ impl RangeRequest {
     /// Whether the first keys that pass the filters are the answer. Without an order and filters etcd takes them for
     /// any target, and sorts only those.
     fn takes_first_keys(&self) -> bool {
-        self.sort_target == BY_KEY && self.sort_order != DESCENDING
-            || self.sort_order == NO_ORDER && !self.has_filters()
+        self.is_ascending() || self.sort_order == NO_ORDER && !self.has_filters()
     }
 
     fn is_sorted_by_value(&self) -> bool {
@@ -65,53 +88,76 @@ impl RangeRequest {
     }
 }
 
+/// The keys of a range request that pass its filters, page by page and ascending.
+pub(crate) struct Listing<'a> {
+    draft: &'a Draft<'a>,
+    request: &'a RangeRequest,
+    rest: Option<KeyRange>,
+    /// After so many more keys, the others are only counted.
+    wanted: usize,
+    /// The keys of the range so far, whether they pass or not.
+    pub count: i64,
+}
+
+impl<'a> Listing<'a> {
+    pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> Listing<'a> {
+        Listing { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
+    }
+
+    /// Some more keys, perhaps none; `None` at the end. After a failure it may be called again.
+    pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Status> {
+        let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
+        let revision = (request.revision > 0).then_some(request.revision);
+        if !request.range_end.is_empty() && (request.count_only || self.wanted == 0) {
+            self.count += Box::pin(count_rest(self.draft, range.clone(), revision)).await?;
+            self.rest = None;
+            return Ok(None);
+        }
+        let want = match want_all(&request.range_end) {
+            Want::Values(rows) if !request.has_filters() => Want::Values(rows.min(self.wanted)),
+            want => want,
+        };
+        let Page { mut kvs, next } = self.draft.page(range, want, revision).await?;
+        self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
+        self.count += kvs.len() as i64;
+        kvs.retain(|kv| request.admits(kv) && !request.count_only);
+        kvs.truncate(self.wanted);
+        self.wanted -= kvs.len();
+        if request.keys_only && !request.is_sorted_by_value() {
+            for kv in &mut kvs {
+                // A slice could keep its whole page in memory.
+                (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+            }
+        }
+        Ok(Some(kvs))
+    }
+}
+
 /// Answers `request`, whose revision is checked already.
 pub(crate) async fn read(
     draft: &Draft<'_>,
     request: &RangeRequest,
     budget: &mut Budget<'_>,
 ) -> Result<RangeResponse, Status> {
-    let revision = (request.revision > 0).then_some(request.revision);
     // One key beyond the limit shows that there are more.
-    let wanted = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).map_or(usize::MAX, |limit| limit + 1);
-    let is_single = request.range_end.is_empty();
-    let (mut kvs, mut count) = (Vec::new(), 0);
-    let mut rest = key_range(&request.key, &request.range_end);
-    while let Some(range) = rest {
-        if !is_single && (request.count_only || request.takes_first_keys() && kvs.len() >= wanted) {
-            count += Box::pin(count_rest(draft, range, revision)).await?;
-            break;
-        }
-        let want = match want_all(&request.range_end) {
-            Want::Values(rows) if request.takes_first_keys() && !request.has_filters() => {
-                Want::Values(rows.min(wanted - kvs.len()))
-            }
-            want => want,
-        };
-        let Page { kvs: found, next } = draft.page(&range, want, revision).await?;
-        count += found.len() as i64;
-        for mut kv in found.into_iter().filter(|kv| request.admits(kv) && !request.count_only) {
-            if request.takes_first_keys() && kvs.len() >= wanted {
-                break;
-            }
-            if request.keys_only && !request.is_sorted_by_value() {
-                // A slice could keep its whole page in memory.
-                kv = KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv };
-            }
+    let wanted = request.keys_max().saturating_add(1);
+    let mut listing = Listing::new(draft, request, if request.takes_first_keys() { wanted } else { usize::MAX });
+    let mut kvs = Vec::new();
+    while let Some(page) = listing.next().await? {
+        for kv in page {
             budget.take(bytes_of(&kv))?;
             kvs.push(kv);
             if kvs.len() >= wanted.saturating_mul(2) {
                 keep_first(&mut kvs, wanted, request, budget);
             }
         }
-        rest = next.map(|start| KeyRange { start, end: range.end });
     }
     let more = kvs.len() >= wanted;
     keep_first(&mut kvs, wanted - 1, request, budget);
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    Ok(RangeResponse { header: ResponseHeader::at(draft.revision().await?), kvs, more, count })
+    Ok(RangeResponse { header: ResponseHeader::at(draft.revision().await?), kvs, more, count: listing.count })
 }
 
 /// Sorts `kvs`, and drops all but the first `count`. Equal ones stay in the order of their keys.

@@ -16,11 +16,13 @@ use crate::{
     grpc::{self, PREFIX_BYTES, frame},
     host::{Budget, Caller, Pool, holding},
     inbound::Inbound,
-    json, login,
+    json,
+    layer::Session,
+    login,
     methods::{Method, Route},
     pages,
     proto::StatusResponse,
-    streams::{self, Wishes},
+    streams::{self, Wishes, Work},
     unary,
 };
 
@@ -33,6 +35,12 @@ pub struct Connection {
     layer: Arc<Layer>,
     peer: Box<dyn Peer>,
     backlog: Arc<Backlog>,
+}
+
+/// The response of a call with one request.
+enum Single {
+    Whole(Bytes),
+    InPieces(Session, Box<Work>),
 }
 
 impl Connection {
@@ -109,10 +117,15 @@ impl Connection {
             if headers.contains_key(header::EXPECT) {
                 requests.fill().await?;
             }
-            let body = streams::begin(session, route.method, requests, wishes, self.backlog.clone())?;
-            return Ok(with_type(content_type, body));
+            let work = if route.method == Method::Watch { Work::Watch(requests) } else { Work::KeepAlive(requests) };
+            return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
         }
-        let mut response = self.single(headers, route, requests).await?;
+        let mut response = match self.single(headers, route, requests).await? {
+            Single::Whole(response) => response,
+            Single::InPieces(session, work) => {
+                return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
+            }
+        };
         if let Some(fields) = wishes.json {
             let mut text = Vec::new();
             json::write(&response[PREFIX_BYTES..], fields, &mut text);
@@ -131,30 +144,43 @@ impl Connection {
         Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
     }
 
-    /// Answers a call with one request and one response.
-    async fn single(&self, headers: &HeaderMap, route: &Route, mut requests: Inbound) -> Result<Bytes, Status> {
+    /// Answers a call with one request.
+    async fn single(&self, headers: &HeaderMap, route: &Route, mut requests: Inbound) -> Result<Single, Status> {
         let (layer, peer) = (&*self.layer, &*self.peer);
         match route.method {
-            Method::Authenticate => return Box::pin(login::authenticate(layer, peer, requests.only().await?)).await,
+            Method::Authenticate => {
+                return Box::pin(login::authenticate(layer, peer, requests.only().await?)).await.map(Single::Whole);
+            }
             Method::Members | Method::Alarm => {
-                return Box::pin(unary::of_cluster(layer, route.method, requests.only().await?)).await;
+                return Box::pin(unary::of_cluster(layer, route.method, requests.only().await?))
+                    .await
+                    .map(Single::Whole);
             }
             _ => {}
         }
         let caller = match login::caller(peer, headers).await {
             Err(status) if status == Status::USER_EMPTY && route.method == Method::Status => {
-                return Ok(frame(&StatusResponse { header: layer.shared.header(0), ..StatusResponse::of_any_node() }));
+                let status = StatusResponse { header: layer.shared.header(0), ..StatusResponse::of_any_node() };
+                return Ok(Single::Whole(frame(&status)));
             }
             caller => caller?,
         };
         // Before any wait for the cluster: until it is read, the request takes memory that is not counted.
         let request = requests.only().await?;
         if route.method == Method::Status {
-            return Box::pin(self.status(caller, route, request)).await;
+            return Box::pin(self.status(caller, route, request)).await.map(Single::Whole);
         }
         let session = layer.session(caller).await?;
-        let _in_flight = session.caller.admit(route.kind)?;
-        session.call(route, request).await
+        let in_flight = session.caller.admit(route.kind)?;
+        if route.method != Method::Range {
+            return session.call(route, request).await.map(Single::Whole);
+        }
+        let (response, long) = session.range(route, request).await?;
+        drop(in_flight);
+        Ok(match long {
+            None => Single::Whole(response),
+            Some(list) => Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))),
+        })
     }
 
     /// Monitors ask for the status most urgently when there is no majority, so it is answered without one too.

@@ -1,6 +1,6 @@
-//! The calls with many responses: watches and keep-alives. Each runs in a task of its own.
+//! The calls whose answer comes in pieces: watches, keep-alives and long lists. Each runs in a task of its own.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use crate::{
     json,
     keyspace::Shared,
     layer::Session,
-    methods::Method,
+    list::LongList,
     schema::Field,
     watch,
 };
@@ -53,26 +53,29 @@ pub(crate) struct Wishes {
     pub json: Option<&'static [Field]>,
 }
 
+/// The job of a stream.
+pub(crate) enum Work {
+    Watch(Inbound),
+    KeepAlive(Inbound),
+    /// With its framed response without the keys.
+    List(Bytes, Box<LongList>),
+}
+
 /// Begins a stream, and returns the body of its answer.
-pub(crate) fn begin(
-    session: Session,
-    method: Method,
-    requests: Inbound,
-    wishes: Wishes,
-    backlog: Arc<Backlog>,
-) -> Result<Body, Status> {
+pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
     let shared = session.keyspace.shared.clone();
     let place = shared.streams.clone().try_acquire_owned();
     let place = place.map_err(|_| Status::unavailable("this node has too many streams (limits.watchers-max)"))?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = Outbound { sender, shared: shared.clone(), backlog };
+    let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
     let run = async move {
         let _place = place;
         let work = async {
-            if method == Method::Watch {
-                watch::serve(&session, requests, &out, wishes.needs_leader).await
-            } else {
-                session.keep_alive(requests, &out).await
+            match work {
+                Work::Watch(requests) => watch::serve(&session, requests, &out, wishes.needs_leader).await,
+                Work::KeepAlive(requests) => session.keep_alive(requests, &out).await,
+                Work::List(opening, list) => list.send(&session.keyspace, opening, wishes.json.is_some(), &out).await,
             }
         };
         let outcome = tokio::select! {
@@ -95,7 +98,8 @@ pub(crate) fn begin(
         }
         receiver.poll_recv(context).map(|item| {
             has_ended = !matches!(item, Some(Ok(_)));
-            frame_of(item, wishes.json).map(Ok::<_, Infallible>)
+            // The status of its head is sent, so only a body that breaks off tells the client of a failure.
+            if is_one_document { item.map(|piece| piece.map(Frame::data)) } else { frame_of(item, wishes.json).map(Ok) }
         })
     });
     Ok(Body::new(StreamBody::new(frames)))

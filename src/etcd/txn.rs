@@ -91,16 +91,8 @@ pub(crate) async fn run(
         }
     }
     for op in &chosen {
-        if let Op::Range(range) = op
-            && range.revision > 0
-        {
-            let head = draft.view.head().await?;
-            if range.revision > head.revision {
-                return Err(Status::FUTURE_REVISION);
-            }
-            if range.revision < head.compacted {
-                return Err(Status::COMPACTED);
-            }
+        if let Op::Range(range) = op {
+            range.check_revision(&draft.view).await?;
         }
     }
     let limits = keyspace.limits();

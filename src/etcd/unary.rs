@@ -11,6 +11,7 @@ use crate::{
     grpc::frame,
     inbound::{Inbound, decode},
     layer::{Layer, Session},
+    list::{self, LongList},
     methods::{Method, Route},
     proto::*,
     routing,
@@ -60,15 +61,48 @@ pub(crate) fn status_before_use(layer: &Layer, caller: &dyn Caller, request: Byt
     Ok(frame(&StatusResponse { header, leader, ..StatusResponse::of_any_node() }))
 }
 
+/// Runs a read on this node. One of the newest revision begins again if a compaction overtakes it.
+async fn reread<T, F: Future<Output = Result<T, Status>>>(
+    names_revision: bool,
+    read: impl Fn() -> F,
+) -> Result<T, Status> {
+    for _ in 0..READ_TRIES {
+        match read().await {
+            Err(status) if status == Status::COMPACTED && !names_revision => {}
+            outcome => return outcome,
+        }
+    }
+    Err(Status::unavailable("compactions overtake this read; ask for fewer keys"))
+}
+
 impl Session {
-    /// Answers a call in the keyspace, with a framed response.
+    /// Answers a range request, with a framed response. That of a long list lacks its keys.
+    pub async fn range(&self, route: &Route, request: Bytes) -> Result<(Bytes, Option<LongList>), Status> {
+        let (bytes, range) = (request.len(), decode::<RangeRequest>(request)?);
+        let is_list = !range.range_end.is_empty() && range.is_ascending();
+        let txn = TxnRequest::of(RequestOp { request_range: Some(range), ..RequestOp::default() });
+        let (key, mut long) = (txn.first_key(), None);
+        if !is_list {
+            let answer = Box::pin(self.kv(Method::Range, txn, bytes));
+            return Ok((self.caller.measure(route.kind, key, bytes, answer).await?, None));
+        }
+        let answer = Box::pin(async {
+            self.check(&txn)?;
+            let range = txn.success[0].request_range.as_ref().expect("it was just made");
+            let response;
+            (response, long) = reread(range.revision > 0, || list::read(&self.keyspace, range)).await?;
+            Ok(frame(&response))
+        });
+        Ok((self.caller.measure(route.kind, key, bytes, answer).await?, long))
+    }
+
+    /// Answers any other call in the keyspace, with a framed response.
     pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
         let (bytes, mut op) = (request.len(), RequestOp::default());
         let txn = match route.method {
             Method::Txn => validate::check_size(&request).and_then(|()| decode(request))?,
-            Method::Range | Method::Put | Method::Delete => {
+            Method::Put | Method::Delete => {
                 match route.method {
-                    Method::Range => op.request_range = Some(decode(request)?),
                     Method::Put => op.request_put = Some(decode(request)?),
                     _ => op.request_delete_range = Some(decode(request)?),
                 }
@@ -84,17 +118,26 @@ impl Session {
         self.caller.measure(route.kind, txn.first_key(), bytes, Box::pin(self.kv(route.method, txn, bytes))).await
     }
 
-    async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
-        let limits = self.keyspace.limits();
-        validate::check(&txn, limits.key_bytes.saturating_sub(self.keyspace.rows.overhead()))?;
-        let mut response = if !txn.may_write() {
-            self.read(&txn).await?
-        } else if bytes > limits.request_bytes {
+    fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
+        validate::check(txn, self.keyspace.limits().key_bytes.saturating_sub(self.keyspace.rows.overhead()))
+    }
+
+    /// Runs a transaction that was a request of `method` with so many `bytes`.
+    pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
+        self.check(&txn)?;
+        if !txn.may_write() {
+            let read = || async { txn::run(&mut Draft::new(View::new(&self.keyspace)), &txn, &|_| false).await };
+            return reread(txn.names_revision(), read).await;
+        }
+        if bytes > self.keyspace.limits().request_bytes {
             return Err(Status::TOO_LARGE);
-        } else {
-            let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
-            Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)?
-        };
+        }
+        let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
+        Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)
+    }
+
+    async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
+        let mut response = self.transact(method, txn, bytes).await?;
         let header = self.header(response.header.take().map_or(0, |header| header.revision));
         let only =
             if method == Method::Txn { ResponseOp::default() } else { response.responses.pop().unwrap_or_default() };
@@ -106,18 +149,7 @@ impl Session {
         })
     }
 
-    /// Runs a transaction that only reads, on this node.
-    async fn read(&self, txn: &TxnRequest) -> Result<TxnResponse, Status> {
-        for _ in 0..READ_TRIES {
-            match txn::run(&mut Draft::new(View::new(&self.keyspace)), txn, &|_| false).await {
-                Err(status) if status == Status::COMPACTED && !txn.names_revision() => {}
-                outcome => return outcome,
-            }
-        }
-        Err(Status::unavailable("compactions overtake this read; ask for fewer keys"))
-    }
-
-    async fn change(&self, command: Command) -> Result<Reply, Status> {
+    pub async fn change(&self, command: Command) -> Result<Reply, Status> {
         if !self.caller.may_write() {
             return Err(Status::PERMISSION_DENIED);
         }
