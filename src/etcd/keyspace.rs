@@ -5,7 +5,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
@@ -30,7 +30,7 @@ use crate::{
     log::{Batch, History, Tail},
     overlay::Overlays,
     proto::Event,
-    rows::{Head, Rows},
+    rows::{self, Head, Rows},
     subscriptions::{Alarm, Subscription, Subscriptions},
 };
 
@@ -53,6 +53,8 @@ pub(crate) struct Shared {
     pub streams: Arc<Semaphore>,
     /// One for each read of the log from the cluster, whose answer has up to a page.
     pub log_readers: Semaphore,
+    /// The value of [`rows::default_owner`], which is written once.
+    pub default_owner: OnceLock<Bytes>,
 }
 
 struct Known {
@@ -137,6 +139,16 @@ impl Keyspace {
     pub async fn call(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Status> {
         let call = Call { keyspace: self.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
+    }
+
+    /// Whether its user may still inherit the keyspace of the time without users in its place, or has done so.
+    pub fn may_be_replaced(&self) -> bool {
+        !self.name.is_empty() && self.lock().head.as_ref().is_none_or(Head::is_unused)
+    }
+
+    /// Whether this node knows that its user has done so.
+    pub fn is_replaced(&self) -> bool {
+        self.shared.default_owner.get().is_some_and(|owner| *owner == self.name) && self.may_be_replaced()
     }
 
     pub fn tail_bytes(&self) -> usize {
@@ -396,6 +408,16 @@ impl Drop for Listener<'_> {
 }
 
 impl Shared {
+    /// The user who has inherited the keyspace of the time without users. Until there is one, each call costs a read.
+    pub async fn read_default_owner(&self) -> Result<Option<&Bytes>, Status> {
+        if self.default_owner.get().is_none()
+            && let Some(owner) = self.host.get(rows::default_owner()).await?
+        {
+            self.default_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
+        }
+        Ok(self.default_owner.get())
+    }
+
     /// The longest retention among the nodes that serve etcd's clients, so that it does not depend on where a sequencer
     /// runs. Zero, with which only clients compact, is the longest.
     pub fn retention(&self) -> Duration {
@@ -422,6 +444,10 @@ pub(crate) fn number_value(number: u64) -> Bytes {
 
 pub(crate) fn deposed() -> Status {
     Status::unavailable("another node has taken over the keyspace")
+}
+
+pub(crate) fn replaced() -> Status {
+    Status::unavailable("the user has got the keyspace default in place of this one")
 }
 
 pub(crate) fn demand_open(head: Head) -> Result<Head, Status> {

@@ -18,7 +18,7 @@ use crate::{
     handover,
     host::{Budget, Limits, Node, Pool},
     inbound::decode,
-    keyspace::{Keyspace, Shared},
+    keyspace::{Keyspace, Shared, replaced},
     proto::{Empty, Member, ResponseHeader},
     routing,
     rows::{self, Head, Rows},
@@ -37,8 +37,6 @@ const URL_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Layer {
     pub(crate) shared: Arc<Shared>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
-    /// The user who has the keyspace of the time without users.
-    default_owner: OnceLock<Bytes>,
     /// Where clients reach this node; empty without the port.
     url: String,
     /// The same of the other nodes, as they have named it last.
@@ -65,9 +63,10 @@ impl Layer {
             watchers,
             streams,
             log_readers,
+            default_owner: OnceLock::new(),
         });
-        let (keyspaces, default_owner, urls) = Default::default();
-        Layer { shared, keyspaces, default_owner, url: url.unwrap_or_default(), urls }
+        let (keyspaces, urls) = Default::default();
+        Layer { shared, keyspaces, url: url.unwrap_or_default(), urls }
     }
 
     fn keyspace(&self, name: &str) -> Arc<Keyspace> {
@@ -114,8 +113,8 @@ impl Layer {
 
     /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
-        let name = if self.default_owner.get().is_some_and(|owner| owner == user) { "" } else { user };
-        self.keyspace(name).known().map_or(0, |head| head.revision)
+        let own = self.keyspace(user);
+        if own.is_replaced() { self.keyspace("") } else { own }.known().map_or(0, |head| head.revision)
     }
 
     /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
@@ -130,7 +129,7 @@ impl Layer {
         if keyspace.known().is_none() || !keyspace.is_followed.load(SeqCst) {
             self.shared.host.reserve().await?;
         }
-        if !caller.user().is_empty() && keyspace.known().is_none_or(|head| head.is_unused()) {
+        if keyspace.may_be_replaced() {
             keyspace = Box::pin(self.own_or_inherited(keyspace)).await?;
         }
         self.follow(&keyspace);
@@ -169,14 +168,15 @@ impl Layer {
 
     /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so
     /// no user begins a keyspace while the one from the time without users has no owner.
+    ///
+    /// All nodes agree, because the rows decide: `ctl etcd give` demands an unused keyspace, and after it neither a
+    /// sequencer nor a tool writes a first key there. Older builds could, and a keyspace with keys stays with its user.
     async fn own_or_inherited(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
-        if self.default_owner.get().is_none()
-            && let Some(owner) = self.shared.host.get(rows::default_owner()).await?
-        {
-            self.default_owner.get_or_init(|| Bytes::copy_from_slice(&owner));
-        }
-        match self.default_owner.get() {
-            Some(owner) if *owner == own.name => Ok(self.keyspace("")),
+        match self.shared.read_default_owner().await? {
+            Some(owner) if *owner == own.name => {
+                let is_unused = own.known().is_some() || own.sync().await?.is_unused();
+                Ok(if is_unused { self.keyspace("") } else { own })
+            }
             Some(_) => Ok(own),
             None if !own.sync().await?.is_unused() || self.keyspace("").sync().await?.is_unused() => Ok(own),
             None => Err(Status::new(
@@ -225,8 +225,11 @@ impl Session {
         self.keyspace.shared.header(revision)
     }
 
-    /// Ends a stream whose user was removed or changed.
+    /// Ends a stream whose user was removed or changed, or has got another keyspace.
     pub fn demand_current(&self) -> Result<(), Status> {
+        if self.keyspace.is_replaced() {
+            return Err(replaced());
+        }
         if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 

@@ -131,6 +131,10 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let (host, mut search) = (keyspace.host(), Search::default());
     loop {
         keyspace.forget_history();
+        if keyspace.may_be_replaced() {
+            // Its streams end by this. The next round tries again.
+            let _ = keyspace.shared.read_default_owner().await;
+        }
         let first_stream = keyspace.first_stream.notified();
         let (before, is_watched) = (keyspace.known(), keyspace.streams.load(SeqCst) > 0);
         let revision = before.as_ref().map_or(0, |head| head.revision);

@@ -33,12 +33,12 @@ use crate::{
     handover,
     host::Space,
     inbox::Job,
-    keyspace::{Keyspace, demand_open, deposed, number_value},
+    keyspace::{Keyspace, demand_open, deposed, number_value, replaced},
     leases::{Leases, seconds},
     lessor,
     log::Batch,
     proposal::Proposal,
-    rows::{Head, LogRow, lease_value},
+    rows::{Head, LogRow, default_owner, lease_value},
     view::View,
 };
 
@@ -308,8 +308,17 @@ impl<'a> Sequencer<'a> {
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
         let unchanged = if planted(Bug::EtcdCommitOnAnyHead) { Test::When(When::Always) } else { unchanged };
+        let mut conditions = vec![(rows.head(), unchanged)];
+        if row.is_some() && self.head.is_unused() && !self.keyspace.name.is_empty() {
+            // The first revision and `ctl etcd give` exclude each other, or the user would have two keyspaces.
+            match self.keyspace.shared.read_default_owner().await? {
+                None => conditions.push((default_owner(), Test::When(When::Absent))),
+                Some(owner) if *owner == self.keyspace.name => return Err(replaced()),
+                Some(_) => {}
+            }
+        }
         let program = Program {
-            conditions: vec![(rows.head(), unchanged)],
+            conditions,
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
             otherwise: vec![Step::Get(rows.head())],
         };

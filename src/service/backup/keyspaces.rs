@@ -152,7 +152,18 @@ impl<'a, E: Env> Keyspaces<'a, E> {
                 let why = format!("the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it");
                 return Err(Failure::Invalid(why));
             }
-            if let Some(closed) = self.close_if(name, keyspace.unchanged()).await? {
+            let mut txn = keyspace.unchanged();
+            if keyspace.is_unused() && !name.is_empty() {
+                match self.default_owner().await? {
+                    None => txn = txn.when(rows::default_owner(), When::Absent),
+                    Some(owner) if owner == name => {
+                        let why = format!("{name} has got the keyspace {DEFAULT} for good, and a user has only one");
+                        return Err(Failure::Invalid(why));
+                    }
+                    Some(_) => {}
+                }
+            }
+            if let Some(closed) = self.close_if(name, txn).await? {
                 return Ok(closed);
             }
         }
