@@ -57,3 +57,15 @@ pub(super) fn warn_of_late_writes(without_session: u64) {
         );
     }
 }
+
+/// Prints a sentence for each keyspace of etcd's API.
+pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> End {
+    let mut end = End::Done;
+    for outcome in outcomes {
+        match outcome {
+            Ok(done) => print_line!("{done}"),
+            Err(why) => end = file::failed(&why),
+        }
+    }
+    end
+}

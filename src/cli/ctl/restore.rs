@@ -38,6 +38,10 @@ pub struct RestoreArgs {
     /// Write the keys with NEW in place of PREFIX, or with NEW in front of the keys of a range
     #[arg(long, value_name = "NEW", requires = "selection")]
     pub(super) to_prefix: Option<String>,
+    /// Only this keyspace of etcd's API, as `etcd list` names it; several times for several. With --overwrite it may be in
+    /// use, and loses its present keys
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["selection", "dry_run"])]
+    pub(super) keyspace: Vec<String>,
     /// Count the keys that are missing in the cluster or have another value there, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -79,9 +83,17 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], args: RestoreArgs
     let restored = async {
         let backup = open(env, &args.dirs)?;
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+        if !args.keyspace.is_empty() {
+            let tries = tries(args.in_flight, args.give_up);
+            let outcomes =
+                backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
+            return Ok(load::report_keyspaces(outcomes));
+        }
         let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(env.disk(), &backup))?;
         if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
-            eprintln!("matrixkv: the keyspaces of etcd's API are left out; only a whole restore brings them back");
+            eprintln!(
+                "matrixkv: the keyspaces of etcd's API are left out; only a whole restore or --keyspace brings them back"
+            );
         }
         let restore = Restore { env, nodes, backup, keys, args };
         match selection {

@@ -9,6 +9,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::pairs::Pairs;
 use crate::{
     api::export::ETCD_ROWS,
     client::{
@@ -85,9 +86,22 @@ impl Keyspace {
     }
 }
 
+/// What a tool does with a keyspace that clients have written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum InUse {
+    Refuse,
+    Replace,
+}
+
 /// The keyspaces of a cluster.
 pub struct Keyspaces<'a, E: Env> {
     tool: &'a Tool<E>,
+}
+
+impl<E: Env> Clone for Keyspaces<'_, E> {
+    fn clone(&self) -> Self {
+        Keyspaces { tool: self.tool }
+    }
 }
 
 impl<'a, E: Env> Keyspaces<'a, E> {
@@ -144,9 +158,17 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     }
 
     /// Closes and empties a keyspace that [is free](Keyspace::is_free).
-    pub async fn close(&self, name: &str) -> Result<Closed<'_, E>, Failure> {
+    pub async fn close(&self, name: &str) -> Result<Closed<'a, E>, Failure> {
+        self.take(name, InUse::Refuse).await
+    }
+
+    /// Closes and empties a keyspace, so that it can get other contents.
+    pub(super) async fn take(&self, name: &str, in_use: InUse) -> Result<Closed<'a, E>, Failure> {
         for _ in 0..CLOSE_TRIES {
             let keyspace = self.read(name).await?;
+            if !keyspace.is_free() && in_use == InUse::Replace {
+                return Ok(self.close_if(name, Txn::new()).await?.expect("the transaction has no condition"));
+            }
             if !keyspace.is_free() {
                 let title = keyspace.title();
                 let why = format!("the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it");
@@ -190,7 +212,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
     }
 
     /// `None` if a condition of `txn` does not hold.
-    async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'_, E>>, Failure> {
+    async fn close_if(&self, name: &str, txn: Txn) -> Result<Option<Closed<'a, E>>, Failure> {
         let rows = Rows::of(name);
         // Clients may still add a few revisions, which are nothing beside the raise of a restore.
         let former_revision = self.read(name).await?.head().map_or(0, |head| head.highest_revision());
@@ -201,7 +223,8 @@ impl<'a, E: Env> Keyspaces<'a, E> {
             return Ok(None);
         }
         let keyspace = Keyspace { name: name.into(), row: Some(head.into()) };
-        let mut closed = Closed { keyspaces: self, keyspace, rows, former_revision, batch_bytes: BATCH_BYTES_MAX };
+        let mut closed =
+            Closed { keyspaces: self.clone(), keyspace, rows, former_revision, batch_bytes: BATCH_BYTES_MAX };
         closed.wipe().await?;
         Ok(Some(closed))
     }
@@ -235,7 +258,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
 
 /// A keyspace that this tool has closed and emptied.
 pub struct Closed<'a, E: Env> {
-    keyspaces: &'a Keyspaces<'a, E>,
+    keyspaces: Keyspaces<'a, E>,
     keyspace: Keyspace,
     /// The keys of its rows.
     pub rows: Rows,
@@ -269,6 +292,20 @@ impl<E: Env> Closed<'_, E> {
             }
         }
         Ok(())
+    }
+
+    /// Writes rows that a keyspace of this name had elsewhere, except those of its sequencer.
+    pub(super) async fn write_copied(&mut self, pairs: Pairs) -> Result<(), Failure> {
+        let left_out = [self.rows.head(), self.rows.applier(), self.rows.step()];
+        let changes = pairs.into_iter().map(|(key, entry)| (Bytes::from(key), Some(entry.value.into())));
+        self.write(&Vec::from_iter(changes.filter(|(key, _)| !left_out.contains(key)))).await
+    }
+
+    /// Lets the copy of the keyspace with `head` serve, at a revision that no client has seen. Gives that revision.
+    pub(super) async fn open_raised(self, head: &Head) -> Result<i64, Failure> {
+        let (head, log) = head.raised(self.former_revision);
+        let (revision, log) = (head.revision, Step::set(self.rows.log(head.revision), log.encode_to_vec()));
+        self.open(head, vec![log]).await.map(|()| revision)
     }
 
     /// Lets the keyspace serve again, with `head` in a new generation. The `last` steps happen at the same moment.

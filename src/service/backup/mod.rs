@@ -35,6 +35,7 @@ pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};
 pub use rescued::take_keyspaces;
 pub use restore::{RestoreOptions, Restored, restore};
+pub use restore_keyspaces::restore_keyspaces;
 pub use undo::{Preview, Selection};
 
 /// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`,

@@ -13,7 +13,7 @@ use super::{
     metadata::Administrator,
     pairs::Pairs,
     parts::Backup,
-    restore_keyspaces,
+    restore_keyspaces::Restoring,
     rows::Rows,
 };
 use crate::{
@@ -64,7 +64,7 @@ pub async fn restore<E: Env>(
     let has_keys = has_keys(&admin.tool).await.map_err(|failure| failure.to_string())?;
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
-                   replace those of the same keys, and --prefix brings back only some keys";
+                   replace those of the same keys. --prefix brings back only some keys, and --keyspace one of etcd's API";
         return Err(why.into());
     }
     let Prophet { cluster_id, .. } = admin.get("/prophet").await?;
@@ -87,7 +87,10 @@ pub async fn restore<E: Env>(
     if must_protect {
         admin.protect(nodes, &token).await?;
     }
+    let tool = admin.tool.clone();
     let written = async {
+        // Before the users, whose clients may be waiting to sign in.
+        let keyspaces = Restoring::begin(&tool, backup).await?;
         if let Some(metadata) = metadata.filter(|_| gets_users) {
             admin.add_users(&metadata.users, &present).await?;
         }
@@ -99,7 +102,7 @@ pub async fn restore<E: Env>(
         }
         let sums = write_keys(&admin.tool, backup, tries.in_flight, on_key).await?;
         if !sums.has_given_up {
-            for outcome in restore_keyspaces::restore(&admin.tool, backup).await? {
+            for outcome in keyspaces.fill(env.disk(), backup).await {
                 match outcome {
                     Ok(note) => admin.notes.push(note),
                     Err(why) => admin.refused.push(why),

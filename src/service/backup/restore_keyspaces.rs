@@ -1,23 +1,20 @@
 //! Restores the keyspaces of the etcd layer that a backup has, each wholly or not at all.
 
-use bytes::Bytes;
-
 use super::{
-    keyspaces::{Keyspace, Keyspaces},
+    keyspaces::{Closed, InUse, Keyspace, Keyspaces},
+    load::Tries,
     parts::Backup,
     rows::Rows,
+    undo::Selection,
 };
 use crate::{
-    client::{Failure, Step, tool::Tool},
+    client::{Failure, tool::Tool},
     env::{Disk, Env},
-    etcd_layer::{
-        Message,
-        rows::{self, Head, RESERVED},
-    },
+    etcd_layer::rows::{self, Head, RESERVED},
 };
 
-/// A sentence for the administrator; an error if something of the backup is not restored.
-pub(super) type Outcome = Result<String, String>;
+/// A sentence for the administrator; an error if a keyspace is not restored.
+pub type Outcome = Result<String, String>;
 
 /// The heads of a backup's keyspaces, and the owner of the one without a name.
 #[derive(Default)]
@@ -29,6 +26,9 @@ struct Contents {
 impl Contents {
     /// A head lies behind most rows of its keyspace, and decides whether those are restored. So they are read twice.
     fn read(disk: &impl Disk, backup: &Backup) -> Result<Contents, String> {
+        if !backup.has_keyspaces() {
+            return Ok(Contents::default());
+        }
         let (mut contents, mut rows) = (Contents::default(), Rows::new(disk, backup, RESERVED));
         while let Some((key, entry)) = rows.next_if(|_| true)? {
             if key == rows::default_owner() {
@@ -43,73 +43,133 @@ impl Contents {
     }
 }
 
-/// Restores each keyspace that is free in the cluster. A refused keyspace costs no other.
-pub(super) async fn restore<E: Env>(tool: &Tool<E>, backup: &Backup) -> Result<Vec<Outcome>, String> {
-    if !backup.has_keyspaces() {
-        return Ok(Vec::new());
+/// Restores the keyspaces with these `titles`, and changes nothing else. With `overwrite` they may be in use.
+pub async fn restore_keyspaces<E: Env>(
+    env: &E,
+    nodes: &[String],
+    backup: &Backup,
+    titles: &[String],
+    overwrite: bool,
+    tries: Tries,
+) -> Result<Vec<Outcome>, String> {
+    let mut contents = Contents::read(env.disk(), backup)?;
+    let all = Vec::from_iter(contents.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
+    if let Some(missing) = titles.iter().find(|title| !all.contains(&title.as_str())) {
+        let others = if all.is_empty() { "none".into() } else { all.join(", ") };
+        return Err(format!("the backup has no keyspace {missing:?}; it has {others}"));
     }
-    let disk = tool.env().disk();
-    let Contents { heads, default_owner } = Contents::read(disk, backup)?;
-    if heads.is_empty() && default_owner.is_none() {
-        return Ok(Vec::new());
-    }
-    let keyspaces = match Keyspaces::of(tool).await {
-        Ok(keyspaces) => keyspaces,
-        Err(failure) => return Ok(vec![Err(format!("no etcd keyspace is restored: {failure}"))]),
+    contents.heads.retain(|(name, _)| titles.iter().any(|title| title == Keyspace::title_of(name)));
+    contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
+    Selection::check_cluster(env, nodes, backup, tries).await?;
+    let tool = Tool::new(env, nodes, tries.give_up);
+    let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
+    Ok(Restoring::close(&tool, contents, in_use).await.fill(env.disk(), backup).await)
+}
+
+/// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
+pub(super) async fn give_default<E: Env>(
+    keyspaces: &Keyspaces<'_, E>,
+    owner: &str,
+    is_copied: bool,
+) -> Option<Outcome> {
+    // The owner of the copied keyspace must not get the keys that this cluster has in its place.
+    let given = match keyspaces.read("").await {
+        Ok(present) if is_copied || present.is_unused() => keyspaces.give(owner).await,
+        Ok(_) => return None,
+        Err(failure) => Err(failure),
     };
-    let (mut outcomes, mut source) = (Vec::new(), Rows::new(disk, backup, RESERVED));
-    let mut has_default = false;
-    for (name, head) in heads {
-        let title = Keyspace::title_of(&name);
-        let restored = match head {
-            Some(head) if head.is_closed => Err("a restore, import or deletion was under way during the backup".into()),
-            Some(head) => restore_one(&keyspaces, &mut source, &name, &head).await,
-            None => Err("its head row is malformed".into()),
-        };
-        has_default |= name.is_empty() && restored.is_ok();
-        outcomes.push(match restored {
-            Ok(revision) => Ok(format!("the etcd keyspace {title} is restored, at revision {revision}")),
-            Err(why) => Err(format!("the etcd keyspace {title} is not restored: {why}")),
-        });
+    let title = Keyspace::title_of("");
+    Some(match given {
+        Ok(()) => Ok(format!("the etcd keyspace {title} belongs to {owner}")),
+        Err(why) => Err(format!("the etcd keyspace {title} is not given to {owner}: {why}")),
+    })
+}
+
+/// The keyspaces of a backup, which are closed in the cluster and wait for their rows. Otherwise a client would find its
+/// keyspace empty, and its first write would keep the restore out.
+pub(super) struct Restoring<'a, E: Env> {
+    /// Ascending, each with its name and its head in the backup.
+    closed: Vec<(String, Head, Closed<'a, E>)>,
+    outcomes: Vec<Outcome>,
+}
+
+impl<'a, E: Env> Restoring<'a, E> {
+    /// Closes each keyspace of `backup` that is free in the cluster.
+    pub async fn begin(tool: &'a Tool<E>, backup: &Backup) -> Result<Self, String> {
+        Ok(Restoring::close(tool, Contents::read(tool.env().disk(), backup)?, InUse::Refuse).await)
     }
-    if let Some(owner) = default_owner {
-        // The owner of the backup's keyspace must not get the keys that this cluster has in its place.
-        let given = match keyspaces.read("").await {
-            Ok(present) if has_default || present.is_unused() => keyspaces.give(&owner).await,
-            Ok(_) => return Ok(outcomes),
-            Err(failure) => Err(failure),
+
+    /// A refused keyspace costs no other.
+    async fn close(tool: &'a Tool<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
+        let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
+        if heads.is_empty() && default_owner.is_none() {
+            return restoring;
+        }
+        let keyspaces = match Keyspaces::of(tool).await {
+            Ok(keyspaces) => keyspaces,
+            Err(failure) => {
+                restoring.outcomes.push(Err(format!("no etcd keyspace is restored: {failure}")));
+                return restoring;
+            }
         };
-        let title = Keyspace::title_of("");
-        outcomes.push(match given {
-            Ok(()) => Ok(format!("the etcd keyspace {title} belongs to {owner}")),
-            Err(why) => Err(format!("the etcd keyspace {title} is not given to {owner}: {why}")),
-        });
+        for (name, head) in heads {
+            let closed = match head {
+                Some(head) if head.is_closed => {
+                    Err("a restore, import or deletion was under way during the backup".into())
+                }
+                Some(head) => {
+                    keyspaces.take(&name, in_use).await.map(|closed| (head, closed)).map_err(|why| why.to_string())
+                }
+                None => Err("its head row is malformed".into()),
+            };
+            match closed {
+                Ok((head, closed)) => restoring.closed.push((name, head, closed)),
+                Err(why) => restoring.outcomes.push(outcome(&name, Err(why))),
+            }
+        }
+        if let Some(owner) = default_owner {
+            let has_default = restoring.closed.iter().any(|(name, ..)| name.is_empty());
+            restoring.outcomes.extend(give_default(&keyspaces, &owner, has_default).await);
+        }
+        restoring
     }
-    Ok(outcomes)
+
+    /// Writes their rows, and opens them.
+    pub async fn fill(mut self, disk: &impl Disk, backup: &Backup) -> Vec<Outcome> {
+        let mut source = Rows::new(disk, backup, RESERVED);
+        for (name, head, closed) in self.closed {
+            self.outcomes.push(outcome(&name, fill_one(closed, &mut source, &head).await));
+        }
+        self.outcomes
+    }
+}
+
+/// The sentence for a keyspace that has got this revision, or has failed.
+pub(super) fn outcome(name: &str, revision: Result<i64, String>) -> Outcome {
+    let title = Keyspace::title_of(name);
+    match revision {
+        Ok(revision) => Ok(format!("the etcd keyspace {title} is restored, at revision {revision}")),
+        Err(why) => Err(format!("the etcd keyspace {title} is not restored: {why}")),
+    }
+}
+
+pub(super) fn ended_early(failure: Failure) -> String {
+    format!("{failure}. It serves nothing until a restore is complete")
 }
 
 /// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
-async fn restore_one<E: Env>(
-    keyspaces: &Keyspaces<'_, E>,
-    source: &mut Rows<'_, E::Disk>,
-    name: &str,
+async fn fill_one<E: Env>(
+    mut closed: Closed<'_, E>,
+    source: &mut Rows<'_, impl Disk>,
     head: &Head,
 ) -> Result<i64, String> {
-    let mut closed = keyspaces.close(name).await.map_err(|failure| failure.to_string())?;
-    let ended_early = |failure: Failure| format!("{failure}. It serves nothing until a restore is complete");
-    let (all, left_out) = (closed.rows.all(), [closed.rows.head(), closed.rows.applier(), closed.rows.step()]);
+    let all = closed.rows.all();
     while source.next_if(|key| *key < *all.start)?.is_some() {}
     loop {
         let pairs = source.batch(&all.end)?;
         if pairs.is_empty() {
-            break;
+            return closed.open_raised(head).await.map_err(ended_early);
         }
-        let changes = pairs.into_iter().map(|(key, entry)| (Bytes::from(key), Some(entry.value.into())));
-        let changes = Vec::from_iter(changes.filter(|(key, _)| !left_out.contains(key)));
-        closed.write(&changes).await.map_err(ended_early)?;
+        closed.write_copied(pairs).await.map_err(ended_early)?;
     }
-    let (head, log) = head.raised(closed.former_revision);
-    let (revision, log) = (head.revision, Step::set(closed.rows.log(head.revision), log.encode_to_vec()));
-    closed.open(head, vec![log]).await.map_err(ended_early)?;
-    Ok(revision)
 }
