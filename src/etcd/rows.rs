@@ -48,6 +48,23 @@ pub fn keyspaces() -> KeyRange {
     KeyRange::of_prefix(&[RESERVED, b"s"].concat())
 }
 
+/// Whether this key and this value fit together as a row of a keyspace. Such a row shows that the range is reserved,
+/// also where a recovery or a rescue has lost the row that says so.
+pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
+    let Some(name) = Rows::name_in(key) else { return false };
+    let Some((kind, rest)) = key[Rows::of(name).prefix.len()..].split_first() else { return false };
+    match (kind, rest.len()) {
+        (b'j', 9..) => value.is_empty(),
+        (b'k', 1..) => KeyValue::decode(value).is_ok_and(|kv| (2..=kv.mod_revision).contains(&kv.create_revision)),
+        (b'l', 8) => LogRow::decode(value).is_ok_and(|row| rest == row.last.to_be_bytes()),
+        (b'm', 0) => Head::read(Some(&Bytes::copy_from_slice(value))).is_ok(),
+        (b'n', 8) => LeaseGrantRequest::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
+        (b'o' | b'q', 0) => value.len() == size_of::<u64>(),
+        (b'p', 24) => LogRow::decode(value).is_ok_and(|part| !part.events.is_empty()),
+        _ => false,
+    }
+}
+
 /// The state of a keyspace. Each commit replaces it, on the condition that it is unchanged.
 #[derive(Clone, PartialEq, Message)]
 pub struct Head {

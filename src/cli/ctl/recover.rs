@@ -99,7 +99,7 @@ impl Toll {
         self.recovered.iter().for_each(|keys| print_line!("  those that read or wrote a key {}", span(keys)));
         if self.reaches_etcd_rows() {
             print_line!("if etcd's API is in use, its keyspaces may be torn and their revisions go back:");
-            print_line!("  `ctl etcd delete` them afterwards, and restore them from a backup");
+            print_line!("  `ctl etcd list` shows them, and `ctl restore DIR --keyspace NAME --overwrite` replaces one");
         }
     }
 

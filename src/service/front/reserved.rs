@@ -64,6 +64,9 @@ impl<E: Env> Front<E> {
                 if may_write {
                     self.reserve_range().await?;
                     self.audit(&"write rows of the etcd layer");
+                } else {
+                    // Each tool begins with a read, and must find the reservation also after a recovery.
+                    self.router.read_reservation().await?;
                 }
                 return request().await;
             }

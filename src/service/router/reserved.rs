@@ -1,13 +1,15 @@
-//! The range of keys that is reserved for the etcd layer. Its first row says so, and is never removed.
+//! The range of keys that is reserved for the etcd layer. Its first row says so, and only a recovery can lose it.
 
-use matrixkv_etcd::rows::{RESERVATION, RESERVED};
+use matrixkv_etcd::rows::{self, RESERVATION, RESERVED};
+
+use bytes::Bytes;
 
 use super::Router;
 use crate::{
     env::Env,
     error::Error,
     mutex::lock,
-    types::KeyRange,
+    types::{ClusterVersion, KeyRange},
     wire::{Edit, Op, When, Write},
 };
 
@@ -55,9 +57,22 @@ impl<E: Env> Router<E> {
         if self.is_known_reserved() {
             return Ok(true);
         }
+        self.read_reservation().await
+    }
+
+    /// As [`Self::is_reserved`], from the rows alone. It writes the reservation again if a recovery has lost it.
+    pub(crate) async fn read_reservation(&self) -> Result<bool, Error> {
         // A get would be refused where `limits.key-bytes-max` is shorter than this key.
-        let rows = self.rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
-        let is_reserved = rows.first().is_some_and(|(_, value)| value == RESERVATION);
+        let first = self.rows(KeyRange::of_key(RESERVED), 1, 1).await?.rows;
+        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION);
+        if first.is_empty() && self.knows(ClusterVersion::ETCD) {
+            let next = self.rows(rows::keyspaces(), 1, 1).await?.rows;
+            is_reserved = next.first().is_some_and(|(key, value)| rows::is_of_keyspace(key, value));
+            if is_reserved || self.is_known_reserved() {
+                // A failure does no harm, since the next reader finds the same row.
+                let _ = self.send(Op::set(Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION))).await;
+            }
+        }
         lock(&self.state).is_reserved |= is_reserved;
         Ok(is_reserved)
     }
