@@ -13,19 +13,14 @@ use crate::{
 const SHOWN: usize = 20;
 
 pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tries: Tries) -> End {
-    let keyspaces = backup::take_keyspaces(&mut pairs);
+    let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
     let (bar, began) = (file::bar(total, "loading"), env.now());
     let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;
     bar.finish_and_clear();
     let end = report(&sums, total, env.now().since(began));
-    if keyspaces.is_empty() {
-        return end;
-    }
-    let names = keyspaces.join(", ");
-    file::failed(&format!(
-        "these keyspaces of etcd's API are not loaded: {names}; `ctl restore` takes them from a backup"
-    ))
+    let of_keyspaces = report_keyspaces(keyspaces.load(env, nodes, tries).await);
+    if end == End::Done { of_keyspaces } else { end }
 }
 
 /// Says how the load of `total` keys went.

@@ -33,7 +33,7 @@ pub use keyspaces::{Closed, Keyspace, Keyspaces};
 pub use load::{Sums, Tries, load};
 pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};
-pub use rescued::take_keyspaces;
+pub use rescued::Rescued;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use restore_keyspaces::restore_keyspaces;
 pub use undo::{Preview, Selection};

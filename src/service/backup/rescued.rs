@@ -1,22 +1,135 @@
-//! The rows of the etcd layer in a file for `ctl load`, such as the output of `inspect --rows`.
+//! The rows of the etcd layer in a file for `ctl load`, such as the output of `inspect --rows`. They are loaded as a
+//! restore loads them. But they are not of one moment, and the disk may have lacked some shards.
 
 use std::collections::BTreeMap;
 
-use super::{keyspaces::Keyspace, pairs::Pairs};
-use crate::etcd_layer::rows::{Head, RESERVATION, RESERVED, Rows};
+use super::{
+    keyspaces::Keyspaces,
+    load::Tries,
+    pairs::Pairs,
+    restore_keyspaces::{Outcome, ended_early, give_default, outcome},
+};
+use crate::{
+    client::tool::Tool,
+    env::Env,
+    etcd_layer::{
+        Message,
+        proto::KeyValue,
+        rows::{self, Head, LogRow, RESERVATION, RESERVED, Rows},
+    },
+    types::KeyRange,
+};
 
-/// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they would
-/// reserve the range halfway through the load, or be shown to clients. Gives the keyspaces that may have had keys.
-pub fn take_keyspaces(pairs: &mut Pairs) -> Vec<String> {
-    if pairs.get(RESERVED).is_none_or(|entry| entry.value != RESERVATION) {
-        return Vec::new();
+/// The keyspaces of a file.
+#[derive(Default)]
+pub struct Rescued {
+    /// Each with its name, a head that fits its rows, and those rows.
+    keyspaces: Vec<(String, Head, Pairs)>,
+    default_owner: Option<String>,
+}
+
+impl Rescued {
+    /// Removes the rows of the etcd layer from `pairs`, if their cluster had reserved the range. As plain keys they would
+    /// reserve the range halfway through the load, or be shown to clients.
+    pub fn take(pairs: &mut Pairs) -> Rescued {
+        let first = pairs.range(rows::keyspaces().start..).next();
+        let is_reserved = pairs.get(RESERVED).is_some_and(|entry| entry.value == RESERVATION)
+            || first.is_some_and(|(key, entry)| rows::is_of_keyspace(key, &entry.value));
+        if !is_reserved {
+            return Rescued::default();
+        }
+        let (mut rescued, mut by_name) = (Rescued::default(), BTreeMap::<String, Pairs>::new());
+        for (key, entry) in pairs.split_off(RESERVED) {
+            if key == rows::default_owner() {
+                rescued.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
+            } else if let Some(name) = Rows::name_in(&key) {
+                by_name.entry(name.to_owned()).or_default().insert(key, entry);
+            }
+        }
+        for (name, mut pairs) in by_name {
+            let head = fit_head(&Rows::of(&name), &mut pairs);
+            if !head.is_unused() {
+                rescued.keyspaces.push((name, head, pairs));
+            }
+        }
+        rescued
     }
-    let rows = pairs.split_off(RESERVED);
-    let mut is_unused = BTreeMap::new();
-    for name in rows.keys().filter_map(|key| Rows::name_in(key)) {
-        // A read or a probe leaves a head. Without that row, nothing shows that the keyspace was empty.
-        let head = || Head::read(Some(&rows.get(&Rows::of(name).head()[..])?.value.clone().into())).ok();
-        is_unused.entry(name).or_insert_with(|| head().is_some_and(|head| head.is_unused()));
+
+    /// Loads each keyspace that is free in the cluster.
+    pub async fn load<E: Env>(self, env: &E, nodes: &[String], tries: Tries) -> Vec<Outcome> {
+        if self.keyspaces.is_empty() {
+            return Vec::new();
+        }
+        let tool = Tool::new(env, nodes, tries.give_up);
+        let keyspaces = match Keyspaces::of(&tool).await {
+            Ok(keyspaces) => keyspaces,
+            Err(failure) => return vec![Err(format!("no etcd keyspace is restored: {failure}"))],
+        };
+        let (mut outcomes, mut has_default) = (Vec::new(), false);
+        for (name, head, pairs) in self.keyspaces {
+            let loaded = async {
+                if head.is_closed {
+                    return Err("a restore, import or deletion was under way".into());
+                }
+                let mut closed = keyspaces.close(&name).await.map_err(|failure| failure.to_string())?;
+                closed.write_copied(pairs).await.map_err(ended_early)?;
+                closed.open_raised(&head).await.map_err(ended_early)
+            };
+            let loaded = loaded.await;
+            has_default |= name.is_empty() && loaded.is_ok();
+            outcomes.push(outcome(&name, loaded));
+        }
+        if let Some(owner) = self.default_owner {
+            outcomes.extend(give_default(&keyspaces, &owner, has_default).await);
+        }
+        outcomes
     }
-    is_unused.into_iter().filter(|(_, is_unused)| !is_unused).map(|(name, _)| Keyspace::title_of(name).into()).collect()
+}
+
+/// A head at the highest revision in `pairs`, whose log is whole from its mark on. Shards that were behind or missing
+/// may have left a gap, and then the current rows count as they are.
+fn fit_head(rows: &Rows, pairs: &mut Pairs) -> Head {
+    let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
+    let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::read(Some(&row.value.clone().into())).ok());
+    let stored = stored.unwrap_or_else(Head::empty);
+    let current = within(KeyRange::of_prefix(&rows.current(&[]))).filter_map(|row| KeyValue::decode(row).ok());
+    let last_row = within(KeyRange { start: rows.log(0).into(), end: rows.head().into() }).next_back();
+    let logged = last_row.and_then(|row| LogRow::decode(row).ok()).map(|row| row.last);
+    let revision = current.map(|kv| kv.mod_revision).chain(logged).fold(stored.revision, i64::max);
+    let mut applied = revision;
+    while applied > stored.applied
+        && let Some(row) = pairs.get(&rows.log(applied)[..]).and_then(|row| LogRow::decode(&row.value[..]).ok())
+        && (1..applied).contains(&row.after)
+        && (0..row.parts.len()).all(|number| pairs.contains_key(&rows.part(row.after, row.commits, number)[..]))
+    {
+        applied = row.after;
+    }
+    // The new head compacts all history, so only the log that is not applied is of use.
+    let history = KeyRange { start: rows.log(0).into(), end: rows.log(applied + 1).into() };
+    pairs.retain(|key, _| !history.contains(key));
+    Head { revision, applied, ..stored }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::Entry;
+
+    #[test]
+    fn the_mark_stands_behind_a_gap_in_the_log_and_a_lost_head_is_made_anew() {
+        let rows = Rows::of("");
+        let row = |key: bytes::Bytes, value: Vec<u8>| (key.to_vec(), Entry { value, millis: None });
+        let log = |after, last| row(rows.log(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
+        let head = |revision, applied| row(rows.head(), Head { revision, applied, ..Head::default() }.encode_to_vec());
+        let fitted = |pairs: Vec<(Vec<u8>, Entry)>| {
+            let head = fit_head(&rows, &mut Pairs::from_iter(pairs));
+            (head.applied, head.revision)
+        };
+        assert_eq!(fitted(vec![log(1, 3), log(3, 4), log(4, 6), head(6, 3)]), (3, 6));
+        assert_eq!(fitted(vec![log(1, 3), log(4, 6), head(6, 3)]), (4, 6));
+        assert_eq!(fitted(vec![log(3, 4), log(4, 6), head(4, 3)]), (3, 6));
+        assert_eq!(fitted(vec![log(3, 4), log(4, 6)]), (3, 6));
+        let kv = KeyValue { create_revision: 9, mod_revision: 9, ..KeyValue::default() };
+        assert_eq!(fitted(vec![row(rows.current(b"k"), kv.encode_to_vec()), log(3, 4)]), (9, 9));
+    }
 }
