@@ -13,7 +13,7 @@ use crate::{
     env::Env,
     etcd_layer::{
         REQUEST_BYTES,
-        proto::RangeResponse,
+        proto::{DELETE, Event, RangeResponse},
         rows::{Head, current_value, lease_value},
     },
     types::brief,
@@ -26,8 +26,10 @@ const PAGE_BYTES: usize = 8 << 20;
 /// Leases whose TTLs are asked at once.
 const LEASES_AT_ONCE: usize = 32;
 
-/// The state of the source, which must last until the import is complete. A grant does not raise the revision.
-#[derive(PartialEq)]
+/// Seconds of a lease that has expired at the source during the import. It ends here too, and its keys with it.
+const EXPIRED_TTL: i64 = 2;
+
+/// The state of the source that is copied. A grant does not raise the revision.
 struct State {
     revision: i64,
     leases: BTreeSet<i64>,
@@ -35,12 +37,28 @@ struct State {
 
 impl State {
     async fn of(source: &Source) -> Result<State, Failure> {
-        Ok(State { revision: source.revision().await?, leases: source.leases().await? })
+        // The leases come first, so that none is missing whose keys are there at the revision.
+        let leases = source.leases().await?;
+        Ok(State { revision: source.revision().await?, leases })
+    }
+
+    /// Fails if anything has happened at the source since, other than the end of leases. Gives those that have ended.
+    async fn ended_leases(&self, source: &Source) -> Result<Vec<i64>, Failure> {
+        // The revision comes first, so that each lease which has ended by then is missing in the list.
+        let (revision, leases) = (source.revision().await?, source.leases().await?);
+        let is_expiry = |event: &Event| {
+            let lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
+            event.kind == DELETE && self.leases.contains(&lease) && !leases.contains(&lease)
+        };
+        if !leases.is_subset(&self.leases) || !source.all_events(self.revision, revision, is_expiry).await? {
+            return Err(changed());
+        }
+        Ok(self.leases.difference(&leases).copied().collect())
     }
 }
 
 fn changed() -> Failure {
-    Failure::NotNow("the source has changed during the import: stop its clients, and let their short leases end".into())
+    Failure::NotNow("the source has changed during the import: stop its clients".into())
 }
 
 pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, from: Endpoint) -> Result<(), Failure> {
@@ -53,9 +71,9 @@ pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, fro
     let copied = async {
         copy_leases(&source, &state, &mut closed).await?;
         let keys = copy_keys(&source, &state, keyspaces, name, &mut closed).await?;
-        if State::of(&source).await? != state {
-            return Err(changed());
-        }
+        let expire = |id| (closed.rows.lease(id), Some(lease_value(id, EXPIRED_TTL)));
+        let expired = Vec::from_iter(state.ended_leases(&source).await?.into_iter().map(expire));
+        closed.write(&expired).await?;
         closed.open(Head { revision, compacted: revision, applied: revision, ..Head::default() }, Vec::new()).await?;
         Ok(keys)
     };
@@ -69,7 +87,7 @@ pub(super) async fn import<E: Env>(keyspaces: &Keyspaces<'_, E>, name: &str, fro
 async fn copy_leases<E: Env>(source: &Source, state: &State, closed: &mut Closed<'_, E>) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
-        let ttl = source.granted_ttl(id).await?.ok_or_else(changed)?;
+        let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_TTL);
         Ok::<_, Failure>((rows.lease(id), Some(lease_value(id, ttl))))
     };
     let changes: Vec<_> =
@@ -88,10 +106,7 @@ async fn copy_keys<E: Env>(
     let bar = file::spinner("importing");
     let (mut start, mut limit, mut keys, mut longest) = (EDGE, FIRST_PAGE_KEYS, 0, 0);
     loop {
-        let RangeResponse { header, kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
-        if header.is_some_and(|header| header.revision != state.revision) {
-            return Err(changed());
-        }
+        let RangeResponse { kvs, more, .. } = source.page(start, limit as i64, state.revision).await?;
         let (mut changes, mut bytes) = (Vec::new(), 1);
         for kv in &kvs {
             if kv.key.len() > longest {

@@ -28,7 +28,7 @@ pub enum EtcdCommand {
     /// Show the keyspaces with their revisions. The one that is used without users is called "default"
     List,
     /// Copy the keys and leases of an etcd into an unused keyspace, with their revisions. Stop its clients first: the
-    /// import fails if it changes meanwhile
+    /// import fails if they write meanwhile
     Import {
         /// The etcd.
         #[command(flatten)]

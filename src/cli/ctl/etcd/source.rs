@@ -14,11 +14,11 @@ use crate::{
         within,
     },
     etcd_layer::{
-        Message, Spawner,
+        Message, Spawner, Status,
         client::Connection,
         proto::{
-            AuthenticateRequest, AuthenticateResponse, Empty, LeaseLeasesResponse, LeaseTimeToLiveRequest,
-            LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+            AuthenticateRequest, AuthenticateResponse, Empty, Event, LeaseLeasesResponse, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
         },
     },
     text::expand_home,
@@ -124,6 +124,30 @@ impl Source {
         self.call("KV/Range", &RangeRequest { key, range_end: EDGE, limit, revision, ..RangeRequest::default() }).await
     }
 
+    /// Whether each event after the revision `after`, up to `last`, passes `test`. False if some are compacted.
+    pub async fn all_events(&self, after: i64, last: i64, test: impl Fn(&Event) -> bool) -> Result<bool, Failure> {
+        if last <= after {
+            return Ok(last == after);
+        }
+        let watch = async {
+            let (key, range_end, start_revision) = (EDGE, EDGE, after + 1);
+            let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+            let request = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
+            let (_requests, mut responses) = self.connection.stream("Watch/Watch", &request).await?;
+            while let Some(WatchResponse { canceled: false, events, .. }) = responses.next().await? {
+                let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+                if !events.iter().filter(|event| revision(event) <= last).all(&test) {
+                    break;
+                }
+                if events.iter().any(|event| revision(event) >= last) {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        self.finish("Watch/Watch", watch).await
+    }
+
     /// The ids of all leases.
     pub async fn leases(&self) -> Result<BTreeSet<i64>, Failure> {
         let LeaseLeasesResponse { leases, .. } = self.call("Lease/LeaseLeases", &Empty {}).await?;
@@ -138,8 +162,12 @@ impl Source {
     }
 
     async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Failure> {
+        self.finish(method, self.connection.call(method, request)).await
+    }
+
+    async fn finish<R>(&self, method: &str, call: impl Future<Output = Result<R, Status>>) -> Result<R, Failure> {
         let failed = |why: String| Failure::NotNow(format!("{method} at {}: {why}", self.address));
-        let answer = within(&self.env, TIMEOUT, self.connection.call(method, request)).await;
+        let answer = within(&self.env, TIMEOUT, call).await;
         answer
             .ok_or_else(|| failed(format!("no answer within {TIMEOUT:?}")))?
             .map_err(|status| failed(status.to_string()))
