@@ -1,5 +1,7 @@
 //! The messages between nodes. Their field numbers never change, since builds meet in a rolling upgrade.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
@@ -16,7 +18,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub command: Option<Command>,
 }
 
@@ -48,6 +50,9 @@ pub(crate) enum Command {
     /// From a successor to the sequencer with this name. Since [`matrixkv_base::types::ClusterVersion::ETCD_MOVES`].
     #[prost(uint64, tag = 13)]
     Resign(u64),
+    /// To any node: the number of its watchers. Since [`matrixkv_base::types::ClusterVersion::ETCD_FIGURES`].
+    #[prost(message, tag = 14)]
+    Watchers(Empty),
 }
 
 impl Command {
@@ -95,6 +100,9 @@ pub(crate) struct Reply {
     /// The time that each of `leases` has left.
     #[prost(uint64, repeated, tag = 10)]
     pub millis_left: Vec<u64>,
+    /// By keyspace.
+    #[prost(btree_map = "string, uint64", tag = 11)]
+    pub watchers: BTreeMap<String, u64>,
 }
 
 impl Reply {

@@ -72,6 +72,10 @@ pub trait Host: Send + Sync + 'static {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>>;
     /// Reads rows in order. Each is read linearizably, but not all at one moment.
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage>;
+    /// The bytes of the rows in `range`. It reads no values.
+    fn size(&self, range: KeyRange) -> Pending<'_, u64>;
+    /// The number of the rows in `range`.
+    fn count(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Runs a transaction. It fails with [`Status::NO_SPACE`] if the disks lack that kind of `space`.
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran>;
     /// The ids of the nodes whose full disks keep a shard of the layer from taking writes, by their last heartbeats.

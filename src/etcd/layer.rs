@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
-use matrixkv_base::{config::Config, probe::probe, wire::ScanDetail};
+use matrixkv_base::{config::Config, probe::probe, types::KeyRange, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -19,6 +19,7 @@ use crate::{
     host::{Budget, Limits, Node, Pool},
     inbound::decode,
     keyspace::{Keyspace, Shared, replaced},
+    meter::Meter,
     proto::{Empty, Member, ResponseHeader},
     routing,
     rows::{self, Head, Rows},
@@ -37,6 +38,8 @@ const URL_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Layer {
     pub(crate) shared: Arc<Shared>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
+    /// Apart from `keyspaces`, whose number divides the memory for tails.
+    meters: Mutex<BTreeMap<String, Arc<Meter>>>,
     /// Where clients reach this node; empty without the port.
     url: String,
     /// The same of the other nodes, as they have named it last.
@@ -65,8 +68,8 @@ impl Layer {
             log_readers,
             default_owner: OnceLock::new(),
         });
-        let (keyspaces, urls) = Default::default();
-        Layer { shared, keyspaces, url: url.unwrap_or_default(), urls }
+        let (keyspaces, meters, urls) = Default::default();
+        Layer { shared, keyspaces, meters, url: url.unwrap_or_default(), urls }
     }
 
     fn keyspace(&self, name: &str) -> Arc<Keyspace> {
@@ -75,6 +78,16 @@ impl Layer {
             return keyspace.clone();
         }
         keyspaces.entry(name.to_owned()).or_insert(Arc::new(Keyspace::new(self.shared.clone(), name))).clone()
+    }
+
+    /// The keyspaces that this node has used.
+    pub(crate) fn all(&self) -> Vec<Arc<Keyspace>> {
+        self.keyspaces.lock().expect("no holder panics").values().cloned().collect()
+    }
+
+    pub(crate) fn meter(&self, name: &str) -> Arc<Meter> {
+        let mut meters = self.meters.lock().expect("no holder panics");
+        meters.entry(name.to_owned()).or_insert_with(|| Arc::new(Meter::new(self.shared.clone(), name))).clone()
     }
 
     /// Answers what another node has passed to [`Host::call`].
@@ -86,6 +99,7 @@ impl Layer {
             match command.filter(|_| !keyspace.contains('\0')) {
                 None => Err(Status::unavailable("the node of the sequencer runs an older build")),
                 Some(Command::Url(_)) => Ok(Reply { text: self.url.clone(), ..Reply::default() }),
+                Some(Command::Watchers(_)) => Ok(Reply { watchers: self.own_watchers(), ..Reply::default() }),
                 Some(command) => {
                     routing::execute(&self.keyspace(&keyspace), command, Duration::from_millis(timeout)).await
                 }
@@ -96,7 +110,6 @@ impl Layer {
 
     /// Moves the sequencers of a stopping node to the nodes that have got its leaderships.
     pub async fn hand_over(&self) {
-        let all = Vec::from_iter(self.keyspaces.lock().expect("no holder panics").values().cloned());
         let hand_over = async |keyspace: &Arc<Keyspace>| {
             let began = self.shared.host.now();
             while keyspace.inbox.has_sequencer()
@@ -108,7 +121,7 @@ impl Layer {
                 self.shared.host.sleep(HAND_OVER_POLL).await;
             }
         };
-        join_all(all.iter().map(hand_over)).await;
+        join_all(self.all().iter().map(hand_over)).await;
     }
 
     /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.
@@ -148,22 +161,30 @@ impl Layer {
 
     /// Starts the timers of all leases, which must expire although no client comes after a restart of all nodes.
     pub async fn resume(&self) -> Result<(), Status> {
-        if !self.is_in_use().await? {
-            return Ok(());
-        }
-        let first_key = async |range| {
-            let (rows, next) = self.shared.host.scan(range, ScanDetail::Keys, 1, self.shared.limits.part_bytes).await?;
-            Ok::<_, Status>(rows.into_iter().map(|(key, _)| key).chain(next).next())
-        };
-        let mut rest = rows::keyspaces();
-        while let Some(name) = first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from)) {
-            let rows = Rows::of(&name);
-            if first_key(rows.leases()).await?.is_some() {
+        for name in self.names().await? {
+            if self.first_key(Rows::of(&name).leases()).await?.is_some() {
                 self.follow(&self.keyspace(&name));
             }
-            rest.start = rows.all().end;
         }
         Ok(())
+    }
+
+    /// The names of the keyspaces that have a row.
+    pub(crate) async fn names(&self) -> Result<Vec<String>, Status> {
+        let (mut names, mut rest) = (Vec::new(), rows::keyspaces());
+        while self.is_in_use().await?
+            && let Some(name) =
+                self.first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from))
+        {
+            rest.start = Rows::of(&name).all().end;
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    async fn first_key(&self, range: KeyRange) -> Result<Option<Bytes>, Status> {
+        let (rows, next) = self.shared.host.scan(range, ScanDetail::Keys, 1, self.shared.limits.part_bytes).await?;
+        Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
     }
 
     /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so

@@ -51,7 +51,11 @@ impl Proposal<'_> {
                 reply.leases = keyspace.leases().ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
                 reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
             }
-            Command::KeepAlive(_) | Command::Follow(_) | Command::Url(_) | Command::Resign(_) => {
+            Command::KeepAlive(_)
+            | Command::Follow(_)
+            | Command::Url(_)
+            | Command::Resign(_)
+            | Command::Watchers(_) => {
                 unreachable!("these are in no round")
             }
         }

@@ -231,6 +231,16 @@ impl Rows {
         self.key(b'n', &[id as u64], &[])
     }
 
+    /// The attachments and the current rows.
+    pub(crate) fn keys(&self) -> KeyRange {
+        KeyRange { start: self.prefix.to_vec(), end: self.log(0).into() }
+    }
+
+    /// The rows of the log, and its parts.
+    pub(crate) fn history(&self) -> [KeyRange; 2] {
+        [b'l', b'p'].map(|kind| KeyRange::of_prefix(&self.key(kind, &[], &[])))
+    }
+
     /// The rows of all leases.
     pub fn leases(&self) -> KeyRange {
         KeyRange::of_prefix(&self.key(b'n', &[], &[]))

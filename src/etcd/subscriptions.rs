@@ -58,6 +58,10 @@ impl Subscriptions {
         self.0.lock().expect("no holder panics")
     }
 
+    pub fn count(&self) -> usize {
+        self.lock().count
+    }
+
     /// `alarm` will name the subscription by `id`.
     pub fn add(&self, range: KeyRange, id: i64, alarm: &Arc<Alarm>) -> Subscription {
         let (mut table, is_resting) = (self.lock(), Arc::<AtomicBool>::default());

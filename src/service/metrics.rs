@@ -1,5 +1,6 @@
 //! The metrics of a node, for Prometheus. No label has a value for each shard, key or client.
 
+mod keyspaces;
 mod strain;
 pub(crate) mod telemetry;
 mod usage;
@@ -19,7 +20,7 @@ use prometheus_client::{
 use strum::IntoEnumIterator;
 
 pub(crate) use self::strain::Samples;
-use self::{strain::Strain, telemetry::Telemetry, usage::Usage};
+use self::{keyspaces::KeyspaceGauges, strain::Strain, telemetry::Telemetry, usage::Usage};
 use crate::{
     types::{DiskFact, Fact, ShardId},
     wire::{Health, Severity, SlowCause},
@@ -92,6 +93,7 @@ pub struct Metrics {
     pub(crate) strain: Strain,
     pub(crate) usage: Usage,
     pub(crate) telemetry: Telemetry,
+    pub(crate) keyspaces: KeyspaceGauges,
     registry: Registry,
     slow: Family<CauseLabel, Gauge>,
     requests: Times,
@@ -146,6 +148,7 @@ impl Default for Metrics {
             strain: Strain::default(),
             usage: Usage::default(),
             telemetry: Telemetry::default(),
+            keyspaces: KeyspaceGauges::default(),
             registry: Registry::default(),
             slow: Family::default(),
             requests: Times::new_with_constructor(times),
@@ -266,6 +269,7 @@ impl Metrics {
         for event in RedisEvent::iter() {
             self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc_by(0);
         }
+        self.keyspaces.register(all);
         all.register("watchers", "Watches that are open on this node", self.watchers.clone());
         all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
         all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_agains.clone());

@@ -79,6 +79,8 @@ impl ClusterVersion {
 
     /// A sequencer of the etcd layer resigns for its successor, and each node names its retention in a label.
     pub const ETCD_MOVES: ClusterVersion = ClusterVersion(15);
+    /// The figures of etcd's keyspaces: scans for sizes, and the question for a node's watchers.
+    pub const ETCD_FIGURES: ClusterVersion = ClusterVersion(15);
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::ADMISSION;
 }

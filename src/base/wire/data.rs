@@ -61,6 +61,9 @@ pub enum ScanDetail {
     Keys,
     /// [`Answer::Counted`].
     Count,
+    /// [`Answer::Counted`] with the bytes of the stored rows in place of their number. It waits for no lock. Since
+    /// [`crate::types::ClusterVersion::ETCD_FIGURES`].
+    Size,
 }
 
 impl Op {

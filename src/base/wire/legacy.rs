@@ -162,6 +162,7 @@ enum OpForm<'a> {
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
     Count(Cow<'a, KeyRange>, u32, u32),
     Presplit(Key<'a>),
+    Size(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
@@ -183,6 +184,7 @@ impl Op {
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
             OpForm::Range(_) => ClusterVersion::RANGES,
             OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
+            OpForm::Size(..) => ClusterVersion::ETCD_FIGURES,
         }
     }
 }
@@ -206,6 +208,7 @@ impl OpForm<'_> {
                     ScanDetail::Values => OpForm::Scan,
                     ScanDetail::Keys => OpForm::ScanKeys,
                     ScanDetail::Count => OpForm::Count,
+                    ScanDetail::Size => OpForm::Size,
                 };
                 form(Borrowed(range), *rows_max, *bytes_max)
             }
@@ -246,6 +249,7 @@ impl OpForm<'_> {
             OpForm::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
+            OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned(), pins: true },

@@ -8,7 +8,7 @@
 //! - view and descriptor are of the same commit, so a read never returns a key that the shard did not own;
 //! - no read finds a value in a deleted range, and no page lists a primary lock (anchor) or ends at one.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 
 use bytes::Bytes;
 
@@ -142,6 +142,28 @@ impl<'a> ShardView<'a> {
         let without_value = |(key, head): (_, Head)| (key, head.row, head.bytes);
         let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
         self.scan_rows(range, bytes_max, rows, take)
+    }
+
+    /// The stored bytes of the first rows of `range`, and the start of the next page. It shows no key and no value.
+    pub(crate) fn size(
+        &self,
+        range: &KeyRange,
+        (rows_max, bytes_max): (usize, usize),
+    ) -> Result<Result<(u64, Option<Bytes>), NotOwned>, EngineError> {
+        let (mut count, mut bytes, last_bytes) = (0, 0, Cell::new(0));
+        let without_value = |(key, head): (_, Head)| {
+            last_bytes.set(head.bytes);
+            (key, head.row, head.bytes)
+        };
+        let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
+        let scanned = self.scan_rows(range, bytes_max, rows, |key, _| {
+            if count == rows_max {
+                return false;
+            }
+            (count, bytes) = (count + 1, bytes + (key.len() + last_bytes.get()) as u64);
+            true
+        })?;
+        Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
     /// `rows_before` gives key, row and stored length of the rows from `range.start` up to an end.

@@ -96,13 +96,17 @@ pub(crate) fn scan(
     since: Since,
     detail: ScanDetail,
 ) -> Result<Result<Answer, Unread>, EngineError> {
+    if detail == ScanDetail::Size {
+        let size = shard.size(range, limits)?;
+        return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
+    }
     let page = current_page(shard, range, limits, since, detail, |content| content.value)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next =
             if planted(Bug::EndAtEmptyPage) { next.filter(|next| !rows.is_empty() || *next != end) } else { next };
         match detail {
             ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
-            ScanDetail::Count => Answer::Counted { keys: rows.len() as u64, next },
+            ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
         }
     }))
 }

@@ -45,7 +45,9 @@ pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
                 let (rows_max, bytes_max) = (*rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize));
                 match detail {
                     ScanDetail::Values => read_range(view, range, rows_max, bytes_max),
-                    ScanDetail::Keys | ScanDetail::Count => read_heads(view, range, rows_max, bytes_max),
+                    ScanDetail::Keys | ScanDetail::Count | ScanDetail::Size => {
+                        read_heads(view, range, rows_max, bytes_max)
+                    }
                 }
             }
             Op::Range(op) => match &**op {

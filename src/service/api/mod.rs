@@ -11,6 +11,7 @@ pub mod cluster;
 mod code;
 pub mod export;
 pub mod keys;
+pub mod keyspaces;
 pub mod operators;
 pub mod recovery;
 #[cfg(test)]

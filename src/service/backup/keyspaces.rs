@@ -11,7 +11,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::pairs::Pairs;
 use crate::{
-    api::export::ETCD_ROWS,
+    api::{self, export::ETCD_ROWS},
     client::{
         Failure, Page, Step, Txn, When, failure,
         http::Answer,
@@ -37,8 +37,7 @@ const START_BYTES_MAX: usize = 1000;
 /// Tries to close a keyspace whose sequencer writes the head meanwhile.
 const CLOSE_TRIES: usize = 10;
 
-/// Stands for the empty name of the keyspace that is used without users. No user can have this name.
-const DEFAULT: &str = "default";
+const DEFAULT: &str = api::keyspaces::Keyspace::DEFAULT;
 
 /// A key with its new value, or with `None` if it is to be removed.
 pub type Change = (Bytes, Option<Bytes>);

@@ -8,6 +8,7 @@ use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Space, Status, r
 
 use super::error::status_of;
 use crate::{
+    budget::PAGE_BYTES_MAX,
     env::Env,
     error::Error,
     front::Front,
@@ -106,6 +107,16 @@ impl<E: Env> Host for NodeHost<E> {
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
         let rows = |page: Result<Scanned, Error>| page.map(|page| (page.rows, page.next)).map_err(status_of);
         self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
+    }
+
+    fn size(&self, range: KeyRange) -> Pending<'_, u64> {
+        self.router.size(range).map(|bytes| bytes.map_err(status_of)).boxed()
+    }
+
+    fn count(&self, range: KeyRange) -> Pending<'_, u64> {
+        let counted =
+            self.router.scan_for(Origin::default(), range, usize::MAX, PAGE_BYTES_MAX as usize, ScanDetail::Count);
+        counted.map(|counted| counted.map(|counted| counted.count).map_err(status_of)).boxed()
     }
 
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {

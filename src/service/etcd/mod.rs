@@ -29,7 +29,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The layer of the node with this front.
 pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
-    Arc::new(Layer::new(Box::new(NodeHost::new(front.clone(), router.clone())), config, client_url(config)))
+    let layer =
+        Arc::new(Layer::new(Box::new(NodeHost::new(front.clone(), router.clone())), config, client_url(config)));
+    front.set_layer(&layer);
+    layer
 }
 
 /// The labels by which the other nodes know this node's port, also while it is away.

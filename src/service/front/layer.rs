@@ -1,16 +1,51 @@
-//! The parts of the front that only the etcd layer uses.
+//! The parts of the front that only the etcd layer uses, and the figures of its keyspaces.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{Front, subject::Subject};
 use crate::{
+    api::keyspaces::Keyspace,
     env::Env,
-    error::Error,
-    etcd_layer::Space,
+    error::{Cause, Error},
+    etcd_layer::{Layer, Report, Space, rows::RESTORE_RAISE},
     wire::{Program, Ran},
 };
 
+fn figures(Report { name, head, sizes, watchers, sequencer }: Report) -> Keyspace {
+    Keyspace {
+        name: if name.is_empty() { Keyspace::DEFAULT.into() } else { name },
+        revision: head.revision,
+        compacted: head.compacted,
+        key_bytes: sizes.map(|sizes| sizes.key_bytes),
+        history_bytes: sizes.map(|sizes| sizes.history_bytes),
+        leases: sizes.map(|sizes| sizes.leases),
+        watchers,
+        // The revisions by which a restore has raised the keyspace have no events.
+        lag: head.revision - if head.revision - head.applied >= RESTORE_RAISE { head.compacted } else { head.applied },
+        sequencer,
+    }
+}
+
 impl<E: Env> Front<E> {
+    pub(crate) fn set_layer(&self, layer: &Arc<Layer>) {
+        self.layer.get_or_init(|| Arc::downgrade(layer));
+    }
+
+    /// The keyspaces of the cluster.
+    pub(super) async fn all_keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
+        let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(Vec::new()) };
+        let reports = layer.report().await.map_err(|status| Error::new(Cause::Unavailable, status.to_string()))?;
+        Ok(reports.into_iter().map(figures).collect())
+    }
+
+    /// The keyspaces as this node knows them, see [`Layer::own_report`].
+    pub(super) fn own_keyspaces(&self) -> Vec<Keyspace> {
+        let layer = self.layer.get().and_then(|layer| layer.upgrade());
+        layer.iter().flat_map(|layer| layer.own_report()).map(figures).collect()
+    }
+
     /// Runs a program on the rows of the layer. It is no request of a client, and the layer keeps the limits itself.
     pub(crate) async fn transact_for_layer(&self, program: Program, space: Space) -> Result<Ran, Error> {
         self.router.demand_store()?;

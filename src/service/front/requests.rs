@@ -4,7 +4,7 @@ use std::{
     fmt::Debug,
     ops::Deref,
     sync::{
-        Arc,
+        Arc, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -24,7 +24,7 @@ use crate::{
     coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator},
     env::{Env, Signal},
     error::{Cause, Error},
-    etcd_layer::rows::is_reserved_key,
+    etcd_layer::{Layer, rows::is_reserved_key},
     log,
     metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
@@ -76,6 +76,8 @@ pub struct Parts<E: Env> {
     watches: Arc<Watches<E>>,
     /// The calls that want to reserve the range of the etcd layer wait here, so that only one takes the lock of its row.
     pub(super) reserving: tokio::sync::Mutex<()>,
+    /// The layer has a front itself, so it is set afterwards.
+    pub(super) layer: OnceLock<Weak<Layer>>,
     in_flight: AtomicUsize,
     clients: Clients,
 }
@@ -140,6 +142,7 @@ impl<E: Env> Front<E> {
             limits: limits.clone(),
             status: router.node().clone(),
             reserving: tokio::sync::Mutex::default(),
+            layer: OnceLock::new(),
             in_flight: AtomicUsize::new(0),
             clients: Clients::default(),
             env,
@@ -347,6 +350,7 @@ impl<E: Env> Front<E> {
 
     /// The metrics of the node as text.
     pub fn metrics_text(&self) -> String {
+        self.metrics.keyspaces.set(&self.own_keyspaces());
         self.metrics.text(&Scrape {
             in_flight: self.in_flight.load(Ordering::Relaxed),
             memory: self.env.memory(),

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, ops::Deref};
 
 use super::Front;
 use crate::{
+    api::keyspaces::Keyspace,
     config::ClusterSettings,
     coordinator::{
         health::HealthChecker,
@@ -57,6 +58,11 @@ impl<E: Env> Viewer<E> {
 
     pub async fn operators(&self) -> Result<KnownOperators, Error> {
         self.0.router.operators().await
+    }
+
+    /// The keyspaces of etcd's API.
+    pub async fn keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
+        self.0.all_keyspaces().await
     }
 
     /// The reasons for the present state of a shard.

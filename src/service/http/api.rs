@@ -9,7 +9,7 @@ use axum::{
 };
 
 use super::{
-    admission,
+    ApiError, admission,
     answers::{add_hint, get_error, json, json_body, plain_error, refused, wants_hint},
     authorized::{Authorized, authorize, unauthorized},
     batch, console, cuts,
@@ -23,6 +23,7 @@ use crate::{
     api::{
         OPENAPI,
         cluster::{Prophet, Shards, Stores},
+        keyspaces::Keyspaces,
         status::{Alive, Ready, Status, Version},
     },
     env::Env,
@@ -156,6 +157,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/recovery": GET recovery::preview::<E>;
         "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
         "/upgrade": GET upgrade::show::<E>, POST upgrade::finish::<E>;
+        "/keyspaces": GET keyspaces::<E>;
         "/top": GET top::show::<E>;
         "/timeline": GET timeline::show::<E>;
         "/shards": GET shards::<E>;
@@ -212,6 +214,10 @@ async fn status<E: Env>(front: Viewer<E>, uri: Uri) -> Response {
 
 async fn stores<E: Env>(front: Viewer<E>) -> Response {
     json(StatusCode::OK, &Stores::new(&front.cluster_status().await))
+}
+
+async fn keyspaces<E: Env>(front: Viewer<E>) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &Keyspaces { keyspaces: front.keyspaces().await?, error: String::new() }))
 }
 
 async fn prophet<E: Env>(front: Viewer<E>) -> Response {

@@ -46,6 +46,7 @@ const SCRIPT: &str = concat!(
     include_str!("ui/nodes.js"),
     include_str!("ui/watch.js"),
     include_str!("ui/top.js"),
+    include_str!("ui/keyspaces.js"),
     include_str!("ui/app.js")
 );
 

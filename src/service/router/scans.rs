@@ -5,6 +5,7 @@ use futures_util::FutureExt;
 
 use super::{Answer, Origin, Router};
 use crate::{
+    budget::PAGE_BYTES_MAX,
     env::Env,
     error::Error,
     planted::{Bug, planted},
@@ -83,6 +84,20 @@ impl<E: Env> Router<E> {
             self.page(origin, range, rows_max, bytes_max, detail).map(|page| page.map(|page| (page.rows, page.next)))
         };
         join_pages(vec![range], rows_max, bytes_max, page).await
+    }
+
+    /// The bytes that one replica of each shard stores in `range`, which has an end. No value is read.
+    pub(crate) async fn size(&self, KeyRange { start, end }: KeyRange) -> Result<u64, Error> {
+        let (mut bytes, mut next) = (0, Some(Bytes::from(start)));
+        while let Some(start) = next.filter(|start| **start < *end) {
+            let (range, rows_max) = (KeyRange { start: start.into(), end: end.clone() }, COUNT_PAGE_KEYS as u32);
+            let op = Op::Scan { range, rows_max, bytes_max: PAGE_BYTES_MAX, detail: ScanDetail::Size };
+            let Answer::Counted { keys: page_bytes, next: after } = self.send(op).await? else {
+                return Err(Error::unexpected_reply("a scan"));
+            };
+            (bytes, next) = (bytes + page_bytes, after);
+        }
+        Ok(bytes)
     }
 
     async fn count(&self, origin: Origin, range: KeyRange, keys_max: u64, page_bytes: u32) -> Result<Scanned, Error> {

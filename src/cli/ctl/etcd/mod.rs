@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use self::source::SourceArgs;
 use super::{End, failed, show, usage};
 use crate::{
-    api::users::Users,
+    api::{self, users::Users},
     backup::{Keyspace, Keyspaces},
     cli::out::{self, print_line},
     client::{Failure, tool::Tool},
@@ -25,7 +25,7 @@ const GIVE_UP: Duration = Duration::from_secs(60);
 /// The commands about keyspaces.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Show the keyspaces with their revisions. The one that is used without users is called "default"
+    /// Show the keyspaces with their revisions, sizes, leases, watchers and sequencers. The one that is used without users is called "default"
     List,
     /// Copy the keys and leases of an etcd into an unused keyspace, with their revisions. Stop its clients first: the
     /// import fails if they write meanwhile
@@ -60,7 +60,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
     let running = async {
         let keyspaces = Keyspaces::of(&tool).await?;
         match command {
-            EtcdCommand::List => list(&keyspaces).await,
+            EtcdCommand::List => list(&tool, &keyspaces).await,
             EtcdCommand::Import { source, user } => {
                 let source = match source.checked() {
                     Ok(source) => source,
@@ -113,19 +113,32 @@ fn state(keyspace: &Keyspace) -> &'static str {
     }
 }
 
-async fn list<E: Env>(keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
+/// The columns that `GET /keyspaces` fills.
+const FIGURES: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watchers", "lag", "sequencer"];
+
+async fn list<E: Env>(tool: &Tool<E>, keyspaces: &Keyspaces<'_, E>) -> Result<End, Failure> {
     let (all, default_owner) = (keyspaces.list().await?, keyspaces.default_owner().await?);
-    let mut table = show::table(&["keyspace", "user", "revision", "compacted", "state"]);
-    let mut objects = Vec::<Value>::new();
+    // A node of an older build has no figures.
+    let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
+    let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &FIGURES].concat();
+    let (mut table, mut objects) = (show::table(&columns), Vec::new());
     for keyspace in &all {
         let user = if keyspace.name.is_empty() { default_owner.as_deref() } else { Some(keyspace.name.as_str()) };
         let (revision, compacted) = keyspace.head().map(|head| (head.revision, head.compacted)).unzip();
         let (name, state) = (keyspace.title(), state(keyspace));
-        objects
-            .push(json!({ "name": name, "user": user, "revision": revision, "compacted": compacted, "state": state }));
-        let [revision, compacted] =
-            [revision, compacted].map(|number| number.map(|it| it.to_string()).unwrap_or_default());
-        table.add_row([printable(name), printable(user.unwrap_or_default()), revision, compacted, state.into()]);
+        let mut object =
+            json!({ "name": name, "user": user, "revision": revision, "compacted": compacted, "state": state });
+        let figures = json!(measured.iter().find(|measured| measured.name == name));
+        for figure in FIGURES {
+            object[figure] = figures[figure].clone();
+        }
+        let cell = |column: &&str| match &object[if *column == "keyspace" { "name" } else { column }] {
+            Value::Null => String::new(),
+            Value::String(text) => printable(text),
+            number => number.to_string(),
+        };
+        table.add_row(columns.iter().map(cell));
+        objects.push(object);
     }
     if out::is_json() {
         out::print(json!({ "keyspaces": objects }));

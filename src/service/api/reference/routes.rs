@@ -9,6 +9,7 @@ use crate::api::{
     cluster::{Prophet, Shards, Stores},
     export::{ExportedMetadata, Page},
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
+    keyspaces::Keyspaces,
     operators::{Admin, Explained, Operators},
     recovery::{Lost, Recovery},
     settings::{self, Settings},
@@ -359,6 +360,9 @@ fn commands(api: &mut Description) {
         )
         .answers::<Recovery>(200, "The result that a recovery would have.")
         .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("GET /keyspaces", "keyspaces", "Shows the keyspaces of etcd's API with their figures.")
+        .needs(Role::Viewer)
+        .answers::<Keyspaces>(200, "The keyspaces that have been used.");
     api.route("GET /top", "top", "Shows the busiest users, addresses and keys, and the latest slow requests.")
         .needs(Role::Admin)
         .answers::<Top>(200, "The requests of all nodes that answer.");

@@ -126,6 +126,7 @@ at("try").addEventListener("submit", event => {
 });
 
 let events = listen();
+showKeyspaces();
 
 // `/ui/#KEY` shows that key.
 if (location.hash.length > 1) {

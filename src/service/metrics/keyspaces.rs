@@ -1,0 +1,52 @@
+//! The metrics of the keyspaces of etcd's API. A name needs no escapes, since it is that of a user.
+
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{family::Family, gauge::Gauge},
+    registry::Registry,
+};
+
+use crate::api::keyspaces::Keyspace;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Label {
+    keyspace: String,
+}
+
+/// The name of a gauge, its help, and its value if this node has one.
+type Figure = (&'static str, &'static str, fn(&Keyspace) -> Option<i64>);
+
+const FIGURES: [Figure; 7] = [
+    ("etcd_revision", "The last revision of a keyspace that this node has seen", |it| Some(it.revision)),
+    ("etcd_watchers", "Watchers of a keyspace on this node", |it| Some(it.watchers as i64)),
+    ("etcd_sequencer", "1 while this node orders the writes of a keyspace", |it| Some(it.sequencer.is_some().into())),
+    ("etcd_lag", "Revisions that are only in the log; only on the sequencer's node", |it| {
+        it.sequencer.as_ref().map(|_| it.lag)
+    }),
+    ("etcd_key_bytes", "Keys and their values; only on the sequencer's node", |it| Some(it.key_bytes? as i64)),
+    ("etcd_history_bytes", "History; only on the sequencer's node", |it| Some(it.history_bytes? as i64)),
+    ("etcd_leases", "Leases; only on the sequencer's node", |it| Some(it.leases? as i64)),
+];
+
+#[derive(Default)]
+pub(crate) struct KeyspaceGauges([Family<Label, Gauge>; FIGURES.len()]);
+
+impl KeyspaceGauges {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        for ((name, help, _), family) in FIGURES.iter().zip(&self.0) {
+            registry.register(*name, *help, family.clone());
+        }
+    }
+
+    /// Replaces all values.
+    pub fn set(&self, keyspaces: &[Keyspace]) {
+        for ((.., value_of), family) in FIGURES.iter().zip(&self.0) {
+            family.clear();
+            for keyspace in keyspaces {
+                if let Some(value) = value_of(keyspace) {
+                    family.get_or_create(&Label { keyspace: keyspace.name.clone() }).set(value);
+                }
+            }
+        }
+    }
+}
