@@ -137,6 +137,8 @@ pub trait Peer: Send + Sync + 'static {
 pub trait Caller: Send + Sync + 'static {
     /// The name of the user; empty in a cluster without users.
     fn user(&self) -> &str;
+    /// The user whose keyspace it has; empty for that of the time without users.
+    fn keyspace(&self) -> &str;
     /// Whether the user may change its keyspace.
     fn may_write(&self) -> bool;
     /// Whether the same login would still give the same user.

@@ -138,7 +138,7 @@ impl Layer {
 
     /// The first session of a cluster reserves the range.
     pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
-        let mut keyspace = self.keyspace(caller.user());
+        let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.known().is_none() || !keyspace.is_followed.load(SeqCst) {
             self.shared.host.reserve().await?;
         }

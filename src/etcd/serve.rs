@@ -187,7 +187,7 @@ impl Connection {
     async fn status(&self, caller: Box<dyn Caller>, route: &Route, request: Bytes) -> Result<Bytes, Status> {
         let (layer, host) = (&*self.layer, &*self.layer.shared.host);
         host.demand_version()?;
-        let revision = layer.known_revision(caller.user());
+        let revision = layer.known_revision(caller.keyspace());
         let with_majority = async {
             // A session would reserve the range, and start a sequencer in it.
             if !layer.is_in_use().await? {

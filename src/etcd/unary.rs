@@ -57,7 +57,7 @@ pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) ->
 pub(crate) fn status_before_use(layer: &Layer, caller: &dyn Caller, request: Bytes) -> Result<Bytes, Status> {
     decode::<Empty>(request)?;
     let header = layer.shared.header(Head::empty().revision);
-    let leader = layer.shared.host.leader_of(&Rows::of(caller.user()).head(), 0).unwrap_or_default();
+    let leader = layer.shared.host.leader_of(&Rows::of(caller.keyspace()).head(), 0).unwrap_or_default();
     Ok(frame(&StatusResponse { header, leader, ..StatusResponse::of_any_node() }))
 }
 

@@ -40,7 +40,46 @@ pub struct Grant {
     pub may_write: bool,
 }
 
+/// The prefix of a grant that names a keyspace of etcd's API begins with this. No command can give such a prefix of keys,
+/// since it is no UTF-8. So rows and messages with users keep their format.
+const KEYSPACE: &[u8] = b"\xffkeyspace:";
+
+impl Grant {
+    /// Gives its user the keyspace of the user `name` in place of its own, and no keys.
+    #[doc(hidden)]
+    pub fn of_keyspace(name: &str) -> Grant {
+        Grant { prefix: [KEYSPACE, name.as_bytes()].concat().into(), may_write: false }
+    }
+
+    fn keyspace(&self) -> Option<&str> {
+        str::from_utf8(self.prefix.strip_prefix(KEYSPACE)?).ok()
+    }
+}
+
 impl User {
+    /// What [`Self::is_name`] takes.
+    #[doc(hidden)]
+    pub const VALID_NAMES: &str = "1 to 64 letters, digits and any of -_.@ are valid";
+
+    /// Whether this is well-formed as the name of a user or of a keyspace.
+    #[doc(hidden)]
+    pub fn is_name(name: &str) -> bool {
+        (1..=64).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
+    }
+
+    /// The keyspace of etcd's API that it was given in place of its own.
+    #[doc(hidden)]
+    pub fn keyspace(&self) -> Option<&str> {
+        self.grants.iter().find_map(Grant::keyspace)
+    }
+
+    /// Its grants of keys.
+    #[doc(hidden)]
+    pub fn key_grants(&self) -> impl Iterator<Item = &Grant> {
+        self.grants.iter().filter(|grant| grant.keyspace().is_none())
+    }
+
     /// Tells two lists of users apart.
     pub fn hash_all(users: &[User]) -> u64 {
         xxh3_64(&postcard::to_stdvec(users).expect("users are plain values"))
@@ -48,7 +87,7 @@ impl User {
 
     /// Whether the user may read `key`.
     pub fn may_read(&self, key: &[u8]) -> bool {
-        self.role == Role::Admin || self.grants.iter().any(|grant| key.starts_with(&grant.prefix))
+        self.role == Role::Admin || self.key_grants().any(|grant| key.starts_with(&grant.prefix))
     }
 
     /// Whether the user may write `key`.
@@ -62,7 +101,7 @@ impl User {
         if self.role == Role::Admin {
             return vec![range.clone()];
         }
-        let prefixes = || self.grants.iter().map(|grant| &grant.prefix);
+        let prefixes = || self.key_grants().map(|grant| &grant.prefix);
         // Ranges of prefixes are disjoint, unless one prefix begins with the other.
         let outer = prefixes()
             .filter(|prefix| !prefixes().any(|other| other.len() < prefix.len() && prefix.starts_with(other)));

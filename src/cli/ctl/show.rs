@@ -245,10 +245,14 @@ pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -
 
 /// `/users`.
 pub(super) fn users(Users { users, .. }: Users) -> Shown {
-    let mut table = table(&["user", "role", "reads", "writes"]);
+    let columns = if users.iter().any(|user| user.keyspace.is_some()) { 5 } else { 4 };
+    let mut table = table(&["user", "role", "reads", "writes", "keyspace"][..columns]);
     let list = |prefixes: &[String]| prefixes.iter().map(json).collect::<Vec<_>>().join(", ");
     for user in users {
-        table.add_row(vec![printable(&user.name), word(user.role), list(&user.read), list(&user.write)]);
+        let keyspace = printable(user.keyspace.as_ref().unwrap_or(&user.name));
+        table.add_row(
+            &[printable(&user.name), word(user.role), list(&user.read), list(&user.write), keyspace][..columns],
+        );
     }
     table.to_string().into()
 }

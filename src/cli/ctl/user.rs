@@ -7,10 +7,14 @@ use serde_json::json;
 
 use super::{End, ask, print_answer, print_done, show};
 use crate::{
-    api::users::{Change, Role},
+    api::{
+        keyspaces::Keyspaces,
+        users::{Change, Role},
+    },
     cli::out,
     env::Env,
     front::hash_digits,
+    text::printable,
 };
 
 /// Bytes of a token.
@@ -32,6 +36,9 @@ pub enum UserCommand {
         /// Its other rights
         #[arg(long, value_enum, default_value_t)]
         role: RoleArg,
+        /// As a client of etcd it shares the keyspace of the user NAME, or "default". With any --write it may write all of it
+        #[arg(long, value_name = "NAME")]
+        keyspace: Option<String>,
     },
     /// Show all users
     List,
@@ -61,7 +68,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
             let done = format!("{name} is removed");
             print_done(ask(env, nodes, "POST", "/users", show::json(Change::Remove { name }).as_bytes()).await, done)
         }
-        UserCommand::Add { name, read, write, role } => {
+        UserCommand::Add { name, read, write, role, keyspace } => {
             let Some(token) = new_token() else {
                 eprintln!("matrixkv: the system gives no random numbers");
                 return End::NotDone;
@@ -71,7 +78,12 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
                 RoleArg::Viewer => Role::Viewer,
                 RoleArg::Admin => Role::Admin,
             };
-            let put = Change::Put { name: name.clone(), token_hash: hash_digits(token.as_bytes()), role, read, write };
+            let is_lone_reader = keyspace.is_none() && write.is_empty() && !read.is_empty() && role != Role::Admin;
+            if is_lone_reader || keyspace.is_some() {
+                warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
+            }
+            let token_hash = hash_digits(token.as_bytes());
+            let put = Change::Put { name: name.clone(), token_hash, role, read, write, keyspace };
             let answer = ask(env, nodes, "POST", "/users", show::json(put).as_bytes()).await;
             let status = answer.as_ref().ok().map(|answer| answer.status);
             if status == Some(200) && out::is_json() {
@@ -85,6 +97,25 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
             }
             end
         }
+    }
+}
+
+/// Warns if the user `name` would find no keys as a client of etcd, in a cluster that has such clients.
+async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, shared: Option<&str>) {
+    let Ok(answer) = ask(env, nodes, "GET", "/keyspaces", &[]).await else { return };
+    let Ok(Keyspaces { mut keyspaces, .. }) = serde_json::from_slice(&answer.body) else { return };
+    keyspaces.retain(|keyspace| keyspace.revision > 1);
+    if keyspaces.is_empty() || keyspaces.iter().any(|keyspace| keyspace.name == shared.unwrap_or(name)) {
+        return;
+    }
+    let names = Vec::from_iter(keyspaces.iter().map(|keyspace| printable(&keyspace.name))).join(", ");
+    match shared {
+        Some(shared) if shared == name => {}
+        Some(shared) => eprintln!("matrixkv: warning: no keyspace in use is called {shared:?}; these are: {names}"),
+        None => eprintln!(
+            "matrixkv: warning: as a client of etcd, this user has an empty keyspace that nobody can write. --keyspace \
+             lets it read one of these: {names}"
+        ),
     }
 }
 

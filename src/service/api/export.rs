@@ -81,4 +81,7 @@ pub struct ExportedUser {
     pub read: Vec<String>,
     /// Prefixes of the keys that it may read and write.
     pub write: Vec<String>,
+    /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyspace: Option<String>,
 }

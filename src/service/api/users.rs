@@ -24,6 +24,9 @@ pub struct User {
     pub read: Vec<String>,
     /// Prefixes of the keys that it may read and write.
     pub write: Vec<String>,
+    /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyspace: Option<String>,
 }
 
 /// The routes that a user may use. Each role has those of the roles before it.
@@ -62,6 +65,9 @@ pub enum Change {
         /// Prefixes of the keys that it may read and write.
         #[serde(default)]
         write: Vec<String>,
+        /// The user whose keyspace of etcd's API it has in place of its own, or `default`. It needs cluster version 15.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        keyspace: Option<String>,
     },
     /// Removes a user.
     Remove {

@@ -13,6 +13,7 @@ use crate::{
         Outcome,
         cluster::Stores,
         export::ExportedUser,
+        keyspaces::Keyspace,
         settings::{self, Setting, Settings},
         users::{Change, Role, User, Users},
     },
@@ -81,8 +82,8 @@ impl<E: Env> Administrator<E> {
 
     /// Adds a user that the cluster lacks.
     async fn add_user(&self, user: &ExportedUser) -> Result<Result<(), String>, Failure> {
-        let ExportedUser { name, token_hash, role, read, write } = user.clone();
-        let put = Change::Put { name, token_hash, role, read, write };
+        let ExportedUser { name, token_hash, role, read, write, keyspace } = user.clone();
+        let put = Change::Put { name, token_hash, role, read, write, keyspace };
         self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
     }
 
@@ -91,7 +92,14 @@ impl<E: Env> Administrator<E> {
         let nodes: Vec<_> = nodes.iter().map(|node| format!("{token}@{}", host_of(node))).collect();
         self.tool = Arc::new(Tool::new(self.tool.env(), &nodes, self.timeout));
         let token_hash = hash_digits(token.as_bytes());
-        let user = ExportedUser { name: RESTORER.into(), token_hash, role: Role::Admin, read: vec![], write: vec![] };
+        let user = ExportedUser {
+            name: RESTORER.into(),
+            token_hash,
+            role: Role::Admin,
+            read: vec![],
+            write: vec![],
+            keyspace: None,
+        };
         self.add_user(&user).await.map_err(|failure| match failure {
             // Without the token, a late command would lock all clients out.
             Failure::Unknown(why) => {
@@ -116,7 +124,15 @@ impl<E: Env> Administrator<E> {
         if is_present(RESTORER) {
             self.remove_restorer().await?;
         }
-        let users = users.iter().filter(|user| user.name != RESTORER);
+        // A user whose keyspace others share gets it only if it names it too.
+        let is_shared = |name: &str| {
+            users.iter().any(|user| user.keyspace.as_deref().is_some_and(|it| it == name || it == Keyspace::DEFAULT))
+        };
+        let with_keyspace = |user: &ExportedUser| {
+            let keyspace = user.keyspace.clone().or_else(|| is_shared(&user.name).then(|| user.name.clone()));
+            ExportedUser { keyspace, ..user.clone() }
+        };
+        let users = users.iter().filter(|user| user.name != RESTORER).map(with_keyspace);
         let (kept, mut missing): (Vec<_>, Vec<_>) = users.partition(|user| is_present(&user.name));
         let kept = kept.iter().map(|user| format!("the cluster keeps its own user {}, with its token", user.name));
         self.notes.extend(kept);
@@ -124,7 +140,7 @@ impl<E: Env> Administrator<E> {
         missing.sort_by_key(|user| user.role != Role::Admin);
         let mut added = 0;
         for user in missing {
-            let outcome = self.add_user(user).await;
+            let outcome = self.add_user(&user).await;
             let outcome = outcome.map_err(|failure| format!("adding the user {}: {failure}", user.name))?;
             added += usize::from(outcome.is_ok());
             self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));

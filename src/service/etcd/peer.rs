@@ -9,6 +9,7 @@ use matrixkv_etcd::{Peer, Pending, Permit, Status};
 use super::error::error_of;
 use crate::{
     access::{Caller, Token},
+    api::keyspaces::Keyspace,
     env::Env,
     front::{FirstUsers, Front},
     types::ClusterVersion,
@@ -77,6 +78,14 @@ impl<E: Env> Peer for Client<E> {
 impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
     fn user(&self) -> &str {
         self.0.user()
+    }
+
+    fn keyspace(&self) -> &str {
+        let Caller::User(user) = self.0.caller() else { return "" };
+        match user.keyspace() {
+            Some(Keyspace::DEFAULT) => "",
+            shared => shared.unwrap_or(&user.name),
+        }
     }
 
     fn may_write(&self) -> bool {

@@ -6,12 +6,14 @@ use bytes::Bytes;
 
 use super::{Front, viewer::Viewer};
 use crate::{
+    api::keyspaces::Keyspace,
     config::ClusterSettings,
     coordinator::verify::Verifier,
     env::{Env, within},
     error::{Cause, Error},
+    etcd_layer::rows,
     planted::{Bug, planted},
-    types::{Role, StoreId, User},
+    types::{ClusterVersion, Role, StoreId, User},
     wire::{AdminRequest, CutId, DiskReport, DiskRequest, Exported, HeldView, Op, ProphetRequest, StoreInfo},
 };
 
@@ -85,6 +87,9 @@ impl<E: Env> Admin<E> {
 
     /// Puts or removes the user `name`, and waits until this node knows it. Other nodes hear of it within seconds.
     pub async fn change_user(&self, name: String, user: Option<User>) -> Result<(), Error> {
+        if let Some(user) = &user {
+            self.check_keyspace(user).await?;
+        }
         self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
         let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
         self.router.command_prophet(request).await?;
@@ -96,6 +101,37 @@ impl<E: Env> Admin<E> {
         };
         within(&self.env, self.limits.request_deadline, known).await;
         Ok(())
+    }
+
+    /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
+    async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
+        if user.keyspace().is_some() {
+            return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
+        }
+        if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
+            return Ok(());
+        }
+        let (name, users) = (&user.name, self.users().await?);
+        if let Some(known) = users.iter().find(|known| known.name == *name) {
+            return match known.keyspace().filter(|keyspace| keyspace != name) {
+                None => Ok(()),
+                Some(keyspace) => Err(Error::invalid(format!(
+                    "{name} has the keyspace {keyspace}: keep it with --keyspace {keyspace}, or leave it with --keyspace {name}"
+                ))),
+            };
+        }
+        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace() == Some(keyspace));
+        let mut sharer = sharer_of(name);
+        if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
+            && self.router.get(rows::default_owner()).await?.is_some_and(|owner| owner == *name)
+        {
+            sharer = Some(of_default);
+        }
+        sharer.map_or(Ok(()), |User { name: other, .. }| {
+            Err(Error::invalid(format!(
+                "{other} uses the keyspace of {name}: add {name} with --keyspace {name} to share it"
+            )))
+        })
     }
 
     /// A page of the shard that has `from`, from a view of that shard or from a cut of all shards.

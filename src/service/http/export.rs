@@ -32,9 +32,9 @@ pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
 
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
-        let users::User { name, role, read, write } = user.into();
+        let users::User { name, role, read, write, keyspace } = user.into();
         let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        ExportedUser { name, token_hash, role, read, write }
+        ExportedUser { name, token_hash, role, read, write, keyspace }
     }
 }
 

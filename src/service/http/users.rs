@@ -19,7 +19,7 @@ use crate::{
 impl From<&User> for users::User {
     fn from(user: &User) -> users::User {
         let prefixes = |may_write| {
-            let grants = user.grants.iter().filter(move |grant| grant.may_write == may_write);
+            let grants = user.key_grants().filter(move |grant| grant.may_write == may_write);
             grants.map(|grant| String::from_utf8_lossy(&grant.prefix).into_owned()).collect()
         };
         let role = match user.role {
@@ -27,7 +27,8 @@ impl From<&User> for users::User {
             Role::Viewer => users::Role::Viewer,
             Role::Admin => users::Role::Admin,
         };
-        users::User { name: user.name.clone(), role, read: prefixes(false), write: prefixes(true) }
+        let keyspace = user.keyspace().map(String::from);
+        users::User { name: user.name.clone(), role, read: prefixes(false), write: prefixes(true), keyspace }
     }
 }
 
@@ -50,7 +51,10 @@ pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Respon
 fn asked(change: Change) -> Result<(String, Option<User>), String> {
     match change {
         Change::Remove { name } => Ok((name, None)),
-        Change::Put { name, token_hash, role, read, write } => {
+        Change::Put { name, token_hash, role, read, write, keyspace } => {
+            if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_name(keyspace)) {
+                return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
+            }
             let token_hash = hash(&token_hash).ok_or("token-sha256: 64 hexadecimal digits are valid")?;
             let role = match role {
                 users::Role::Client => Role::Client,
@@ -58,7 +62,8 @@ fn asked(change: Change) -> Result<(String, Option<User>), String> {
                 users::Role::Admin => Role::Admin,
             };
             let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
-            let grants = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect();
+            let grants = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true)));
+            let grants = grants.chain(keyspace.as_deref().map(Grant::of_keyspace)).collect();
             Ok((name.clone(), Some(User { name, token_hash, role, grants })))
         }
     }

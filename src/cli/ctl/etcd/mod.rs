@@ -11,7 +11,10 @@ use serde_json::{Value, json};
 use self::source::SourceArgs;
 use super::{End, failed, show, usage};
 use crate::{
-    api::{self, users::Users},
+    api::{
+        self,
+        users::{User, Users},
+    },
     backup::{Keyspace, Keyspaces},
     cli::out::{self, print_line},
     client::{Failure, tool::Tool},
@@ -67,14 +70,19 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
                     Err(why) => return Ok(usage(&why)),
                 };
                 let name = match user {
-                    Some(user) if !is_user(&tool, &user).await? => return Ok(End::Missing),
-                    Some(user) => keyspace_of(&keyspaces, user).await?,
+                    Some(name) => match find_user(&tool, &name).await? {
+                        Some(user) => keyspace_of(&keyspaces, user.keyspace.unwrap_or(name)).await?,
+                        None => return Ok(End::Missing),
+                    },
                     None => String::new(),
                 };
                 import::import(&keyspaces, &name, source).await.map(|()| End::Done)
             }
-            EtcdCommand::Give { user } if !is_user(&tool, &user).await? => Ok(End::Missing),
             EtcdCommand::Give { user } => {
+                let Some(User { keyspace, .. }) = find_user(&tool, &user).await? else { return Ok(End::Missing) };
+                if let Some(shared) = keyspace.filter(|shared| *shared != user) {
+                    return Err(Failure::Invalid(format!("{user} has the keyspace {shared}, and a user has only one")));
+                }
                 keyspaces.give(&user).await?;
                 print_line!("the keyspace {} belongs to {user}", Keyspace::title_of(""));
                 Ok(End::Done)
@@ -89,19 +97,19 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: EtcdCommand)
 }
 
 /// Says so if the cluster has no such user.
-async fn is_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<bool, Failure> {
+async fn find_user<E: Env>(tool: &Tool<E>, name: &str) -> Result<Option<User>, Failure> {
     let Users { users, .. } = tool.get("/users").await.map_err(Failure::NotNow)?;
-    let is_known = users.iter().any(|user| user.name == name);
-    if !is_known {
+    let found = users.into_iter().find(|user| user.name == name);
+    if found.is_none() {
         eprintln!("matrixkv: there is no user {name:?}; `ctl user add` adds one");
     }
-    Ok(is_known)
+    Ok(found)
 }
 
 /// The keyspace that the clients of `user` get.
 async fn keyspace_of<E: Env>(keyspaces: &Keyspaces<'_, E>, user: String) -> Result<String, Failure> {
     let inherits = keyspaces.default_owner().await?.as_ref() == Some(&user) && keyspaces.read(&user).await?.is_unused();
-    Ok(if inherits { String::new() } else { user })
+    Ok(if inherits || user == Keyspace::title_of("") { String::new() } else { user })
 }
 
 fn state(keyspace: &Keyspace) -> &'static str {

@@ -9,7 +9,6 @@ use crate::{
 /// Every node has all users in memory.
 const USERS_MAX: usize = 1000;
 const GRANTS_MAX: usize = 100;
-const NAME_BYTES_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 4096;
 
 impl MetaMachine {
@@ -51,10 +50,9 @@ impl MetaMachine {
 }
 
 fn mistake(user: &User) -> Option<String> {
-    let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
-    let is_named = !user.name.is_empty() && user.name.len() <= NAME_BYTES_MAX && user.name.bytes().all(is_part);
+    let is_named = User::is_name(&user.name);
     if !is_named || user.name == "default" {
-        let valid = format!("1 to {NAME_BYTES_MAX} letters, digits and any of -_.@ are valid, but not \"default\"");
+        let valid = format!("{}, but not \"default\"", User::VALID_NAMES);
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
