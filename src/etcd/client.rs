@@ -40,7 +40,7 @@ pub struct Responses {
     buffer: BytesMut,
 }
 
-/// The connection has failed, so a write may have happened. No server of ours answers with this code.
+/// The connection has failed, so a write may have happened. A server uses this code only for locks and elections.
 fn broken(why: impl Display) -> Status {
     Status::new(Code::UNKNOWN, format!("the connection has failed: {why}"))
 }
@@ -59,7 +59,7 @@ impl Connection {
         self.sender.is_closed()
     }
 
-    /// Calls a method such as `KV/Range`.
+    /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let mut responses = self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await?;
         let response = responses.next().await?.ok_or_else(|| broken("the call has no response"))?;
@@ -78,7 +78,8 @@ impl Connection {
     }
 
     async fn send(&self, method: &str, body: Body) -> Result<Responses, Status> {
-        let mut request = Request::post(format!("http://{}/etcdserverpb.{method}", self.address))
+        let package = if method.contains('.') { "" } else { "etcdserverpb." };
+        let mut request = Request::post(format!("http://{}/{package}{method}", self.address))
             .header(header::CONTENT_TYPE, grpc::CONTENT_TYPE)
             .header(header::TE, "trailers");
         if let Some(token) = &self.token {

@@ -13,6 +13,7 @@ mod call;
 pub mod client;
 mod counts;
 mod draft;
+mod election;
 mod grpc;
 mod handover;
 mod host;

@@ -6,6 +6,7 @@ type Fields = fn() -> &'static [Field];
 
 pub(crate) struct Route {
     pub method: Method,
+    /// With its package, unless that is `etcdserverpb`.
     grpc: &'static str,
     json: &'static [&'static str],
     /// Its label in the metrics.
@@ -43,6 +44,13 @@ methods! {
     TimeToLive "Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"] "etcd_lease"
         LeaseTimeToLiveRequest LeaseTimeToLiveResponse,
     Leases "Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"] "etcd_lease" Empty LeaseLeasesResponse,
+    Lock "v3lockpb.Lock/Lock" ["lock/lock"] "etcd_lock" LockRequest LockResponse,
+    Unlock "v3lockpb.Lock/Unlock" ["lock/unlock"] "etcd_lock" UnlockRequest HeaderResponse,
+    Campaign "v3electionpb.Election/Campaign" ["election/campaign"] "etcd_lock" LockRequest CampaignResponse,
+    Proclaim "v3electionpb.Election/Proclaim" ["election/proclaim"] "etcd_lock" ProclaimRequest HeaderResponse,
+    Leader "v3electionpb.Election/Leader" ["election/leader"] "etcd_lock" LockRequest LeaderResponse,
+    Observe "v3electionpb.Election/Observe" ["election/observe"] "etcd_lock" LockRequest LeaderResponse,
+    Resign "v3electionpb.Election/Resign" ["election/resign"] "etcd_lock" ProclaimRequest HeaderResponse,
     Status "Maintenance/Status" ["maintenance/status"] "etcd_status" Empty StatusResponse,
     Alarm "Maintenance/Alarm" ["maintenance/alarm"] "etcd_status" AlarmRequest AlarmResponse,
     Members "Cluster/MemberList" ["cluster/member/list"] "etcd_status" MemberListRequest MemberListResponse,
@@ -56,7 +64,6 @@ const INSTEAD: &[(&[&str], &str)] = &[
     (&["hash"], "use `matrixkv ctl verify`"),
     (&["moveleader", "transfer-leadership"], "use `matrixkv ctl transfer-leader`"),
     (&["downgrade"], "use `matrixkv ctl upgrade`"),
-    (&["lock", "election"], "use the lock and the election of your client's library, or `matrixkv ctl lock`"),
     (&["auth"], "use `matrixkv ctl user`"),
     (&["member"], "a node joins by its configuration, and leaves by `matrixkv ctl drain` and `ctl remove-store`"),
 ];
@@ -64,14 +71,18 @@ const INSTEAD: &[(&[&str], &str)] = &[
 impl Method {
     /// Whether a call may change a keyspace.
     pub fn may_write(self) -> bool {
-        matches!(self, Method::Put | Method::Txn | Method::Delete | Method::Compact | Method::Grant | Method::Revoke)
+        use Method::*;
+        matches!(self, Put | Txn | Delete | Compact | Grant | Revoke | Lock | Unlock | Campaign | Proclaim | Resign)
     }
 }
 
 impl Route {
     pub fn find(path: &str, is_grpc: bool) -> Result<&'static Route, Status> {
         let found = if is_grpc {
-            path.strip_prefix("/etcdserverpb.").and_then(|name| ROUTES.iter().find(|route| route.grpc == name))
+            let in_other_package = || path.strip_prefix('/').filter(|name| name.contains('.'));
+            path.strip_prefix("/etcdserverpb.")
+                .or_else(in_other_package)
+                .and_then(|name| ROUTES.iter().find(|route| route.grpc == name))
         } else {
             let name = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
             name.and_then(|name| ROUTES.iter().find(|route| route.json.contains(&name)))

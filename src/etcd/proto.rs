@@ -223,6 +223,38 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 members: Vec<Member> [message, repeated],
     }
+    // Also the request of a campaign, and with only a name that for the leader of an election.
+    LockRequest {
+        1 name: Bytes [bytes = "bytes"],
+        2 lease: i64 [int64],
+        3 value: Bytes [bytes = "bytes"],
+    }
+    LockResponse {
+        1 header: Option<ResponseHeader> [message, optional],
+        2 key: Bytes [bytes = "bytes"],
+    }
+    UnlockRequest {
+        1 key: Bytes [bytes = "bytes"],
+    }
+    LeaderKey {
+        1 name: Bytes [bytes = "bytes"],
+        2 key: Bytes [bytes = "bytes"],
+        3 rev: i64 [int64],
+        4 lease: i64 [int64],
+    }
+    CampaignResponse {
+        1 header: Option<ResponseHeader> [message, optional],
+        2 leader: Option<LeaderKey> [message, optional],
+    }
+    // Without a value also the request to resign.
+    ProclaimRequest {
+        1 leader: Option<LeaderKey> [message, optional],
+        2 value: Bytes [bytes = "bytes"],
+    }
+    LeaderResponse {
+        1 header: Option<ResponseHeader> [message, optional],
+        2 kv: Option<KeyValue> [message, optional],
+    }
     AuthenticateRequest {
         1 name: String [string],
         2 password: String [string],

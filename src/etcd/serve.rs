@@ -13,9 +13,10 @@ use matrixkv_base::log;
 use crate::{
     Code, Layer, Peer, Status,
     backlog::Backlog,
+    election,
     grpc::{self, PREFIX_BYTES, frame},
     host::{Budget, Caller, Pool, holding},
-    inbound::Inbound,
+    inbound::{Inbound, decode},
     json,
     layer::Session,
     login,
@@ -120,7 +121,7 @@ impl Connection {
             let work = if route.method == Method::Watch { Work::Watch(requests) } else { Work::KeepAlive(requests) };
             return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
         }
-        let mut response = match self.single(headers, route, requests).await? {
+        let mut response = match self.single(headers, route, requests, wishes).await? {
             Single::Whole(response) => response,
             Single::InPieces(session, work) => {
                 return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
@@ -145,7 +146,13 @@ impl Connection {
     }
 
     /// Answers a call with one request.
-    async fn single(&self, headers: &HeaderMap, route: &Route, mut requests: Inbound) -> Result<Single, Status> {
+    async fn single(
+        &self,
+        headers: &HeaderMap,
+        route: &Route,
+        mut requests: Inbound,
+        wishes: Wishes,
+    ) -> Result<Single, Status> {
         let (layer, peer) = (&*self.layer, &*self.peer);
         match route.method {
             Method::Authenticate => {
@@ -171,6 +178,13 @@ impl Connection {
             return Box::pin(self.status(caller, route, request)).await.map(Single::Whole);
         }
         let session = layer.session(caller).await?;
+        match route.method {
+            Method::Lock | Method::Campaign => {
+                return Box::pin(election::campaign(session, route.method, request, wishes)).await.map(Single::Whole);
+            }
+            Method::Observe => return Ok(Single::InPieces(session, Box::new(Work::Observe(decode(request)?)))),
+            _ => {}
+        }
         let in_flight = session.caller.admit(route.kind)?;
         if route.method != Method::Range {
             return session.call(route, request).await.map(Single::Whole);

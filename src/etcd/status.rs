@@ -39,7 +39,7 @@ impl Code {
 }
 
 /// Why a call has failed. A server answers [`Status::TIMED_OUT`] if a write may have happened. After any other status
-/// of a server it did not happen.
+/// of a server it did not happen, except that a candidate for a lock or an election may have got its key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
@@ -77,6 +77,10 @@ impl Status {
         PERMISSION_DENIED = PERMISSION_DENIED "etcdserver: permission denied",
         NO_LEADER = UNAVAILABLE "etcdserver: no leader",
         BUSY = UNAVAILABLE "matrixkv: the sequencer of this keyspace is busy with a long write",
+        SESSION_EXPIRED = UNKNOWN "mutex: session is expired",
+        NOT_ELECTED = UNKNOWN "election: not leader",
+        NO_ELECTED_LEADER = UNKNOWN "election: no leader",
+        LEADER_MISSING = UNKNOWN "\"leader\" field must be provided",
         STOPPED = UNAVAILABLE "etcdserver: server stopped",
         DEADLINE_EXCEEDED = DEADLINE_EXCEEDED "context deadline exceeded",
         TIMED_OUT = UNAVAILABLE "etcdserver: request timed out",

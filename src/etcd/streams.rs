@@ -1,4 +1,4 @@
-//! The calls whose answer comes in pieces: watches, keep-alives and long lists. Each runs in a task of its own.
+//! The calls whose answer comes in pieces: watches, keep-alives, observers and long lists. Each runs in a task of its own.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use matrixkv_base::types::Instant;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::{
     Status,
@@ -20,6 +20,7 @@ use crate::{
     keyspace::Shared,
     layer::Session,
     list::LongList,
+    proto::LockRequest,
     schema::Field,
     watch,
 };
@@ -57,6 +58,7 @@ pub(crate) struct Wishes {
 pub(crate) enum Work {
     Watch(Inbound),
     KeepAlive(Inbound),
+    Observe(LockRequest),
     /// With its framed response without the keys.
     List(Bytes, Box<LongList>),
 }
@@ -64,8 +66,7 @@ pub(crate) enum Work {
 /// Begins a stream, and returns the body of its answer.
 pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
     let shared = session.keyspace.shared.clone();
-    let place = shared.streams.clone().try_acquire_owned();
-    let place = place.map_err(|_| Status::unavailable("this node has too many streams (limits.watchers-max)"))?;
+    let place = take_place(&shared)?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = Outbound { sender, shared: shared.clone(), backlog };
     let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
@@ -75,6 +76,7 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
             match work {
                 Work::Watch(requests) => watch::serve(&session, requests, &out, wishes.needs_leader).await,
                 Work::KeepAlive(requests) => session.keep_alive(requests, &out).await,
+                Work::Observe(request) => session.observe(request, &out).await,
                 Work::List(opening, list) => list.send(&session.keyspace, opening, wishes.json.is_some(), &out).await,
             }
         };
@@ -105,8 +107,14 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
     Ok(Body::new(StreamBody::new(frames)))
 }
 
+/// Counts a call that may last for ever, unless the node has too many.
+pub(crate) fn take_place(shared: &Shared) -> Result<OwnedSemaphorePermit, Status> {
+    let place = shared.streams.clone().try_acquire_owned();
+    place.map_err(|_| Status::unavailable("this node has too many streams (limits.watchers-max)"))
+}
+
 /// Fails when a stream must end, whether it is busy, idle or waits for its client.
-async fn guard(session: &Session, wishes: Wishes) -> Result<(), Status> {
+pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Status> {
     let host = session.keyspace.host();
     loop {
         let left = wishes.deadline.map(|deadline| deadline.since(host.now()));

@@ -186,6 +186,9 @@ impl Session {
                 let leases = leases.into_iter().map(|id| LeaseId { id }).collect();
                 frame(&LeaseLeasesResponse { header: self.header(revision), leases })
             }
+            Method::Unlock | Method::Proclaim | Method::Leader | Method::Resign => {
+                self.of_election(method, request).await?
+            }
             Method::Status => {
                 decode::<Empty>(request)?;
                 let head = self.keyspace.sync().await?;
