@@ -101,6 +101,8 @@ pub struct Node {
     pub id: u64,
     /// Its name.
     pub name: String,
+    /// Where the other nodes send it the messages of raft, as a URL.
+    pub peer_url: String,
     /// Where it serves etcd's clients, if it has told the cluster; empty if it has no such port.
     pub url: Option<String>,
     /// Its `auto-compaction-retention`, if it has that port and has told the cluster.
@@ -158,6 +160,8 @@ pub trait Caller: Send + Sync + 'static {
 /// The limits of the layer, which follow from those of the node.
 pub(crate) struct Limits {
     pub deadline: Duration,
+    /// The version of etcd that clients are told.
+    pub version: String,
     /// Of this node; zero if only clients compact.
     pub retention: Duration,
     /// Of a row.
@@ -184,6 +188,7 @@ impl Limits {
         let memory = limits.inbox_bytes_max().saturating_mul(8);
         Limits {
             deadline: limits.request_deadline,
+            version: config.etcd_version.clone(),
             retention: config.etcd_retention,
             key_bytes: limits.key_bytes_max,
             request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),

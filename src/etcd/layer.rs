@@ -221,12 +221,12 @@ impl Layer {
         };
         let answers = join_all(nodes.iter().map(ask)).await;
         let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
-        for (Node { id, name, .. }, answer) in nodes.into_iter().zip(answers) {
+        for (Node { id, name, peer_url, .. }, answer) in nodes.into_iter().zip(answers) {
             urls.extend(answer.map(|url| (id, url)));
             let silent = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
             let url = urls.get(&id).ok_or_else(silent)?;
             if !url.is_empty() {
-                members.push(Member { id, name, peer_urls: Vec::new(), client_urls: vec![url.clone()] });
+                members.push(Member { id, name, peer_urls: vec![peer_url], client_urls: vec![url.clone()] });
             }
         }
         Ok(members)

@@ -27,6 +27,7 @@ mod lessor;
 mod list;
 mod log;
 mod login;
+mod maintenance;
 mod meter;
 mod methods;
 mod overlay;

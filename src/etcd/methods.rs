@@ -53,6 +53,9 @@ methods! {
     Resign "v3electionpb.Election/Resign" ["election/resign"] "etcd_lock" ProclaimRequest HeaderResponse,
     Status "Maintenance/Status" ["maintenance/status"] "etcd_status" Empty StatusResponse,
     Alarm "Maintenance/Alarm" ["maintenance/alarm"] "etcd_status" AlarmRequest AlarmResponse,
+    Defragment "Maintenance/Defragment" ["maintenance/defragment"] "etcd_status" Empty HeaderResponse,
+    Health "grpc.health.v1.Health/Check" [] "etcd_status" HealthCheckRequest HealthCheckResponse,
+    AuthStatus "Auth/AuthStatus" ["auth/status"] "etcd_status" Empty AuthStatusResponse,
     Members "Cluster/MemberList" ["cluster/member/list"] "etcd_status" MemberListRequest MemberListResponse,
     Authenticate "Auth/Authenticate" ["auth/authenticate"] "etcd_status" AuthenticateRequest AuthenticateResponse,
 }
@@ -60,7 +63,6 @@ methods! {
 /// What to use in place of a call whose path has one of these words. The first that fits counts.
 const INSTEAD: &[(&[&str], &str)] = &[
     (&["snapshot"], "use `matrixkv ctl backup`"),
-    (&["defragment"], "space returns by itself"),
     (&["hash"], "use `matrixkv ctl verify`"),
     (&["moveleader", "transfer-leadership"], "use `matrixkv ctl transfer-leader`"),
     (&["downgrade"], "use `matrixkv ctl upgrade`"),

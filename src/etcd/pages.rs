@@ -8,7 +8,6 @@ use crate::{
     layer::Layer,
     rows,
     status::{Code, Status},
-    unary::VERSION,
 };
 
 /// The status and the JSON of the page at `uri`.
@@ -16,7 +15,11 @@ pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value)
     let host = &*layer.shared.host;
     let has = |parameter| uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter));
     let health = match uri.path() {
-        "/version" => return Ok((StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": "3.5.0" }))),
+        "/version" => {
+            let version = &layer.shared.limits.version;
+            let of_cluster = format!("{}.0", version.rsplit_once('.').map_or("", |(minor, _)| minor));
+            return Ok((StatusCode::OK, json!({ "etcdserver": version, "etcdcluster": of_cluster })));
+        }
         "/livez" => return Ok((StatusCode::OK, json!({ "health": "true" }))),
         "/health" | "/readyz" if host.is_stopping() => Err(Status::STOPPED),
         "/health" if !has("exclude=NOSPACE") && !host.full_nodes().is_empty() => {
@@ -41,7 +44,7 @@ pub(crate) async fn page(layer: &Layer, uri: &Uri) -> Result<(StatusCode, Value)
 }
 
 /// Fails unless the node is ready, and the rows of the layer have a majority.
-async fn serves(host: &dyn Host) -> Result<(), Status> {
+pub(crate) async fn serves(host: &dyn Host) -> Result<(), Status> {
     host.readiness().await?;
     host.demand_version()?;
     host.get(rows::default_owner()).await.map(drop)

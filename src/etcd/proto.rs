@@ -15,6 +15,7 @@ pub const COMPARE_TARGETS: &[&str] = &["VERSION", "CREATE", "MOD", "VALUE", "LEA
 pub const EVENT_TYPES: &[&str] = &["PUT", "DELETE"];
 pub const FILTERS: &[&str] = &["NOPUT", "NODELETE"];
 pub const ALARM_ACTIONS: &[&str] = &["GET", "ACTIVATE", "DEACTIVATE"];
+pub const SERVING_STATES: &[&str] = &["UNKNOWN", "SERVING", "NOT_SERVING"];
 pub const ALARM_TYPES: &[&str] = &["NONE", "NOSPACE", "CORRUPT"];
 
 /// Types of an [`Event`], and the filters that drop them.
@@ -196,6 +197,17 @@ messages! {
         6 raft_term as "raftTerm": u64 [uint64],
         7 raft_applied_index as "raftAppliedIndex": u64 [uint64],
         8 errors: Vec<String> [string, repeated],
+        9 db_size_in_use as "dbSizeInUse": i64 [int64],
+    }
+    AuthStatusResponse {
+        1 header: Option<ResponseHeader> [message, optional],
+        2 enabled: bool [bool],
+    }
+    HealthCheckRequest {
+        1 service: String [string],
+    }
+    HealthCheckResponse {
+        1 status: i32 [int32] in SERVING_STATES,
     }
     AlarmRequest {
         1 action: i32 [int32] in ALARM_ACTIONS,

@@ -1,6 +1,6 @@
 //! Answers the requests of a connection: gRPC on HTTP/2, and the JSON gateway on either version of HTTP.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, pin::pin, sync::Arc};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -15,21 +15,17 @@ use crate::{
     backlog::Backlog,
     election,
     grpc::{self, PREFIX_BYTES, frame},
-    host::{Budget, Caller, Pool, holding},
+    host::{Budget, Pool, holding},
     inbound::{Inbound, decode},
     json,
     layer::Session,
-    login,
+    login, maintenance,
     methods::{Method, Route},
     pages,
-    proto::StatusResponse,
     streams::{self, Wishes, Work},
-    unary,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// `Status` waits so long for a majority, and then says that there is no leader. etcdctl waits for five seconds.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that the calls of a connection share.
 pub struct Connection {
@@ -158,8 +154,8 @@ impl Connection {
             Method::Authenticate => {
                 return Box::pin(login::authenticate(layer, peer, requests.only().await?)).await.map(Single::Whole);
             }
-            Method::Members | Method::Alarm => {
-                return Box::pin(unary::of_cluster(layer, route.method, requests.only().await?))
+            Method::Members | Method::Alarm | Method::Defragment | Method::Health | Method::AuthStatus => {
+                return Box::pin(maintenance::of_cluster(layer, peer, route.method, requests.only().await?))
                     .await
                     .map(Single::Whole);
             }
@@ -167,15 +163,14 @@ impl Connection {
         }
         let caller = match login::caller(peer, headers).await {
             Err(status) if status == Status::USER_EMPTY && route.method == Method::Status => {
-                let status = StatusResponse { header: layer.shared.header(0), ..StatusResponse::of_any_node() };
-                return Ok(Single::Whole(frame(&status)));
+                return Ok(Single::Whole(frame(&maintenance::status_of_node(layer, 0))));
             }
             caller => caller?,
         };
         // Before any wait for the cluster: until it is read, the request takes memory that is not counted.
         let request = requests.only().await?;
         if route.method == Method::Status {
-            return Box::pin(self.status(caller, route, request)).await.map(Single::Whole);
+            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
         }
         let session = layer.session(caller).await?;
         match route.method {
@@ -195,31 +190,6 @@ impl Connection {
             None => Single::Whole(response),
             Some(list) => Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))),
         })
-    }
-
-    /// Monitors ask for the status most urgently when there is no majority, so it is answered without one too.
-    async fn status(&self, caller: Box<dyn Caller>, route: &Route, request: Bytes) -> Result<Bytes, Status> {
-        let (layer, host) = (&*self.layer, &*self.layer.shared.host);
-        host.demand_version()?;
-        let revision = layer.known_revision(caller.keyspace());
-        let with_majority = async {
-            // A session would reserve the range, and start a sequencer in it.
-            if !layer.is_in_use().await? {
-                let _in_flight = caller.admit(route.kind)?;
-                return unary::status_before_use(layer, &*caller, request);
-            }
-            let session = layer.session(caller).await?;
-            let _in_flight = session.caller.admit(route.kind)?;
-            session.call(route, request).await
-        };
-        if !host.is_cut_off()
-            && let Some(outcome) = host.within(host.patience(STATUS_TIMEOUT), with_majority).await
-            && !outcome.as_ref().is_err_and(|status| status.code == Code::UNAVAILABLE)
-        {
-            return outcome;
-        }
-        let (header, errors) = (layer.shared.header(revision), vec![Status::NO_LEADER.message.into()]);
-        Ok(frame(&StatusResponse { header, errors, ..StatusResponse::of_any_node() }))
     }
 }
 

@@ -5,61 +5,25 @@ use futures_util::{StreamExt, future::join_all, stream};
 use prost::Message;
 
 use crate::{
-    Caller, Code, Status,
+    Status,
     call::{Command, Reply},
     draft::Draft,
     grpc::frame,
     inbound::{Inbound, decode},
-    layer::{Layer, Session},
+    layer::Session,
     list::{self, LongList},
     methods::{Method, Route},
     proto::*,
     routing,
-    rows::{Head, Rows},
     streams::Outbound,
     txn, validate,
     view::View,
 };
 
-/// The version of etcd whose answers these are. Kubernetes asks for progress only from 3.5.13 on.
-pub(crate) const VERSION: &str = "3.5.21";
 /// A read of the newest revision begins again so often if a compaction overtakes it.
 const READ_TRIES: usize = 4;
 /// Keep-alives of one stream that are under way at once.
 const RENEWALS_AT_ONCE: usize = 64;
-
-/// Actions of an [`AlarmRequest`], and the only type of alarm that is ever raised.
-const GET: i32 = 0;
-const DEACTIVATE: i32 = 2;
-const NO_SPACE: i32 = 1;
-
-/// Answers a call that needs no keyspace. Clients ask for these before they log in.
-pub(crate) async fn of_cluster(layer: &Layer, method: Method, request: Bytes) -> Result<Bytes, Status> {
-    let header = layer.shared.header(0);
-    if method == Method::Members {
-        decode::<MemberListRequest>(request)?;
-        // A node of an older build drops the connection on which it is asked.
-        layer.shared.host.demand_version()?;
-        return Ok(frame(&MemberListResponse { header, members: layer.members().await? }));
-    }
-    let AlarmRequest { action, alarm, .. } = decode(request)?;
-    let full = layer.shared.host.full_nodes().into_iter().map(|member_id| AlarmMember { member_id, alarm: NO_SPACE });
-    match action {
-        // With the type NONE it lists all alarms.
-        GET => Ok(frame(&AlarmResponse { header, alarms: full.filter(|_| alarm <= NO_SPACE).collect() })),
-        // The answer lists the alarms that are disarmed. Ours ends by itself when there is space, and not before.
-        DEACTIVATE => Ok(frame(&AlarmResponse { header, alarms: Vec::new() })),
-        _ => Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: no alarm can be set; use `matrixkv ctl status`")),
-    }
-}
-
-/// The status of a keyspace while the range is not reserved, so that it has no rows.
-pub(crate) fn status_before_use(layer: &Layer, caller: &dyn Caller, request: Bytes) -> Result<Bytes, Status> {
-    decode::<Empty>(request)?;
-    let header = layer.shared.header(Head::empty().revision);
-    let leader = layer.shared.host.leader_of(&Rows::of(caller.keyspace()).head(), 0).unwrap_or_default();
-    Ok(frame(&StatusResponse { header, leader, ..StatusResponse::of_any_node() }))
-}
 
 /// Runs a read on this node. One of the newest revision begins again if a compaction overtakes it.
 async fn reread<T, F: Future<Output = Result<T, Status>>>(
@@ -189,17 +153,6 @@ impl Session {
             Method::Unlock | Method::Proclaim | Method::Leader | Method::Resign => {
                 self.of_election(method, request).await?
             }
-            Method::Status => {
-                decode::<Empty>(request)?;
-                let head = self.keyspace.sync().await?;
-                frame(&StatusResponse {
-                    header: self.header(head.revision),
-                    leader: routing::Search::default().target(&self.keyspace).unwrap_or_default(),
-                    raft_index: head.commits,
-                    raft_applied_index: head.commits,
-                    ..StatusResponse::of_any_node()
-                })
-            }
             _ => unreachable!("the other methods have their own ways"),
         })
     }
@@ -228,12 +181,5 @@ impl Session {
             Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
         };
         self.caller.measure(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await
-    }
-}
-
-impl StatusResponse {
-    /// The part that says nothing about a keyspace.
-    pub(crate) fn of_any_node() -> StatusResponse {
-        StatusResponse { version: VERSION.into(), raft_term: 1, ..StatusResponse::default() }
     }
 }

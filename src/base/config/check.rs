@@ -32,6 +32,7 @@ impl Config {
             check_prophet,
             check_services,
             check_security,
+            check_etcd_version,
         ];
         match checks.iter().find_map(|check| check(self).err()) {
             None => Ok(()),
@@ -345,4 +346,14 @@ fn collide(left: &str, right: &str) -> bool {
 
 fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
+}
+
+/// Clients parse it, and some of them exit if that fails.
+fn check_etcd_version(config: &Config) -> Result<(), Fault> {
+    let numbers = Vec::from_iter(config.etcd_version.split('.'));
+    let is_number = |text: &&str| text.parse::<u16>().is_ok_and(|number| number.to_string() == *text);
+    if numbers.len() == 3 && numbers.iter().all(is_number) {
+        return Ok(());
+    }
+    Err(("etcd.reported-version", format!("{:?}", config.etcd_version), r#"three numbers, such as "3.5.30""#.into()))
 }

@@ -124,6 +124,8 @@ configuration! {
         /// old revisions of etcd's keys stay for this time at least, and for about twice as long at most; with "0s"
         /// only clients compact
         etcd_retention: Duration = "etcd.auto-compaction-retention", Value(r#""1h""#), Duration(0, 24 * 366 * HOUR);
+        /// the version of etcd that clients are told, for a program that demands a later one
+        etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;
     }
     sections {
         /// Section `[security]`.

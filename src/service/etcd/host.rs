@@ -151,6 +151,7 @@ impl<E: Env> Host for NodeHost<E> {
         let node = |store: &StoreInfo| Node {
             id: store.id.0,
             name: store.name.clone(),
+            peer_url: format!("http://{}", store.raft_address),
             url: store.label(StoreInfo::ETCD_URL).map(String::from),
             retention: store
                 .label(StoreInfo::ETCD_RETENTION)
