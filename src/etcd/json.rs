@@ -23,8 +23,8 @@ const ALPHABETS: [GeneralPurpose; 2] =
 pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, Status> {
     let mut message = Vec::new();
     for (name, value) in value.as_object().ok_or_else(|| Status::invalid("a message must be a JSON object"))? {
-        let field = fields.iter().find(|field| is_name_of(field, name));
-        let field = field.ok_or_else(|| Status::invalid(format_args!("the field {:.64?} is unknown", name)))?;
+        // As in etcd, whose clients rely on it.
+        let Some(field) = fields.iter().find(|field| is_name_of(field, name)) else { continue };
         match value {
             Value::Null => {}
             Value::Array(values) if field.is_repeated => {
@@ -43,15 +43,22 @@ fn is_name_of(field: &Field, name: &str) -> bool {
     field.name == name || letters.map(|letter| letter.to_ascii_lowercase()).eq(name.to_ascii_lowercase().bytes())
 }
 
+/// A whole number such as `10.0` or `1e3`, as languages write it that have only floats. Beyond 2^53 it may be rounded.
+fn whole(value: &Value) -> Option<i64> {
+    let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
+    (number.fract() == 0.0 && number.abs() < (1_u64 << 53) as f64).then_some(number as i64)
+}
+
 fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status> {
     let wrong = |expected: &str| Status::invalid(format_args!("{} must be {expected}", field.name));
     let text = value.as_str();
-    let signed = || value.as_i64().or_else(|| text?.parse().ok()).map(|number| number as u64);
+    let signed = || value.as_i64().or_else(|| text?.parse().ok()).or_else(|| whole(value)).map(|number| number as u64);
     let owned;
     let wire = match field.kind {
         Kind::Signed => Wire::Number(signed().ok_or_else(|| wrong("a whole number of 64 bits"))?),
         Kind::Unsigned => {
-            Wire::Number(value.as_u64().or_else(|| text?.parse().ok()).ok_or_else(|| wrong("a whole number from 0"))?)
+            let number = value.as_u64().or_else(|| text?.parse().ok()).or_else(|| whole(value)?.try_into().ok());
+            Wire::Number(number.ok_or_else(|| wrong("a whole number from 0"))?)
         }
         Kind::Enum => {
             let by_name = field.values.iter().position(|name| Some(*name) == text).map(|place| place as u64);
@@ -61,7 +68,9 @@ fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status
         Kind::Bool => Wire::Number(value.as_bool().ok_or_else(|| wrong("true or false"))?.into()),
         Kind::Text => Wire::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
         Kind::Bytes => {
-            let decoded = text.and_then(|text| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok()));
+            let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
+            // `base64` and MIME encoders break their lines.
+            let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
             owned = decoded.ok_or_else(|| wrong("a string in base64"))?;
             Wire::Bytes(&owned)
         }

@@ -3,7 +3,7 @@
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use http::{HeaderMap, header::AUTHORIZATION};
+use http::HeaderMap;
 
 use crate::{
     Caller, Layer, Peer, Status,
@@ -27,7 +27,8 @@ pub(crate) async fn authenticate(layer: &Layer, peer: &dyn Peer, request: Bytes)
 
 /// The sender of a request with these headers.
 pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<dyn Caller>, Status> {
-    let Some(token) = headers.get("token").or_else(|| headers.get(AUTHORIZATION)) else {
+    let Some(token) = ["token", "grpc-metadata-token", "authorization"].into_iter().find_map(|name| headers.get(name))
+    else {
         return peer.sign_in(None).await;
     };
     let parse = || {
