@@ -136,7 +136,7 @@ impl AsyncRead for Framed {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, out))?;
-        if self.frames.pass(&out.filled()[before..]) {
+        if self.frames.pass(&mut out.filled_mut()[before..]) {
             self.progress.end_request();
         }
         self.progress.await_request(self.frames.has_part());

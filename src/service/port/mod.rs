@@ -8,6 +8,7 @@
 //! - A node that shuts down answers the requests in flight.
 //! - A node that exits on an error resets no call, since clients would send it again.
 
+mod authority;
 mod connection;
 mod cork;
 mod frames;
