@@ -7,6 +7,7 @@ use std::{
     io::{self, IoSlice},
     mem,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -21,7 +22,7 @@ use tokio_rustls::{Accept, TlsStream};
 use super::{
     links::{Attached, Way},
     simulated::SimulatedStream,
-    tls::{cause, subject},
+    tls::{Authorities, cause, subject},
 };
 use crate::log;
 
@@ -38,6 +39,8 @@ pub struct RealStream {
     is_unread: bool,
     /// On a stream that was dialled with TLS, until its first write: the task that waits to read.
     early_reader: Option<Option<Waker>>,
+    /// Set if the handshake takes any certificate, which names a user only if these have signed it.
+    authorities: Option<Arc<Authorities>>,
 }
 
 #[derive(Debug)]
@@ -106,7 +109,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl RealStream {
     fn new(transport: Transport) -> Self {
-        Self { transport, is_unread: true, early_reader: None }
+        Self { transport, is_unread: true, early_reader: None, authorities: None }
     }
 
     pub(super) fn plain(tcp: Tcp) -> Self {
@@ -117,19 +120,26 @@ impl RealStream {
         Self::new(Transport::Simulated(stream))
     }
 
-    pub(super) fn accepted(accept: Accept<Tcp>) -> Self {
+    pub(super) fn accepted((accept, authorities): (Accept<Tcp>, Option<Arc<Authorities>>)) -> Self {
         let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
-        Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+        Self {
+            authorities,
+            ..Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+        }
     }
 
     pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
         Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
     }
 
-    /// The common name in the other side's certificate, which the handshake has verified.
+    /// The common name in the other side's certificate, if that is valid.
     pub(super) fn certified_name(&self) -> Option<String> {
         let Transport::Encrypted(stream) = &self.transport else { return None };
-        subject::common_name(stream.get_ref().1.peer_certificates()?.first()?)
+        let chain = stream.get_ref().1.peer_certificates()?;
+        if let Some(authorities) = &self.authorities {
+            authorities.check_client(chain).ok()?;
+        }
+        subject::common_name(chain.first()?)
     }
 
     /// The first read. A dialled stream with TLS reads nothing before its first write: hyper would drop a refusal that

@@ -8,6 +8,7 @@
 
 pub(super) mod cause;
 mod chain;
+mod optional;
 pub(super) mod subject;
 
 use std::{
@@ -80,6 +81,7 @@ struct Serve {
     for_nodes: Arc<ServerConfig>,
     for_clients: Arc<ServerConfig>,
     for_http2_clients: Arc<ServerConfig>,
+    authorities: Arc<Authorities>,
 }
 
 impl Tls {
@@ -171,8 +173,8 @@ impl Tls {
         self.files.own.is_some()
     }
 
-    /// Begins the handshake with a caller.
-    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> Accept<Tcp> {
+    /// Begins the handshake with a caller. If that does not verify its chain, the authorities for doing so come too.
+    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<Authorities>>) {
         let present = self.present();
         let serve = present.serve.as_ref().expect("a port is opened with a certificate only");
         let config = match callers {
@@ -180,7 +182,8 @@ impl Tls {
             Callers::Clients => &serve.for_clients,
             Callers::Http2Clients => &serve.for_http2_clients,
         };
-        TlsAcceptor::from(config.clone()).accept(tcp)
+        let is_unverified = callers == Callers::Http2Clients && !self.clients_need_certificate;
+        (TlsAcceptor::from(config.clone()).accept(tcp), is_unverified.then(|| serve.authorities.clone()))
     }
 
     fn present(&self) -> std::sync::RwLockReadGuard<'_, Present> {
@@ -234,10 +237,16 @@ impl Present {
         };
         let clients = if clients_need_certificate { authorities.clients.clone() } else { Arc::new(NoClientAuth) };
         let for_clients = serve(clients)?;
-        let mut with_http2 = ServerConfig::clone(&for_clients);
+        let optional = Arc::new(optional::AnyCertificate(authorities.clients.clone()));
+        let mut with_http2 =
+            ServerConfig::clone(&*if clients_need_certificate { for_clients.clone() } else { serve(optional)? });
         with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
-        let serve =
-            Some(Serve { for_nodes: serve(authorities.clone())?, for_clients, for_http2_clients: with_http2.into() });
+        let serve = Some(Serve {
+            for_nodes: serve(authorities.clone())?,
+            for_clients,
+            for_http2_clients: with_http2.into(),
+            authorities,
+        });
         Ok(Present { changed, dial, serve, end, unnamed })
     }
 }
