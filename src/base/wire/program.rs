@@ -6,14 +6,12 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, Found, Lifetime, When, WriteId, encode, shared};
+use super::{Edit, Found, Lifetime, When, WriteId, encode, encoded_bytes, shared};
 
 /// Keys of one transaction.
 pub const KEYS_MAX: usize = 1024;
 /// The steps of a program may copy this many longest values, or as many megabytes.
 const GROWTH_MAX: u64 = 4;
-/// Steps that [`Program::bytes_after`] looks at, since it is called for each key.
-const LAST_STEPS: usize = 16;
 
 /// Conditions and steps. It takes effect at one moment, wholly or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -222,13 +220,20 @@ impl Program {
         self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
-    /// The bytes that its steps write after the last write of `key`. It counts only the last few steps.
-    pub fn bytes_after(&self, key: &[u8]) -> usize {
-        let later = self.steps().rev().take(LAST_STEPS).map_while(|step| match step {
-            Step::Write(other, edit, _) => (other != key).then(|| other.len() + edit.bytes()),
-            _ => Some(0),
-        });
-        later.sum()
+    /// For each of its ascending `keys`, the bytes of its encoding after the last write of that key in one branch.
+    pub fn bytes_after(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<[usize; 8]> {
+        let (steps, mut later) =
+            if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
+        let mut after = SmallVec::<[Option<usize>; 8]>::from_elem(None, keys.len());
+        for step in steps.iter().rev() {
+            if let Step::Write(key, ..) = step
+                && let Ok(place) = keys.binary_search_by_key(&key, |(key, _)| key)
+            {
+                after[place].get_or_insert(later);
+            }
+            later += encoded_bytes(step);
+        }
+        after.into_iter().map(Option::unwrap_or_default).collect()
     }
 
     /// Whether it may write a value that is longer than the program itself.

@@ -185,11 +185,13 @@ impl Applying<'_> {
             self.machine.record_try(id, Judged { is_done: ran.is_then, version: None }, replay, self.batch)?;
         }
         let mut slots = slots.drain(..);
-        for (open, Slot { change, .. }) in rows.iter_mut().zip(&mut slots) {
+        let (bytes_after, held_bytes) =
+            (program.bytes_after(ran.is_then, &keys), held.iter().map(encoded_bytes).sum::<usize>());
+        for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(&mut slots) {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
-                self.batch.applies_part(program.bytes_after(open.key));
+                self.batch.applies_part(later_bytes + held_bytes);
                 self.write(open, Some(Effect { version, change, remember }));
             }
         }
