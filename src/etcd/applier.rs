@@ -35,6 +35,8 @@ use crate::{
 
 /// Rows of one transaction, which may have 1,024 keys.
 const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
+/// Shards that get a transaction of their own from that many rows. Those run one after the other.
+const SHARDS_MAX: usize = 20;
 /// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
 const GATHER: Duration = Duration::from_millis(100);
 /// The pause after a failure.
@@ -260,11 +262,22 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
+    /// The first shard of a transaction writes its rows without locks, and the others read each old row twice to lock it.
+    /// So a shard with many rows gets a transaction of its own, in which only the fence is locked.
     async fn flush(&mut self, writes: &mut Writes) -> Result<(), Status> {
-        let Writes { rows, .. } = std::mem::take(writes);
-        if rows.is_empty() {
-            return Ok(());
+        let rows = Vec::from_iter(std::mem::take(writes).rows);
+        let mut scattered = Vec::new();
+        for of_shard in self.keyspace.host().by_shard(&rows).into_iter().map(|places| &rows[places]) {
+            if of_shard.len() >= KEYS.get() / SHARDS_MAX {
+                self.write(of_shard.to_vec()).await?;
+            } else {
+                scattered.extend_from_slice(of_shard);
+            }
         }
+        if scattered.is_empty() { Ok(()) } else { self.write(scattered).await }
+    }
+
+    async fn write(&mut self, rows: Vec<(Bytes, Edit)>) -> Result<(), Status> {
         // A transaction that has timed out may still happen. Its step keeps it from overwriting those that follow.
         let (step_key, step) = (self.keyspace.rows.step(), self.step);
         let mut program = self.keyspace.fenced(self.name, rows);

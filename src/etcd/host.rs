@@ -1,6 +1,6 @@
 //! All that the layer needs of a node. The traits are objects, so the layer is compiled once for all worlds.
 
-use std::{pin::pin, time::Duration};
+use std::{ops::Range, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, select};
@@ -8,7 +8,7 @@ use matrixkv_base::{
     config::Config,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant, KeyRange},
-    wire::{Program, Ran, ScanDetail},
+    wire::{Edit, Program, Ran, ScanDetail},
 };
 
 use crate::Status;
@@ -78,6 +78,8 @@ pub trait Host: Send + Sync + 'static {
     fn count(&self, range: KeyRange) -> Pending<'_, u64>;
     /// Runs a transaction. It fails with [`Status::NO_SPACE`] if the disks lack that kind of `space`.
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran>;
+    /// The places of ascending `rows`, in one range for each shard, as far as this node knows.
+    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
     /// The ids of the nodes whose full disks keep a shard of the layer from taking writes, by their last heartbeats.
     fn full_nodes(&self) -> Vec<u64>;
 

@@ -1,6 +1,6 @@
 //! A node, as the etcd layer uses it. Its rows pass no check of a user, and do not count as requests of clients.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
@@ -15,7 +15,7 @@ use crate::{
     router::{CallError, Origin, Router, Scanned},
     status::Check,
     types::{ClusterVersion, Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail, StoreInfo},
+    wire::{Edit, EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail, StoreInfo},
 };
 
 pub(super) struct NodeHost<E: Env> {
@@ -121,6 +121,10 @@ impl<E: Env> Host for NodeHost<E> {
 
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
         self.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
+    }
+
+    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
+        self.router.by_shard(rows)
     }
 
     fn full_nodes(&self) -> Vec<u64> {

@@ -10,6 +10,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     etcd_layer::{Layer, Report, Space, rows::RESTORE_RAISE},
+    txn::Length,
     wire::{Program, Ran},
 };
 
@@ -49,7 +50,7 @@ impl<E: Env> Front<E> {
     /// Runs a program on the rows of the layer. It is no request of a client, and the layer keeps the limits itself.
     pub(crate) async fn transact_for_layer(&self, program: Program, space: Space) -> Result<Ran, Error> {
         self.router.demand_store()?;
-        let run = self.transactions.prepare(program, None, |_, _| Ok(()))?;
+        let run = self.transactions.prepare(program, None, Length::Long, |_, _| Ok(()))?;
         match space {
             Space::Free => self.transactions.run(&run).await,
             Space::Reserve => Box::pin(self.transactions.run_with_reserve(&run)).await,

@@ -11,6 +11,7 @@ use crate::{
     env::Env,
     error::Error,
     etcd_layer::rows::is_reserved_key,
+    txn::Length,
     txn::Locks,
     types::ClusterVersion,
     wire::{Change, KEYS_MAX, KeyUse, Program, Ran, Seen, Step, Test, When, Write, WriteId, encoded_bytes},
@@ -29,7 +30,8 @@ impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
         let id = id.map(|id| self.own_id(id));
-        let run = self.transactions.prepare(program, id, |program, uses| self.check_program(program, uses))?;
+        let run =
+            self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
         let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
         // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.

@@ -33,7 +33,6 @@ use crate::{
     wire::{KeyUse, Program, TxnOp, WriteId},
 };
 
-pub(crate) use self::locks::Locks;
 use self::{
     active::ActiveTries,
     overdue::OverdueLocks,
@@ -41,6 +40,7 @@ use self::{
     stalls::Stalls,
     strategy::{Situation, Strategy},
 };
+pub(crate) use self::{locks::Locks, strategy::Length};
 
 /// The transactions of a node. A node has exactly one, since it issues their ids.
 pub(crate) struct Transactions<E: Env> {
@@ -62,6 +62,8 @@ pub(crate) struct Prepared {
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: Strategy,
+    /// See [`Length`].
+    commit_bytes_max: u64,
     /// Whether a disk takes it although only its reserve is left, as it takes a deletion.
     uses_reserve: bool,
 }
@@ -74,7 +76,7 @@ impl Prepared {
     /// The same program, for a disk of which only the reserve is left. It must be short, or lead to free space.
     fn in_reserve(&self) -> Prepared {
         // A shard judges a program by its steps, but a lock by what its coordinator says.
-        Prepared { op: self.op.clone(), id: self.id, strategy: Strategy::LockAll, uses_reserve: true }
+        Prepared { op: self.op.clone(), strategy: Strategy::LockAll, uses_reserve: true, ..*self }
     }
 
     /// Its keys, with repetitions.
@@ -108,8 +110,10 @@ impl<E: Env> Transactions<E> {
         &self,
         program: Program,
         id: Option<WriteId>,
+        length: Length,
         check: impl FnOnce(&Program, &[(&Bytes, KeyUse)]) -> Result<(), Error>,
     ) -> Result<Prepared, Error> {
+        let commit_bytes_max = length.bytes_max(self.router.entry_bytes_max());
         let strategy = {
             let uses = program.sorted_uses();
             check(&program, &uses)?;
@@ -122,12 +126,18 @@ impl<E: Env> Transactions<E> {
                 has_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last)),
                 second_shard,
-                entry_bytes_max: self.router.entry_bytes_max(),
+                commit_bytes_max,
             };
             Strategy::choose(&program, &uses, situation)
         };
         let in_one_shard = id.map(|id| id.keeping_results(self.router.knows(ClusterVersion::REPLAYS)));
-        Ok(Prepared { op: Arc::new(TxnOp::Run(program, in_one_shard)), id, strategy, uses_reserve: false })
+        Ok(Prepared {
+            op: Arc::new(TxnOp::Run(program, in_one_shard)),
+            id,
+            strategy,
+            commit_bytes_max,
+            uses_reserve: false,
+        })
     }
 
     /// The deadline of a transaction that begins now.

@@ -79,11 +79,11 @@ impl<E: Env> Transactions<E> {
             attempts = earlier;
             wanted.waits = answer == TxnAnswer::Conflict;
         } else if let Strategy::FirstShardCommits(first) = run.strategy {
-            let mut tried = self.commit_in_first_shard(program, wanted, first).await?;
+            let mut tried = self.commit_in_first_shard(run, wanted, first).await?;
             if let Short::Conflict = tried {
                 self.metrics.transaction("conflict");
                 Box::pin(self.wait_for_holders(wanted)).await;
-                tried = self.commit_in_first_shard(program, wanted, first).await?;
+                tried = self.commit_in_first_shard(run, wanted, first).await?;
                 probe!(
                     Transactions,
                     matches!(tried, Short::Done(_)),
@@ -116,10 +116,11 @@ impl<E: Env> Transactions<E> {
 
     /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
     /// holds in this shard.
-    async fn commit_in_first_shard(&self, program: &Program, wanted: Wanted<'_>, first: usize) -> Result<Short, Error> {
+    async fn commit_in_first_shard(&self, run: &Prepared, wanted: Wanted<'_>, first: usize) -> Result<Short, Error> {
+        let program = run.program();
         let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(Short::Conflict) };
         let found_bytes = seen.iter().map(Seen::bytes).sum();
-        if !is_short(program, wanted.uses, found_bytes, self.router.entry_bytes_max()) {
+        if !is_short(program, wanted.uses, found_bytes, run.commit_bytes_max) {
             return Ok(Short::TooLong);
         }
         let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();

@@ -24,6 +24,24 @@ pub(super) enum Strategy {
     LockAll,
 }
 
+/// The longest program that the shard of its first key may commit.
+#[derive(Clone, Copy)]
+pub(crate) enum Length {
+    /// A short one, since it is sent again after each conflict.
+    Short,
+    /// Any that fits an entry. That is for a writer whose keys nobody else locks.
+    Long,
+}
+
+impl Length {
+    pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
+        match self {
+            Length::Short => COMMIT_BYTES_MAX.get().min(entry_bytes_max / 2),
+            Length::Long => entry_bytes_max / 4 * 3,
+        }
+    }
+}
+
 /// All that the choice depends on, beside the program.
 pub(super) struct Situation<F> {
     pub has_id: bool,
@@ -32,7 +50,8 @@ pub(super) struct Situation<F> {
     /// The place of the first key beyond the first shard, if the cluster lets that shard commit. It takes a look at the
     /// route of each key, so it is computed only when needed.
     pub second_shard: F,
-    pub entry_bytes_max: u64,
+    /// See [`Length`].
+    pub commit_bytes_max: u64,
 }
 
 impl Strategy {
@@ -49,7 +68,7 @@ impl Strategy {
             return Strategy::OneShard;
         }
         // With an id the coordinator evaluates the program, since it can then send each request again.
-        if situation.has_id || program.may_copy() || !is_short(program, uses, 0, situation.entry_bytes_max) {
+        if situation.has_id || program.may_copy() || !is_short(program, uses, 0, situation.commit_bytes_max) {
             return Strategy::LockAll;
         }
         (situation.second_shard)().map_or(Strategy::LockAll, Strategy::FirstShardCommits)
@@ -61,10 +80,10 @@ pub(super) fn is_short<K: AsRef<[u8]>>(
     program: &Program,
     uses: &[(K, KeyUse)],
     found_bytes: usize,
-    entry_bytes_max: u64,
+    bytes_max: u64,
 ) -> bool {
     let keys = uses.iter().map(|(key, _)| 2 * key.as_ref().len() + KEY_BYTES_BESIDE).sum::<usize>();
-    (program.bytes() + found_bytes + keys) as u64 <= COMMIT_BYTES_MAX.get().min(entry_bytes_max / 2)
+    (program.bytes() + found_bytes + keys) as u64 <= bytes_max
 }
 
 #[cfg(test)]
@@ -75,7 +94,12 @@ mod tests {
     fn choose(then: Vec<Step>, has_id: bool, second_shard: Option<usize>) -> Strategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
         let is_one_shard = second_shard.is_none();
-        let situation = Situation { has_id, is_one_shard, second_shard: || second_shard, entry_bytes_max: 8 << 20 };
+        let situation = Situation {
+            has_id,
+            is_one_shard,
+            second_shard: || second_shard,
+            commit_bytes_max: Length::Short.bytes_max(8 << 20),
+        };
         Strategy::choose(&program, &program.keys(), situation)
     }
 
