@@ -11,7 +11,7 @@ use crate::{
     knobs::{Knobs, pick, seeded_rng},
     plan::{Plan, Profile},
     show,
-    workload::{self, Family},
+    workload::{self, Family, Workload},
 };
 
 /// The simulated time of the longest seeds by default.
@@ -86,25 +86,29 @@ pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, 
     }
     let (mut knobs, mut rng) = (Knobs::draw(seed), seeded_rng(seed, "families"));
     workload::draw(&mut knobs);
-    let families = draw_families(&mut rng);
+    let is_dense = workload::Etcd::has_own_seed(seed);
+    let families = if is_dense { Vec::from_iter(workload::Etcd::FAMILIES) } else { draw_families(&mut rng) };
     families.iter().for_each(|family| (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name)));
     workload::Etcd::add_to_some(&mut knobs);
     let knobs = knobs.with_enough_time();
     let kinds: Vec<_> = families.iter().flat_map(|family| family.faults).copied().collect();
     let areas = families.iter().flat_map(|family| family.areas).copied().collect();
-    if rng.chance(profile.trial()) && !knobs.old_builds {
+    if rng.chance(profile.trial()) && !knobs.old_builds && !is_dense {
         let kinds = if rng.chance(0.3) { &OF_CONNECTIONS[..] } else { &kinds };
         return draw_trial(knobs.for_trial(), length.part(SHORT), profile, pick(&mut rng, kinds));
     }
     let divisor = if rng.chance(profile.short()) { SHORT } else { 1 };
     let (length, density) = (length.part(divisor), 1.0 / f64::from(divisor));
-    let plan = if rng.chance(profile.aimed()) {
+    let mut plan = if rng.chance(profile.aimed()) {
         // Nothing is demanded of the requests after the healing, so little time is left for them.
         let plan = Plan { heal_at: length * 9 / 10, ..Plan::empty(length) };
         plan.with_drawn_faults(&knobs, &profile.aimed_at(&kinds, areas, density))
     } else {
         Plan::draw(&knobs, length, profile)
     };
+    if is_dense {
+        workload::Etcd::aim(&mut plan, &knobs, profile);
+    }
     (knobs, plan)
 }
 

@@ -284,6 +284,7 @@ impl<'a> Applier<'a> {
         program.conditions.push((step_key.clone(), Test::Value(number_value(step))));
         program.then.push(Step::Write(step_key.clone(), Edit::Put(number_value(step + 1)), Lifetime::Forever));
         program.otherwise.push(Step::Get(step_key));
+        probe!(Etcd, "an etcd applier sends a transaction");
         let ran = self.keyspace.host().transact(program, self.space).await?;
         let next_row = number_value(step + 1);
         let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);

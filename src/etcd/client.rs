@@ -48,7 +48,19 @@ fn broken(why: impl Display) -> Status {
 impl Connection {
     /// Speaks gRPC on `socket`, which leads to `address` (`host:port`).
     pub async fn open(socket: Box<dyn Socket>, address: &str, spawner: Spawner) -> Result<Connection, Status> {
-        let (sender, driver) = Builder::new(spawner.clone()).handshake(TokioIo::new(socket)).await.map_err(broken)?;
+        Connection::with_window(socket, address, spawner, None).await
+    }
+
+    /// As [`Self::open`]. The server can send at most `window` bytes of a call ahead of its reader.
+    pub async fn with_window(
+        socket: Box<dyn Socket>,
+        address: &str,
+        spawner: Spawner,
+        window: Option<u32>,
+    ) -> Result<Connection, Status> {
+        let mut builder = Builder::new(spawner.clone());
+        let handshake = builder.initial_stream_window_size(window).handshake(TokioIo::new(socket));
+        let (sender, driver) = handshake.await.map_err(broken)?;
         // Each call learns of a failure by itself.
         spawner.execute(async move { drop(driver.await) });
         Ok(Connection { sender, address: address.to_owned(), token: None, metadata: HeaderMap::new() })

@@ -201,7 +201,12 @@ impl<'a> Sequencer<'a> {
         let expired = if may_expire { expire(&mut proposal, now).await } else { Ok(()) };
         let done = if expired.is_ok() { evaluate(&mut proposal, &mut batch).await } else { Vec::new() };
         batch.into_iter().rev().for_each(|job| queue.push_front(job));
-        let Proposal { draft, lease_changes, compacted, .. } = proposal;
+        let Proposal { draft, lease_changes, compacted } = proposal;
+        probe!(
+            Etcd,
+            done.len() > 1 && !lease_changes.is_empty(),
+            "an etcd commit changes a lease beside other commands"
+        );
         let has_parts = draft.has_parts();
         if expired == Err(Status::NO_SPACE) {
             drop(draft);
@@ -322,6 +327,7 @@ impl<'a> Sequencer<'a> {
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
             otherwise: vec![Step::Get(rows.head())],
         };
+        probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
         self.swap_head(program, &next_row, space).await?;
         // The tail decodes the row again, so that it keeps no buffer of a request.
         let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));

@@ -268,6 +268,7 @@ impl Stream<'_> {
                             granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
                         let Some(permit) = enough.or_else(|| keyspace.host().memory(Pool::Events, responses.bytes))
                         else {
+                            probe!(Etcd, "an etcd watcher finds no memory for its events");
                             keyspace.shared.refused_events.fetch_add(1, SeqCst);
                             has_all = false;
                             break;
@@ -285,6 +286,7 @@ impl Stream<'_> {
                 }
             }
             Err(why) => {
+                probe!(Etcd, why == Status::COMPACTED, "a slow etcd watcher meets a log that is trimmed");
                 let waiting = self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next == first);
                 ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
             }

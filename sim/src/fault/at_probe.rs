@@ -1,26 +1,36 @@
 //! The general fault: it strikes when a node reaches a probe. So each rare situation that the product declares is also
 //! a place for a crash, from its first day.
 
-use std::{cell::RefCell, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
 use madsim::{runtime::Handle, task::NodeId};
-use matrixkv::{probe, types::Rng};
+use matrixkv::{
+    probe::{self, Probe},
+    types::Rng,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::{Drawn, FaultType, Harm, Injected, Site, draw_soon, draw_span, pick};
 use crate::{env::pause, knobs::Knobs, show, span, world::World};
 
-/// A fault that waits for its probe.
+/// A probe counts as rare until a run has reached it so often.
+const RARE_HITS: u64 = 20;
+
+/// A fault that waits for one of some probes.
 struct Waiter {
-    situation: String,
+    situations: BTreeSet<&'static str>,
     hits_left: u64,
-    machine: oneshot::Sender<NodeId>,
+    /// Whether only rare probes count.
+    wants_rare: bool,
+    machine: oneshot::Sender<(NodeId, &'static str)>,
 }
 
 thread_local! {
     /// Each run has a thread of its own. A probe may be reached under any lock of the world, so this takes none.
     static WAITERS: RefCell<Vec<Waiter>> = const { RefCell::new(Vec::new()) };
+    /// The hits since the first fault began to wait.
+    static HITS: RefCell<probe::Counts> = const { RefCell::new(probe::Counts::new()) };
 }
 
 fn reach(situation: &'static str) {
@@ -28,16 +38,33 @@ fn reach(situation: &'static str) {
     if Handle::try_current().is_err() {
         return;
     }
+    let hits = HITS.with_borrow_mut(|hits| *hits.entry(situation).and_modify(|count| *count += 1).or_insert(1));
     WAITERS.with_borrow_mut(|waiters| {
         let is_due = |waiter: &mut Waiter| {
-            waiter.hits_left -= u64::from(waiter.situation == situation);
+            let counts = (hits <= RARE_HITS || !waiter.wants_rare) && waiter.situations.contains(situation);
+            waiter.hits_left -= u64::from(counts);
             waiter.hits_left == 0
         };
         for waiter in waiters.extract_if(.., is_due) {
-            // The faults may have ended.
-            let _ = waiter.machine.send(madsim::plugin::node());
+            // The fault may have ended, or have got its probe from another waiter.
+            let _ = waiter.machine.send((madsim::plugin::node(), situation));
         }
     });
+}
+
+/// After `delay`, waits for so many `hits` of the `probes`, and gives the machine and the probe of the last one.
+async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) -> (NodeId, &'static str) {
+    pause(delay).await;
+    let (situations, (machine, reached)) = (probes.iter().map(|probe| probe.situation).collect(), oneshot::channel());
+    WAITERS.with_borrow_mut(|waiters| waiters.push(Waiter { situations, hits_left: hits, wants_rare, machine }));
+    reached.await.expect("a waiter is only removed by its hit")
+}
+
+/// Routes and commands are left out, since faults at any time meet them.
+fn inner_probes() -> Vec<Probe> {
+    let (mut probes, requests) = (probe::declared(), BTreeSet::from_iter(probe::requests()));
+    probes.retain(|probe| !requests.contains(probe));
+    probes
 }
 
 /// Waits until nodes have reached a probe so often, and harms the last one of them or its neighbour.
@@ -48,6 +75,10 @@ pub struct AtProbe {
     pub probe: String,
     /// Which of the next hits; the next one is 1.
     pub hit: u64,
+    /// If that has not come after this time, a rare probe of the same area does too. After twice this time, so does
+    /// any probe of that area, and any rare one. With 0 only the named probe counts.
+    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    pub patience: Duration,
     /// How long after it.
     #[serde(with = "span")]
     pub delay: Duration,
@@ -64,16 +95,14 @@ impl FaultType for AtProbe {
     const NAMES: &'static [&'static str] = &["at-probe"];
     const WAITS: bool = true;
 
-    /// All probes have the same chance, so a rare one is struck in as many seeds as it can be. Routes and commands are
-    /// left out, since faults at any time meet them.
+    /// All probes have the same chance, so a rare one is struck in as many seeds as it can be.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let (mut probes, requests) = (probe::declared(), probe::requests());
-        probes.retain(|probe| !requests.contains(probe));
         let crash = Harm::ArmedCrash(rng.between(1, 4));
-        let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash];
+        let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash, Harm::LostAnswer];
         AtProbe {
-            probe: pick(rng, &probes).situation.into(),
+            probe: pick(rng, &inner_probes()).situation.into(),
             hit: pick(rng, &[1, 1, 1, 2, 5]),
+            patience: Duration::from_secs(3),
             delay: draw_soon(rng, 5),
             further: if rng.chance(0.7) { 0 } else { rng.below(knobs.nodes as u64) as usize },
             harm: if rng.chance(0.1) { pick(rng, &[Harm::SyncError, Harm::ReadError]) } else { pick(rng, &usual) },
@@ -104,14 +133,28 @@ impl FaultType for AtProbe {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let (world, (machine, reached)) = (&site.cluster, oneshot::channel());
+        let (world, mut named, others) = (&site.cluster, probe::declared(), inner_probes());
         probe::report_to(reach);
-        let waiter = Waiter { situation: self.probe.clone(), hits_left: self.hit, machine };
-        WAITERS.with_borrow_mut(|waiters| waiters.push(waiter));
-        // The Rust client has probes too, and runs on no node.
-        let Some(node) = reached.await.ok().and_then(|machine| world.node_on(machine)) else {
-            return Injected::Skipped;
+        named.retain(|probe| probe.situation == self.probe);
+        let of_area =
+            Vec::from_iter(others.iter().filter(|probe| named.iter().any(|it| it.area == probe.area)).copied());
+        let has_others = !self.patience.is_zero();
+        let (machine, situation) = tokio::select! {
+            biased;
+            hit = wait(Duration::ZERO, &named, self.hit, false) => hit,
+            hit = wait(self.patience, &of_area, 1, true), if has_others => hit,
+            hit = wait(self.patience * 2, &of_area, 1, false), if has_others => hit,
+            hit = wait(self.patience * 2, &others, 1, true), if has_others => hit,
         };
+        // The Rust client has probes too, and runs on no node.
+        let Some(node) = world.node_on(machine) else { return Injected::Skipped };
+        if situation != self.probe {
+            world.record().observer.fault(
+                world.now(),
+                Duration::ZERO,
+                format!("at-probe takes \"{situation}\" instead"),
+            );
+        }
         pause(self.delay).await;
         self.harm.inflict(site, (node + self.further) % world.knobs().nodes, self.lasts).await
     }

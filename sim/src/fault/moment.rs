@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Access, ArmedCrash, DiskError, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, ReadErrors,
-    Site, draw_span, pick,
+    Restart, Site, draw_span, pick,
 };
 use crate::{
     check::Moment,
@@ -42,6 +42,10 @@ pub enum Harm {
     ReadError,
     /// It stays sound, and all clients ask at once.
     Rush,
+    /// It is asked to stop.
+    Stop,
+    /// Its requests arrive, and their answers are lost with its connections. That takes only a moment.
+    LostAnswer,
 }
 
 /// The requests that clients make without a pause in a rush.
@@ -64,6 +68,8 @@ impl Harm {
             Harm::ReadError => {
                 ReadErrors { nodes: vec![number], at_start: false, after: 0, errors: 1 }.simulate(site).await
             }
+            Harm::Stop => Restart { node, down: lasts }.simulate(site).await,
+            Harm::LostAnswer => site.lose_answers(number).await,
             Harm::Rush => {
                 site.cluster.burst(RUSH_REQUESTS);
                 site.report(Duration::ZERO, &format!("all clients ask at once, beside node{number}"));
@@ -86,6 +92,8 @@ impl fmt::Display for Harm {
             Harm::SyncError => "failed sync",
             Harm::ReadError => "read error",
             Harm::Rush => "rush of clients",
+            Harm::Stop => "stop",
+            Harm::LostAnswer => "lost answer",
         })
     }
 }

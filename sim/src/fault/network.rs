@@ -80,6 +80,21 @@ impl<C: Breakable> Site<C> {
         self.cut_for(&directions, lasts).await
     }
 
+    /// `node` hears nothing for as long as another node needs to commit its request. Then its connections break.
+    pub(super) async fn lose_answers(&self, node: usize) -> Injected {
+        let knobs = self.cluster.knobs();
+        let lasts = knobs.latency_max() * 4 + knobs.sync_max() * 4;
+        self.report(lasts, &format!("the answers to node{node} are lost"));
+        let directions: Vec<_> = self.others(&[node]).into_iter().map(|other| (other, node)).collect();
+        self.cut(&directions);
+        self.cluster.sleep(lasts).await;
+        for (other, _) in &directions {
+            self.cluster.reset(*other, node).await;
+        }
+        self.mend(&directions);
+        Injected::Yes
+    }
+
     /// All directions from and to a node.
     pub(super) fn around(&self, node: usize) -> Vec<Direction> {
         self.others(&[node]).into_iter().flat_map(|other| [(node, other), (other, node)]).collect()

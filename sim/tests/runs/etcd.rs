@@ -57,7 +57,7 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
 pub fn plain_writes_race_with_the_reservation() {
     let mut written = 0;
     for seed in 1..=3 {
-        let knobs = serving_etcd(seed, 2).with(Etcd { races_reservation: true });
+        let knobs = serving_etcd(seed, 2).with(Etcd { races_reservation: true, ..Etcd::default() });
         let report = must_hold(knobs, Plan { heal_at: secs(9), ..Plan::empty(secs(10)) });
         written += report.counters.get("plain keys before the reservation");
     }

@@ -131,6 +131,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
 #[test]
 fn a_node_is_killed_at_a_probe_of_its_split() {
     let kill_at = |probe: &str| AtProbe {
+        patience: secs(0),
         probe: probe.into(),
         hit: 1,
         delay: Duration::ZERO,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// All paths that [`look`] judges.
-pub const PATHS: [&str; 21] = [
+pub const PATHS: [&str; 22] = [
     "/status",
     "/shards",
     "/shards?local=true",
@@ -33,6 +33,7 @@ pub const PATHS: [&str; 21] = [
     "/config",
     "/users",
     "/top",
+    "/keyspaces",
     "/timeline",
     "/metrics",
     "/health",
@@ -131,6 +132,7 @@ impl Look<'_> {
             ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
             ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
+            ("/keyspaces", _) => demand(view["keyspaces"].is_array(), "it has no list"),
             ("/top", _) => top(&view),
             ("/timeline", _) => {
                 let times = elements(&view["events"]).iter().map(|event| event["at-ms"].as_u64());

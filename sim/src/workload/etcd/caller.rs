@@ -26,9 +26,8 @@ use crate::{
     world::World,
 };
 
-/// The share of the calls that their client gives up early, so that it goes on beside a node that stands still.
-const IMPATIENT: f64 = 0.5;
 const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
+const NARROW_WINDOW: u32 = 8 << 10;
 
 pub struct Caller {
     pub world: World,
@@ -38,6 +37,12 @@ pub struct Caller {
     pub name: String,
     /// The node of the last call.
     pub node: usize,
+    /// Name and token, in a cluster with users.
+    pub login: (&'static str, &'static str),
+    /// The share of its calls that it gives up early, so that it goes on beside a node that stands still.
+    impatience: f64,
+    /// The bytes that a node may send ahead of it, if those are few.
+    window: Option<u32>,
     connections: BTreeMap<usize, Connection>,
 }
 
@@ -45,7 +50,19 @@ impl Caller {
     /// To be called on the watcher's machine.
     pub fn new(world: &World, history: &Shared, name: String) -> Caller {
         let (env, rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, &format!("etcd {name}")));
-        Caller { world: world.clone(), history: history.clone(), env, rng, name, node: 0, connections: BTreeMap::new() }
+        let (world, history, login, connections) =
+            (world.clone(), history.clone(), (login::NAME, login::TOKEN), BTreeMap::new());
+        Caller { world, history, env, rng, name, node: 0, login, impatience: 0.5, window: None, connections }
+    }
+
+    /// It waits for each call until the nodes give up.
+    pub fn patient(self) -> Caller {
+        Caller { impatience: 0.0, ..self }
+    }
+
+    /// Its nodes notice at once when it stops reading.
+    pub fn narrow(self) -> Caller {
+        Caller { window: Some(NARROW_WINDOW), ..self }
     }
 
     /// Pauses between two calls.
@@ -68,6 +85,30 @@ impl Caller {
         first: &impl Message,
     ) -> Result<(R, Requests, Responses), Status> {
         let connection = self.connect().await?;
+        self.stream_on(&connection, method, first).await
+    }
+
+    /// The first response of a call that has one request and many responses.
+    pub async fn first_response<R: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        let connection = self.connect().await?;
+        let first = async {
+            let mut responses = connection.stream(method, request).await?.1;
+            responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))
+        };
+        self.finish(first).await
+    }
+
+    /// As [`Self::stream`], on a given connection.
+    pub async fn stream_on<R: Message + Default>(
+        &mut self,
+        connection: &Connection,
+        method: &str,
+        first: &impl Message,
+    ) -> Result<(R, Requests, Responses), Status> {
         let begin = async {
             let (requests, mut responses) = connection.stream(method, first).await?;
             let response = responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))?;
@@ -77,8 +118,10 @@ impl Caller {
     }
 
     pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let revision = request.revision;
+        let (revision, newest) = (request.revision, self.history.lock().newest);
         let outcome = self.op(RequestOp { request_range: Some(request), ..RequestOp::default() }).await;
+        // A long list of the newest revision fails in that way if a compaction overtakes it.
+        let revision = if revision == 0 { newest } else { revision };
         if outcome == Err(Status::COMPACTED) {
             self.history.lock().called_compacted.push((revision, self.world.now()));
         }
@@ -120,21 +163,21 @@ impl Caller {
     }
 
     /// A connection to any node. After an error nothing was sent.
-    async fn connect(&mut self) -> Result<Connection, Status> {
+    pub async fn connect(&mut self) -> Result<Connection, Status> {
         self.node = self.rng.below(self.world.knobs().nodes as u64) as usize;
         if let Some(open) = self.connections.get(&self.node).filter(|open| !open.is_closed()) {
             return Ok(open.clone());
         }
         let (env, address) = (self.env.clone(), etcd_address(&self.world.http_address(self.node)));
-        let has_users = self.world.knobs().has_users;
+        let (has_users, (name, token), window) = (self.world.knobs().has_users, self.login, self.window);
         let open = async {
             let socket = env.connect(&address).await.map_err(Status::unavailable)?;
             let spawning = env.clone();
             let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
-            let mut connection = Connection::open(Box::new(socket), &address, spawner).await?;
+            let mut connection = Connection::with_window(Box::new(socket), &address, spawner, window).await?;
             if has_users {
                 // This fails until the node has heard of the user, so no call reaches the keyspace without users.
-                let login = AuthenticateRequest { name: login::NAME.into(), password: login::TOKEN.into() };
+                let login = AuthenticateRequest { name: name.into(), password: token.into() };
                 let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
                 connection.token = Some(response.token.try_into().map_err(Status::invalid)?);
             }
@@ -146,9 +189,9 @@ impl Caller {
         Ok(connection)
     }
 
-    async fn finish<R>(&mut self, call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
+    pub async fn finish<R>(&mut self, call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
         let long = self.world.knobs().request_deadline + SHORT_TIMEOUT;
-        let timeout = if self.rng.chance(IMPATIENT) { SHORT_TIMEOUT } else { long };
+        let timeout = if self.rng.chance(self.impatience) { SHORT_TIMEOUT } else { long };
         let outcome = within(&self.env, timeout, call).await;
         let outcome = outcome.unwrap_or_else(|| Err(Status::new(Code::UNKNOWN, "no answer in time")));
         if let Err(status) = &outcome {
@@ -166,7 +209,10 @@ impl Caller {
         let is_passing = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
         let is_racing = self.world.knobs().get::<Etcd>().races_reservation;
         let is_kept_out = is_racing && status.message.contains("the cluster has such a key");
-        if !is_passing && !is_kept_out && ![Status::COMPACTED, Status::LEASE_NOT_FOUND].contains(status) {
+        if !is_passing
+            && !is_kept_out
+            && ![Status::COMPACTED, Status::LEASE_NOT_FOUND, Status::KEY_NOT_FOUND].contains(status)
+        {
             self.note_wrong(format!("{status:?}"));
         }
     }

@@ -10,7 +10,7 @@ use matrixkv::{
         proto::{Empty, StatusResponse},
         rows::Rows,
     },
-    types::Rng,
+    types::{Rng, Shard},
 };
 use serde_json::{Value, json};
 
@@ -19,7 +19,10 @@ use super::{
     requests::{KEYS, key},
 };
 use crate::{
-    cluster::login,
+    cluster::{
+        call::{Call, elements},
+        login,
+    },
     fault::post,
     knobs::{millis, pick},
     plan::Plan,
@@ -35,7 +38,6 @@ const COMMAND_MAX: Duration = Duration::from_secs(2);
 /// Goes on until the healing, in a run that may have further faults.
 pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
     let world = &caller.world.clone();
-    let rows = Rows::of(if world.knobs().has_users { login::NAME } else { "" });
     while plan.allows_more_faults(world.knobs()) {
         let at = world.now() + caller.rng.duration(millis(500), INTERVAL_MAX);
         if at + COMMAND_MAX >= plan.heal_at {
@@ -43,16 +45,31 @@ pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
         }
         world.sleep_until(at).await;
         match caller.rng.below(5) {
-            0 => move_leader(world, &rows, &mut caller.rng).await,
-            1 | 2 => split(world, &rows, &mut caller.rng).await,
+            0 => move_leader(world, &mut caller.rng).await,
+            1 | 2 => split(world, &rows_of(world), &mut caller.rng).await,
             _ => pause_sequencer(&mut caller, plan.heal_at).await,
         }
     }
 }
 
-async fn move_leader(world: &World, rows: &Rows, rng: &mut Rng) {
-    let shards = world.record().observer.descriptors();
-    let Some(shard) = shards.iter().find(|shard| shard.range.contains(&rows.head())) else { return };
+fn rows_of(world: &World) -> Rows {
+    Rows::of(if world.knobs().has_users { login::NAME } else { "" })
+}
+
+fn shard_of_head(world: &World) -> Option<Shard> {
+    let (observer, head) = (&world.record().observer, rows_of(world).head());
+    observer.descriptors().into_iter().find(|shard| shard.range.contains(&head) && !observer.is_absorbed(shard.id))
+}
+
+/// The store that leads the shard of the head, as an administrator sees it.
+pub async fn leader_of_head(world: &World) -> Option<u64> {
+    let (shard, view) = (shard_of_head(world)?, Call::get("/shards").to_any(world, 0).await.json());
+    let shown = elements(&view["shards"]).iter().find(|shown| shown["shard-id"] == shard.id.0)?;
+    elements(&shown["replicas"]).iter().find(|replica| replica["role"] == "L")?["store-id"].as_u64()
+}
+
+pub async fn move_leader(world: &World, rng: &mut Rng) {
+    let Some(shard) = shard_of_head(world) else { return };
     let body = json!({ "command": "transfer-leader", "shard": shard.id.0, "store": pick(rng, &shard.peers).store.0 });
     world.record().count("etcd leaders moved", command(world, rng, "/operators", body).await.into());
 }

@@ -2,14 +2,18 @@
 
 use std::{
     collections::BTreeMap,
+    ops::RangeInclusive,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
+use bytes::Bytes;
 use matrixkv::etcd_layer::{
     Code, Status,
-    proto::{Event, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
+    proto::{Event, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse},
 };
+
+use super::model::Keys;
 
 /// The history of all clients. Its clones are one.
 #[derive(Clone, Default)]
@@ -36,6 +40,10 @@ pub struct History {
     pub compactions: Vec<(i64, Duration)>,
     /// The revisions that a node has called compacted, each with the time of that answer.
     pub called_compacted: Vec<(i64, Duration)>,
+    pub leaderships: Vec<Leadership>,
+    pub restore: Option<Restore>,
+    /// Whether a restore has begun and not ended well.
+    pub is_restore_open: bool,
     /// The first answer that is wrong whatever else has happened.
     pub wrong_answer: Option<String>,
 }
@@ -54,6 +62,24 @@ pub struct Call {
     pub compacted: i64,
     pub request: TxnRequest,
     pub outcome: Result<TxnResponse, Status>,
+}
+
+/// A node says that `key` is the oldest candidate for `name` at `revision`.
+pub struct Leadership {
+    pub name: Bytes,
+    pub key: Bytes,
+    pub revision: i64,
+    /// [`History::newest`] when it was asked.
+    pub newest: i64,
+}
+
+/// The keyspace was replaced by a backup of one of the revisions `backed_up`, and went on at `revision`.
+pub struct Restore {
+    pub backed_up: RangeInclusive<i64>,
+    pub ended: Duration,
+    pub revision: i64,
+    /// The keys at that revision, if they could be read.
+    pub keys: Option<Keys>,
 }
 
 /// One watch on one stream.
@@ -76,12 +102,20 @@ pub struct Lease {
     pub gone_at_revision: Option<i64>,
     /// When a node said for the first time that the lease does not exist.
     pub missed: Option<Duration>,
+    /// The keys that nodes have listed for it, each list with its revision.
+    pub listed: Vec<(i64, Vec<Bytes>)>,
 }
 
 impl History {
     /// A client has heard of this revision.
     pub fn hear(&mut self, revision: i64) {
         self.newest = self.newest.max(revision);
+    }
+
+    /// A node may make this write for a client from now on.
+    pub fn may_write(&mut self, op: RequestOp, asked: Duration) {
+        let (request, outcome) = (TxnRequest { success: vec![op], ..TxnRequest::default() }, Err(Status::TIMED_OUT));
+        self.calls.push(Call { asked, newest: 0, compacted: 0, request, outcome });
     }
 
     /// A node says that the lease does not exist.

@@ -5,11 +5,16 @@ use std::time::Duration;
 
 use matrixkv::etcd_layer::{
     Status,
-    proto::{HeaderResponse, LeaseGrantRequest, LeaseId, LeaseResponse, PutRequest, RequestOp},
+    client::{Requests, Responses},
+    proto::{
+        HeaderResponse, LeaseGrantRequest, LeaseId, LeaseResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        PutRequest, RequestOp,
+    },
 };
 
 use super::{
     caller::Caller,
+    candidate,
     history::{is_unknown, revision_of},
 };
 use crate::knobs::{millis, pick};
@@ -21,20 +26,28 @@ const TTLS: [i64; 4] = [2, 2, 3, 8];
 pub async fn hold_until(mut caller: Caller, end_at: Duration) {
     while caller.world.now() < end_at {
         caller.think(millis(600)).await;
-        let Some((id, ttl)) = grant(&mut caller).await else { continue };
+        let ttl = pick(&mut caller.rng, &TTLS);
+        let Some((id, ttl)) = grant(&mut caller, ttl).await else { continue };
         // The deletion of this key shows the watchers when the lease ends.
         let put = PutRequest { key: format!("lease/{id}").into(), lease: id, ..PutRequest::default() };
         if caller.op(RequestOp { request_put: Some(put), ..RequestOp::default() }).await == Err(Status::LEASE_NOT_FOUND)
         {
             caller.history.lock().miss_lease(id, caller.world.now());
         }
+        if caller.rng.chance(0.4) {
+            candidate::compete(&mut caller, id).await;
+        }
+        let mut stream = None;
         for _ in 0..caller.rng.below(8) {
+            if caller.rng.chance(0.3) {
+                time_to_live(&mut caller, id, ttl).await;
+            }
             // Some keep-alives race with the expiry.
             let (low, high) =
                 if caller.rng.chance(0.2) { (ttl - millis(50), ttl + millis(300)) } else { (millis(1), ttl / 4) };
             let at = caller.world.now() + caller.rng.duration(low, high);
             caller.world.sleep_until(at.min(end_at)).await;
-            if at >= end_at || !keep_alive(&mut caller, id).await {
+            if at >= end_at || !keep_alive(&mut caller, id, &mut stream).await {
                 break;
             }
         }
@@ -44,11 +57,12 @@ pub async fn hold_until(mut caller: Caller, end_at: Duration) {
     }
 }
 
-async fn grant(caller: &mut Caller) -> Option<(i64, Duration)> {
+/// The id and the TTL of a new lease.
+pub async fn grant(caller: &mut Caller, ttl: i64) -> Option<(i64, Duration)> {
     // The ids ascend, so that the other clients find the recent leases.
     let sent = caller.world.now();
     let id = sent.as_millis() as i64 * 1_000_000 + caller.rng.below(1_000_000) as i64;
-    let request = LeaseGrantRequest { id, ttl: pick(&mut caller.rng, &TTLS) };
+    let request = LeaseGrantRequest { id, ttl };
     let granted: LeaseResponse = caller.call("Lease/LeaseGrant", &request).await.ok()?;
     if granted.id != id || granted.ttl < request.ttl {
         caller.note_wrong(format!("{granted:?} to {request:?}"));
@@ -59,12 +73,37 @@ async fn grant(caller: &mut Caller) -> Option<(i64, Duration)> {
     Some((id, ttl))
 }
 
-/// False if the lease has ended.
-async fn keep_alive(caller: &mut Caller, id: i64) -> bool {
+/// The time that a node says is left counts as a promise, which a move of the sequencer must keep.
+async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
+    let (sent, request) = (caller.world.now(), LeaseTimeToLiveRequest { id, keys: true });
+    let Ok(response) = caller.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).await else { return };
+    if response.ttl < 0 {
+        return caller.history.lock().miss_lease(id, caller.world.now());
+    }
+    if response.granted_ttl as u64 != granted.as_secs() || response.ttl > response.granted_ttl {
+        return caller.note_wrong(format!("{response:?} for a lease of {granted:?}"));
+    }
+    let mut history = caller.history.lock();
+    let lease = history.leases.entry(id).or_default();
+    lease.listed.push((revision_of(&response.header), response.keys));
+    if response.ttl > 0 {
+        lease.renewals.push((sent, Duration::from_secs(response.ttl as u64)));
+    }
+}
+
+/// False if the lease has ended. Most keep-alives use the `stream` of the one before.
+async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<(Requests, Responses)>) -> bool {
     let sent = caller.world.now();
-    let Ok((LeaseResponse { ttl, .. }, ..)) = caller.stream("Lease/LeaseKeepAlive", &LeaseId { id }).await else {
-        return true;
+    let renewed = match stream.take().filter(|_| caller.rng.chance(0.7)) {
+        Some((requests, mut responses)) => {
+            requests.send(&LeaseId { id });
+            let response = caller.finish(responses.next()).await;
+            response.ok().flatten().map(|response| (response, requests, responses))
+        }
+        None => caller.stream("Lease/LeaseKeepAlive", &LeaseId { id }).await.ok(),
     };
+    let Some((LeaseResponse { ttl, .. }, requests, responses)) = renewed else { return true };
+    *stream = Some((requests, responses));
     let mut history = caller.history.lock();
     if ttl > 0 {
         history.leases.entry(id).or_default().renewals.push((sent, Duration::from_secs(ttl as u64)));

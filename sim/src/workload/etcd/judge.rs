@@ -11,7 +11,7 @@ use std::{
 use matrixkv::etcd_layer::proto::{Event, RangeRequest, TxnResponse, WatchCreateRequest};
 
 use super::{
-    history::{Call, History, Lease, Revision, Watch, is_unknown, revision_of, revision_of_event},
+    history::{Call, History, Leadership, Lease, Restore, Revision, Watch, is_unknown, revision_of, revision_of_event},
     model::{self, Keys},
     requests::all_keys,
 };
@@ -20,6 +20,8 @@ use crate::{
     show,
 };
 
+/// Longer values are cut in messages.
+const WORD_BYTES_MAX: usize = 80;
 /// Nodes count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
@@ -31,6 +33,8 @@ pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Res
     history.leases.iter().try_for_each(|(id, lease)| judge.lease(*id, lease)).map_err(of(Invariant::Keys))?;
     history.calls.iter().try_for_each(|call| judge.call(call)).map_err(of(Invariant::Transactions))?;
     judge.causes()?;
+    history.leaderships.iter().try_for_each(|it| judge.leadership(it)).map_err(of(Invariant::Transactions))?;
+    history.restore.iter().try_for_each(|restore| judge.restore(restore)).map_err(of(Invariant::Backup))?;
     judge.compactions().map_err(of(Invariant::Answer))?;
     history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
 }
@@ -43,6 +47,9 @@ fn replay(history: &History) -> BTreeMap<i64, Keys> {
         let kvs = response.responses.iter().flat_map(|op| &op.response_range).flat_map(|range| &range.kvs);
         let keys = kvs.map(|kv| (kv.key.clone(), kv.clone())).collect();
         snapshots.entry(revision_of(&response.header)).or_insert(keys);
+    }
+    if let Some(Restore { revision, keys: Some(keys), .. }) = &history.restore {
+        snapshots.insert(*revision, keys.clone());
     }
     let mut states: BTreeMap<i64, Keys> = BTreeMap::new();
     for revision in BTreeSet::from_iter(history.log.keys().chain(snapshots.keys()).copied()) {
@@ -138,8 +145,21 @@ impl Judge<'_> {
         if let Some(missed) = lease.missed {
             self.may_end(id, lease, missed)?;
         }
+        for (revision, listed) in &lease.listed {
+            let Some(keys) = self.states.get(revision) else { continue };
+            if !keys.values().filter(|kv| kv.lease == id).map(|kv| &kv.key).eq(listed) {
+                return Err(format!("lease {id} is said to have the keys {listed:?} at revision {revision}"));
+            }
+        }
         let Some(gone) = lease.gone_at_revision else { return Ok(()) };
-        match self.states.range(gone..).find(|(_, keys)| keys.values().any(|kv| kv.lease == id)) {
+        // A restore brings leases back.
+        let restored =
+            self.history.restore.as_ref().map(|restore| restore.revision).filter(|restored| *restored > gone);
+        match self
+            .states
+            .range(gone..restored.unwrap_or(i64::MAX))
+            .find(|(_, keys)| keys.values().any(|kv| kv.lease == id))
+        {
             Some((revision, _)) => Err(format!("lease {id} is revoked by revision {gone}, and has keys at {revision}")),
             None => Ok(()),
         }
@@ -147,7 +167,10 @@ impl Judge<'_> {
 
     /// Whether a lease may have ended by `at`. A keep-alive that was confirmed later counts too.
     fn may_end(&self, id: i64, lease: &Lease, at: Duration) -> Result<(), String> {
-        if lease.revoked.is_some_and(|revoked| revoked <= at) {
+        // A restore ends the leases that its backup lacks.
+        let is_before =
+            |restore: &Restore| lease.renewals.first().is_some_and(|(granted, _)| *granted <= restore.ended);
+        if lease.revoked.is_some_and(|revoked| revoked <= at) || self.history.restore.as_ref().is_some_and(is_before) {
             return Ok(());
         }
         let Some((sent, ttl)) = lease.renewals.iter().find(|(sent, ttl)| !self.may_have_passed(*ttl, *sent, at)) else {
@@ -155,6 +178,28 @@ impl Judge<'_> {
         };
         let [at, sent, ttl] = [at, *sent, *ttl].map(show::time);
         Err(format!("lease {id} has ended by {at}, and a request of {sent} has renewed it for {ttl}"))
+    }
+
+    /// The oldest candidate leads.
+    fn leadership(&self, Leadership { name, key, revision, newest }: &Leadership) -> Result<(), String> {
+        let prefix = [&name[..], b"/"].concat();
+        let is_oldest = |keys: &Keys| {
+            let oldest = keys.values().filter(|kv| kv.key.starts_with(&prefix)).min_by_key(|kv| kv.create_revision);
+            oldest.is_some_and(|kv| kv.key == key)
+        };
+        if revision >= newest && self.states.get(revision).is_none_or(is_oldest) {
+            return Ok(());
+        }
+        Err(format!("{key:?} is said to lead at revision {revision}, to a call after revision {newest}"))
+    }
+
+    /// The restored keys are those of one moment of the backup.
+    fn restore(&self, Restore { backed_up, revision, keys, .. }: &Restore) -> Result<(), String> {
+        let Some(keys) = keys else { return Ok(()) };
+        if backed_up.clone().any(|moment| self.states.get(&moment).is_none_or(|then| then == keys)) {
+            return Ok(());
+        }
+        Err(format!("a backup of the revisions {backed_up:?} is restored as revision {revision}, with {}", brief(keys)))
     }
 
     /// Whether the clock of any node may have counted `span` between two moments.
@@ -196,14 +241,12 @@ impl Judge<'_> {
             if goes_back || !revisions.is_sorted() || revisions.first().is_some_and(|first| *first < next) {
                 return wrong(format!("{what} after revision {}", next - 1));
             }
-            for revision in next..=last {
+            let logged = self.history.log.range(next..(last + 1).max(next));
+            if is_of_whole_log(request) && logged.clone().count() as i64 != (last + 1 - next).max(0) {
+                return wrong(format!("{what} without all revisions since {next}"));
+            }
+            for (&revision, logged) in logged {
                 let heard: Vec<_> = response.events.iter().filter(|it| revision_of_event(it) == revision).collect();
-                let Some(logged) = self.history.log.get(&revision) else {
-                    if is_of_whole_log(request) {
-                        return wrong(format!("{what} without revision {revision}"));
-                    }
-                    continue;
-                };
                 let expected: Vec<_> = logged.events.iter().filter_map(|event| as_watched(request, event)).collect();
                 if !expected.iter().eq(heard.iter().copied()) {
                     return wrong(format!("{what} with {} in place of {}", brief(&heard), brief(&expected)));
@@ -265,6 +308,7 @@ impl Matching {
 /// A message for people, without most of the fields that are not set.
 fn brief(message: &impl Debug) -> String {
     let text = format!("{message:?}");
+    let text = Vec::from_iter(text.split(' ').map(|word| &word[..word.floor_char_boundary(WORD_BYTES_MAX)])).join(" ");
     let is_unset = |field: &str| {
         !field.contains('{') && [": 0", ": false", ": None", ": b\"\"", ": []"].iter().any(|end| field.ends_with(end))
     };

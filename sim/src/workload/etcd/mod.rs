@@ -1,7 +1,11 @@
 //! A keyspace of etcd's API is strictly serializable with gapless revisions, a watcher gets each event once and in
 //! order, and a lease ends when it is abandoned and not before. All clients speak gRPC.
 
+mod audit;
 mod caller;
+mod candidate;
+mod crowd;
+mod dense;
 mod faults;
 mod history;
 mod holder;
@@ -9,13 +13,11 @@ mod judge;
 mod model;
 mod racer;
 mod requests;
+mod tools;
 mod watcher;
 
-use futures_util::future::{join_all, join5};
-use matrixkv::{
-    etcd_layer::proto::{Empty, LeaseLeasesResponse},
-    types::ClusterVersion,
-};
+use futures_util::future::{OptionFuture, join_all, join4, join5};
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
@@ -26,7 +28,6 @@ use super::{
 };
 use crate::{
     client::fast_clocks,
-    cluster::probe::eventually,
     knobs::{Clients, Knobs, millis, pick, seeded_rng, thresholds},
     plan::Plan,
     world::World,
@@ -40,7 +41,7 @@ const SHARD_BYTES_MIN: u64 = 1024;
 
 const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
-const WATCHERS: usize = 3;
+const WATCHERS: usize = 4;
 
 /// The workload of etcd's API. Its knobs `etcd-clients` and `etcd-retention` are in the nodes' configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -48,14 +49,24 @@ const WATCHERS: usize = 3;
 pub struct Etcd {
     /// Whether a client of HTTP writes keys in the range of etcd's API until its first calls have reserved it.
     pub races_reservation: bool,
+    /// Whether its clients ask more often, there are more holders of leases, and some values are long.
+    pub is_dense: bool,
+    /// Whether a crowd of watchers stops reading while large values are written, so that a node's memory for events runs
+    /// out if it has `short-queues`.
+    pub has_stalled_crowd: bool,
+    /// Whether an administrator backs the keyspace up, and later restores it in place while its clients go on.
+    pub restores_keyspace: bool,
 }
 
 impl Etcd {
-    /// Adds the workload to some seeds, after their families have shaped the cluster. A family of its own would change
-    /// the families of all seeds, and would meet fewer of the others.
+    /// Adds the workload to some seeds, after their families have shaped the cluster, so that it meets each of them.
     pub(crate) fn add_to_some(knobs: &mut Knobs) {
         let mut rng = seeded_rng(knobs.seed, "etcd");
-        if !knobs.all_know(ClusterVersion::ETCD) || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
+        if knobs.has_etcd()
+            || !knobs.all_know(ClusterVersion::ETCD)
+            || knobs.shard_capacity < SHARD_BYTES_MIN
+            || !rng.chance(SHARE)
+        {
             return;
         }
         knobs.etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
@@ -63,7 +74,7 @@ impl Etcd {
         if rng.chance(0.3) {
             knobs.thresholds.extend(thresholds::tiny_with_prefix("etcd-"));
         }
-        knobs.set(Etcd { races_reservation: !covers_all_keys(knobs) && rng.chance(0.5) });
+        knobs.set(Etcd { races_reservation: !covers_all_keys(knobs) && rng.chance(0.5), ..Etcd::default() });
     }
 }
 
@@ -76,7 +87,7 @@ fn covers_all_keys(knobs: &Knobs) -> bool {
 }
 
 impl Workload for Etcd {
-    const FAMILIES: &[Family] = &[];
+    const FAMILIES: &[Family] = &[dense::FAMILY];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         if knobs.etcd_clients > CLIENTS_MAX {
@@ -85,7 +96,7 @@ impl Workload for Etcd {
         if knobs.etcd_clients > 0 && !knobs.all_know(ClusterVersion::ETCD) {
             return Err("etcd-clients: builds before cluster version 14 do not serve etcd's API".into());
         }
-        if self.races_reservation && covers_all_keys(knobs) {
+        if self.races_reservation && (covers_all_keys(knobs) || self.restores_keyspace) {
             return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());
         }
         Ok(())
@@ -106,15 +117,19 @@ impl Workload for Etcd {
         if may_be_torn(&world) {
             return;
         }
-        world.watcher().spawn(audit(world.clone(), history.clone(), watchers)).await.expect("clients do not die");
-        passes(&world, &plan, &history);
+        let auditing = audit::demand_progress(world.clone(), history.clone(), watchers);
+        world.watcher().spawn(auditing).await.expect("clients do not die");
         world.record().count("etcd revisions", history.lock().log.len() as u64);
+        if passes(&world, &plan, &history) && self.is_dense {
+            phases.wait_for(Phase::Commands).await;
+            world.watcher().spawn(audit::demand_move(world.clone(), history)).await.expect("clients do not die");
+        }
     }
 }
 
 /// Reports the first thing in the history that must not be. Whether there is none.
 fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
-    if may_be_torn(world) {
+    if may_be_torn(world) || history.lock().is_restore_open {
         return false;
     }
     match judge::judge(&history.lock(), &fast_clocks(plan), world.knobs().etcd_retention) {
@@ -139,40 +154,22 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     if world.knobs().get::<Etcd>().races_reservation {
         open_write = racer::race(caller("racer", 0), plan.end_at).await;
     }
+    let (knobs, end_at) = (world.knobs().get::<Etcd>(), plan.end_at);
     let mut watchers: Vec<_> = (0..WATCHERS).map(|number| Watcher::new(caller("watcher", number), number)).collect();
-    join5(
-        join_all(
-            (0..world.knobs().etcd_clients).map(|number| requests::ask_until(caller("client", number), plan.end_at)),
-        ),
-        join_all((0..HOLDERS).map(|number| holder::hold_until(caller("holder", number), plan.end_at))),
-        join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(plan.end_at))),
+    let holders = if knobs.is_dense { 3 * HOLDERS } else { HOLDERS };
+    let clients = join5(
+        join_all((0..world.knobs().etcd_clients).map(|number| requests::ask_until(caller("client", number), end_at))),
+        join_all((0..holders).map(|number| holder::hold_until(caller("holder", number), end_at))),
+        join_all(watchers.iter_mut().map(|watcher| watcher.watch_until(end_at))),
+        OptionFuture::from(knobs.has_stalled_crowd.then(|| crowd::stall(caller("crowd", 0), plan.heal_at))),
+        OptionFuture::from(knobs.is_dense.then(|| tools::share(caller("sharer", 0), end_at))),
+    );
+    join4(
+        clients,
         faults::harm_keyspace(caller("nemesis", 0), &plan),
-        racer::delete_until_reserved(caller("racer", 1), open_write, plan.end_at),
+        racer::delete_until_reserved(caller("racer", 1), open_write, end_at),
+        OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), plan.heal_at))),
     )
     .await;
     watchers
-}
-
-/// All leases end with their keys, and each watcher reaches the last revision. To be run on the watcher's machine.
-async fn audit(world: World, history: Shared, watchers: Vec<Watcher>) {
-    let mut caller = Caller::new(&world, &history, "auditor".into());
-    let has_no_leases = async move || {
-        let failed = |status| format!("etcd's API does not serve: {status}");
-        let listed: LeaseLeasesResponse = caller.call("Lease/LeaseLeases", &Empty {}).await.map_err(failed)?;
-        if let Some(lease) = listed.leases.first() {
-            return Err(format!("the abandoned lease {} of etcd's API does not end", lease.id));
-        }
-        let all = caller.range(requests::all_keys()).await.map_err(failed)?;
-        match all.kvs.iter().find(|kv| kv.lease != 0) {
-            Some(kv) => Err(format!("a key of etcd's API outlives its lease: {kv:?}")),
-            None => Ok(()),
-        }
-    };
-    if !eventually(&world, has_no_leases).await {
-        return;
-    }
-    let last = history.lock().newest;
-    for mut watcher in watchers {
-        eventually(&world, async move || watcher.catch_up(last).await).await;
-    }
 }

@@ -5,7 +5,8 @@ use std::{cmp::Ordering, collections::BTreeMap};
 use bytes::Bytes;
 use matrixkv::etcd_layer::proto::{
     COMPARE_RESULTS, COMPARE_TARGETS, Compare, DELETE, DeleteRangeRequest, DeleteRangeResponse, Event, KeyValue, PUT,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseOp, SORT_ORDERS, TxnRequest, TxnResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseOp, SORT_ORDERS, SORT_TARGETS, TxnRequest,
+    TxnResponse,
 };
 
 /// The keys at one revision.
@@ -42,8 +43,9 @@ pub fn deletion(kv: &KeyValue, revision: i64) -> Event {
 
 /// The response to `request` without its headers, and its events if it becomes `revision`.
 pub fn execute(before: &Keys, request: &TxnRequest, revision: i64) -> (TxnResponse, Vec<Event>) {
-    let mut execution = Execution { before, keys: before.clone(), revision, events: Vec::new() };
-    (execution.txn(request), execution.events)
+    let mut execution = Execution { before, keys: before.clone(), revision, events: Vec::new(), has_failed: false };
+    let response = execution.txn(request);
+    if execution.has_failed { Default::default() } else { (response, execution.events) }
 }
 
 struct Execution<'a> {
@@ -52,6 +54,8 @@ struct Execution<'a> {
     keys: Keys,
     revision: i64,
     events: Vec<Event>,
+    /// Whether a put keeps a part of a key that is missing.
+    has_failed: bool,
 }
 
 impl Execution<'_> {
@@ -71,13 +75,15 @@ impl Execution<'_> {
 
     fn put(&mut self, request: &PutRequest) -> PutResponse {
         let previous = self.keys.get(&request.key).cloned();
+        let kept = previous.clone().unwrap_or_default();
+        self.has_failed |= previous.is_none() && (request.ignore_value || request.ignore_lease);
         let kv = KeyValue {
             key: request.key.clone(),
             create_revision: previous.as_ref().map_or(self.revision, |kv| kv.create_revision),
             mod_revision: self.revision,
             version: previous.as_ref().map_or(1, |kv| kv.version + 1),
-            value: request.value.clone(),
-            lease: request.lease,
+            value: if request.ignore_value { kept.value } else { request.value.clone() },
+            lease: if request.ignore_lease { kept.lease } else { request.lease },
         };
         self.emit(Event { kind: PUT, kv: Some(kv), prev_kv: previous.clone() });
         PutResponse { header: None, prev_kv: previous.filter(|_| request.prev_kv) }
@@ -101,12 +107,22 @@ impl Execution<'_> {
 fn range(keys: &Keys, request: &RangeRequest) -> RangeResponse {
     let mut kvs: Vec<_> = select(keys, &request.key, &request.range_end).cloned().collect();
     let count = kvs.len() as i64;
-    if request.count_only {
-        kvs.clear();
-    }
-    if SORT_ORDERS[request.sort_order as usize] == "DESCEND" {
-        kvs.reverse();
-    }
+    let is_between = |revision, min, max| revision >= min && (max == 0 || revision <= max);
+    kvs.retain(|kv| {
+        !request.count_only
+            && is_between(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
+            && is_between(kv.create_revision, request.min_create_revision, request.max_create_revision)
+    });
+    kvs.sort_by(|a, b| {
+        let (a, b) = if SORT_ORDERS[request.sort_order as usize] == "DESCEND" { (b, a) } else { (a, b) };
+        match SORT_TARGETS[request.sort_target as usize] {
+            "KEY" => a.key.cmp(&b.key),
+            "VERSION" => a.version.cmp(&b.version),
+            "CREATE" => a.create_revision.cmp(&b.create_revision),
+            "MOD" => a.mod_revision.cmp(&b.mod_revision),
+            _ => a.value.cmp(&b.value),
+        }
+    });
     let more = request.limit > 0 && kvs.len() as i64 > request.limit;
     if more {
         kvs.truncate(request.limit as usize);

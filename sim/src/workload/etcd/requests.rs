@@ -8,23 +8,27 @@ use matrixkv::{
         Status,
         proto::{
             COMPARE_RESULTS, COMPARE_TARGETS, CompactionRequest, Compare, DeleteRangeRequest, HeaderResponse,
-            PutRequest, RangeRequest, RequestOp, SORT_ORDERS, TxnRequest,
+            PutRequest, RangeRequest, RequestOp, SORT_ORDERS, SORT_TARGETS, TxnRequest,
         },
     },
     types::Rng,
 };
 
 use super::{
+    Etcd,
     caller::Caller,
     history::{is_unknown, revision_of},
 };
-use crate::knobs::millis;
+use crate::knobs::{millis, pick};
 
 /// The shared keys.
 pub const KEYS: u64 = 8;
 
 /// Old revisions are at most so far behind the newest one.
 pub const REVISIONS_BACK: u64 = 12;
+
+/// A long value counts in the memory of its node.
+const LONG_VALUE_BYTES: usize = 5000;
 
 /// Transactions within transactions.
 const DEPTH_MAX: usize = 2;
@@ -51,7 +55,8 @@ pub fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
 /// Asks until `end_at`.
 pub async fn ask_until(mut caller: Caller, end_at: Duration) {
     // Where a few rows of the log fill a shard, one more shard costs more than many requests.
-    let think_max = if caller.world.knobs().splits() { millis(900) } else { millis(300) };
+    let is_dense = caller.world.knobs().get::<Etcd>().is_dense;
+    let think_max = if caller.world.knobs().splits() && !is_dense { millis(900) } else { millis(300) };
     let mut values = 0;
     while caller.world.now() < end_at {
         caller.think(think_max).await;
@@ -59,22 +64,33 @@ pub async fn ask_until(mut caller: Caller, end_at: Duration) {
             0 => compact(&mut caller).await,
             1..8 => list(&mut caller).await,
             8..16 => read(&mut caller).await,
-            _ => write(&mut caller, &mut values).await,
+            _ => write(&mut caller, &mut values, is_dense).await,
         }
     }
 }
 
+/// Some are so old that no node has their part of the log in memory.
 fn draw_old_revision(caller: &mut Caller) -> i64 {
-    (caller.history.lock().newest - caller.rng.below(REVISIONS_BACK) as i64).max(1)
+    let back = pick(&mut caller.rng, &[REVISIONS_BACK, REVISIONS_BACK, 10 * REVISIONS_BACK]);
+    (caller.history.lock().newest - caller.rng.below(back) as i64).max(1)
 }
 
-fn draw_read(rng: &mut Rng) -> RangeRequest {
+fn draw_read(rng: &mut Rng, newest: i64) -> RangeRequest {
     let (key, range_end) = draw_range(rng);
+    let sort_order = rng.below(SORT_ORDERS.len() as u64) as i32;
+    // Without an order, etcd applies the limit before it sorts.
+    let sort_target = if sort_order > 0 && rng.chance(0.4) { rng.below(SORT_TARGETS.len() as u64) as i32 } else { 0 };
+    let mut filter = || if rng.chance(0.06) { (newest - rng.below(REVISIONS_BACK) as i64).max(0) } else { 0 };
     RangeRequest {
+        min_mod_revision: filter(),
+        max_mod_revision: filter(),
+        min_create_revision: filter(),
+        max_create_revision: filter(),
         key,
         range_end,
         limit: rng.below(4) as i64,
-        sort_order: rng.below(SORT_ORDERS.len() as u64) as i32,
+        sort_order,
+        sort_target,
         keys_only: rng.chance(0.1),
         count_only: rng.chance(0.1),
         ..RangeRequest::default()
@@ -82,7 +98,7 @@ fn draw_read(rng: &mut Rng) -> RangeRequest {
 }
 
 async fn read(caller: &mut Caller) {
-    let mut request = draw_read(&mut caller.rng);
+    let mut request = draw_read(&mut caller.rng, caller.history.lock().newest);
     match caller.rng.below(8) {
         0 => request.serializable = true,
         1..4 => request.revision = draw_old_revision(caller),
@@ -94,6 +110,9 @@ async fn read(caller: &mut Caller) {
 /// Lists all keys in pages of one revision, as Kubernetes does.
 async fn list(caller: &mut Caller) {
     let mut request = RangeRequest { limit: caller.rng.between(2, 5) as i64, ..all_keys() };
+    if caller.rng.chance(0.3) {
+        request.revision = draw_old_revision(caller);
+    }
     while let Ok(page) = caller.range(request.clone()).await {
         let Some(last) = page.kvs.last().filter(|last| page.more && last.key >= request.key) else { return };
         request.key = [&last.key[..], &[0]].concat().into();
@@ -107,7 +126,9 @@ async fn list(caller: &mut Caller) {
 async fn compact(caller: &mut Caller) {
     // A revision that no watcher has heard could not be judged.
     let logged = caller.history.lock().log.keys().next_back().copied();
-    let Some(logged) = logged else { return };
+    // Many clients together would leave no history.
+    let share = 4.0 / caller.world.knobs().etcd_clients as f64;
+    let Some(logged) = logged.filter(|_| caller.rng.chance(share.min(1.0))) else { return };
     let (revision, asked) = (draw_old_revision(caller).min(logged), caller.world.now());
     let request = CompactionRequest { revision, physical: caller.rng.chance(0.2) };
     let outcome = caller.call::<HeaderResponse>("KV/Compact", &request).await;
@@ -124,14 +145,15 @@ async fn compact(caller: &mut Caller) {
     }
 }
 
-async fn write(caller: &mut Caller, values: &mut u64) {
+async fn write(caller: &mut Caller, values: &mut u64, has_long_values: bool) {
     let (newest, lease) = {
         let history = caller.history.lock();
         let recent = history.leases.keys().rev().nth(caller.rng.below(3) as usize);
         (history.newest, recent.copied().filter(|_| caller.rng.chance(0.3)).unwrap_or(0))
     };
     let unwritten = caller.rng.below(KEYS);
-    let op = Draw { rng: &mut caller.rng, client: &caller.name, values, newest, lease, unwritten }.write(0);
+    let op =
+        Draw { rng: &mut caller.rng, client: &caller.name, values, newest, lease, unwritten, has_long_values }.write(0);
     if caller.op(op).await == Err(Status::LEASE_NOT_FOUND) {
         if lease == 0 {
             return caller.note_wrong("a write without a lease misses its lease".into());
@@ -151,13 +173,14 @@ struct Draw<'a> {
     lease: i64,
     /// The first key that no operation writes yet. etcd refuses a transaction that writes a key twice.
     unwritten: u64,
+    has_long_values: bool,
 }
 
 impl Draw<'_> {
     fn write(&mut self, depth: usize) -> RequestOp {
         let (mut op, first, prev_kv) = (RequestOp::default(), self.unwritten, self.rng.chance(0.5));
         match self.rng.below(10) {
-            _ if first == KEYS => op.request_range = Some(draw_read(self.rng)),
+            _ if first == KEYS => op.request_range = Some(draw_read(self.rng, self.newest)),
             0..4 if depth < DEPTH_MAX => op.request_txn = Some(self.txn(depth + 1)),
             4 => {
                 self.unwritten = self.rng.between(first + 1, KEYS);
@@ -167,8 +190,16 @@ impl Draw<'_> {
             _ => {
                 self.unwritten += 1;
                 *self.values += 1;
-                let (value, lease) = (format!("{}-{}", self.values, self.client).into(), self.lease);
-                op.request_put = Some(PutRequest { key: key(first), value, lease, prev_kv, ..PutRequest::default() });
+                let (ignore_value, ignore_lease) = (self.rng.chance(0.04), self.rng.chance(0.04));
+                let width = if self.has_long_values && self.rng.chance(0.005) { LONG_VALUE_BYTES } else { 0 };
+                let value = if ignore_value {
+                    Bytes::new()
+                } else {
+                    format!("{}-{:.<width$}", self.values, self.client).into()
+                };
+                let lease = if ignore_lease { 0 } else { self.lease };
+                op.request_put =
+                    Some(PutRequest { key: key(first), value, lease, prev_kv, ignore_value, ignore_lease });
             }
         }
         op
@@ -188,7 +219,7 @@ impl Draw<'_> {
     fn branch(&mut self, depth: usize) -> Vec<RequestOp> {
         let mut ops: Vec<_> = (0..self.rng.below(4)).map(|_| self.write(depth)).collect();
         if self.rng.chance(0.5) {
-            ops.push(RequestOp { request_range: Some(draw_read(self.rng)), ..RequestOp::default() });
+            ops.push(RequestOp { request_range: Some(draw_read(self.rng, self.newest)), ..RequestOp::default() });
         }
         if self.rng.chance(0.3) {
             ops.reverse();

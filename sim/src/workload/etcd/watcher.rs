@@ -1,10 +1,15 @@
 //! A client that watches through one node after the other, and resumes after the last event or progress that it got.
+//! Further watches, its *visitors*, come and go on the same stream.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     env::within,
-    etcd_layer::proto::{DELETE, Empty, PUT, WatchCreateRequest, WatchRequest, WatchResponse},
+    etcd_layer::{
+        client::Requests,
+        proto::{DELETE, Empty, Event, PUT, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse},
+    },
+    types::Rng,
 };
 
 use super::{
@@ -18,8 +23,16 @@ use crate::knobs::{millis, pick};
 /// So many watchers get the whole log, so that one of them is seldom overtaken by a compaction.
 const OF_WHOLE_LOG: usize = 2;
 
-/// The longest time of one stream.
+/// The watcher with this number stops reading now and then, for so long that the log may be trimmed meanwhile.
+const SLOW: usize = 3;
+const STALL_MAX: Duration = Duration::from_secs(9);
+
+/// The longest time of one stream, for most of them. The others live to see a notification of progress.
 const STREAM_MAX: Duration = Duration::from_secs(4);
+
+/// The id of a watcher's own watch, and that in a response to a request for progress.
+const OWN: i64 = 0;
+const ALL: i64 = -1;
 
 /// A watcher asks for progress after a silence of at most this length.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -28,32 +41,49 @@ pub struct Watcher {
     caller: Caller,
     /// Its `start_revision` is the first one that the watcher lacks.
     request: WatchCreateRequest,
+    is_slow: bool,
+}
+
+/// The watches of one stream, by their ids.
+#[derive(Default)]
+struct Stream {
+    /// Each with the revision that was known when it was asked for.
+    asked: BTreeMap<i64, (Watch, i64)>,
+    created: BTreeMap<i64, Watch>,
+    /// The events of a response that is not whole yet.
+    fragments: Vec<Event>,
+}
+
+fn draw_watch(rng: &mut Rng) -> WatchCreateRequest {
+    let (key, range_end) = draw_range(rng);
+    let filters = Vec::from_iter(pick(rng, &[None, None, Some(PUT), Some(DELETE)]));
+    let (prev_kv, progress_notify) = (rng.chance(0.5), rng.chance(0.5));
+    WatchCreateRequest { key, range_end, filters, prev_kv, progress_notify, ..WatchCreateRequest::default() }
 }
 
 impl Watcher {
     pub fn new(mut caller: Caller, number: usize) -> Watcher {
-        let (all, rng) = (all_keys(), &mut caller.rng);
-        let mut request = WatchCreateRequest { start_revision: 2, prev_kv: true, ..WatchCreateRequest::default() };
-        (request.key, request.range_end) = (all.key, all.range_end);
-        if number >= OF_WHOLE_LOG {
-            (request.key, request.range_end) = draw_range(rng);
-            request.prev_kv = rng.chance(0.5);
-            request.filters.extend(pick(rng, &[None, None, Some(PUT), Some(DELETE)]));
-        }
-        Watcher { caller, request }
+        let (all, is_slow) = (all_keys(), number == SLOW);
+        let of_all = WatchCreateRequest { key: all.key, range_end: all.range_end, prev_kv: true, ..Default::default() };
+        let request = if number < OF_WHOLE_LOG || is_slow { of_all } else { draw_watch(&mut caller.rng) };
+        let request = WatchCreateRequest { start_revision: 2, fragment: number % 2 == 1, ..request };
+        Watcher { caller: if is_slow { caller.narrow() } else { caller }, request, is_slow }
     }
 
     pub async fn watch_until(&mut self, end_at: Duration) {
         while self.caller.world.now() < end_at {
             self.caller.think(millis(400)).await;
-            if self.caller.rng.chance(0.2) {
+            let rng = &mut self.caller.rng;
+            if rng.chance(0.2) {
                 // A watch that has to catch up, perhaps from a revision that is compacted.
-                let back = self.caller.rng.below(REVISIONS_BACK) as i64;
-                self.request.start_revision = (self.request.start_revision - back).max(2);
+                let back_max = pick(rng, &[REVISIONS_BACK, 10 * REVISIONS_BACK]);
+                self.request.start_revision = (self.request.start_revision - rng.below(back_max) as i64).max(2);
             }
-            let until = self.caller.world.now() + self.caller.rng.duration(Duration::ZERO, STREAM_MAX);
+            let longest = if self.is_slow || rng.chance(0.3) { 4 * STREAM_MAX } else { STREAM_MAX };
+            let until = self.caller.world.now() + rng.duration(Duration::ZERO, longest);
             self.follow(until.min(end_at), i64::MAX).await;
         }
+        self.is_slow = false;
     }
 
     /// Fails unless one more stream brings the watcher to `revision`.
@@ -69,21 +99,27 @@ impl Watcher {
 
     /// Follows one stream until that time, or up to the `last` revision.
     async fn follow(&mut self, until: Duration, last: i64) {
-        let (asked, request) = (self.caller.world.now(), self.request.clone());
-        let create = WatchRequest { create_request: Some(request.clone()), ..WatchRequest::default() };
+        let (mut stream, world) = (Stream::default(), self.caller.world.clone());
+        let create = self.ask(&mut stream, self.request.clone());
         let Ok((first, requests, mut responses)) = self.caller.stream("Watch/Watch", &create).await else { return };
         let progress = WatchRequest { progress_request: Some(Empty {}), ..WatchRequest::default() };
-        let mut watch = Watch { node: self.caller.node, asked, request, responses: Vec::new() };
-        let mut is_open = self.take(first, &mut watch).await;
-        while is_open && self.caller.world.now() < until && self.request.start_revision <= last {
+        let mut is_open = self.take(first, &mut stream).await;
+        while is_open && world.now() < until && self.request.start_revision <= last {
+            let rng = &mut self.caller.rng;
+            if self.is_slow && rng.chance(0.02) {
+                world.sleep_until(until.min(world.now() + rng.duration(STALL_MAX / 3, STALL_MAX))).await;
+            }
             // Progress is most likely to overtake while events are still due.
-            if self.caller.rng.chance(0.3) {
+            if rng.chance(0.3) {
                 requests.send(&progress);
             }
-            let silence = self.caller.rng.duration(millis(1), SILENCE_MAX);
+            let silence = rng.duration(millis(1), SILENCE_MAX);
+            if rng.chance(0.05) {
+                self.change_visitors(&mut stream, &requests);
+            }
             match within(&self.caller.env, silence, responses.next()).await {
                 None => requests.send(&progress),
-                Some(Ok(Some(response))) => is_open = self.take(response, &mut watch).await,
+                Some(Ok(Some(response))) => is_open = self.take(response, &mut stream).await,
                 Some(Ok(None)) => break,
                 Some(Err(status)) => {
                     self.caller.note_failure(&status);
@@ -91,30 +127,84 @@ impl Watcher {
                 }
             }
         }
-        self.caller.history.lock().watches.push(watch);
+        self.caller.history.lock().watches.extend(stream.created.into_values());
     }
 
-    /// False if the watch has ended.
-    async fn take(&mut self, response: WatchResponse, watch: &mut Watch) -> bool {
-        if response.canceled {
-            self.skip_compacted(response).await;
-            return false;
+    fn ask(&self, stream: &mut Stream, request: WatchCreateRequest) -> WatchRequest {
+        let watch = Watch { node: 0, asked: self.caller.world.now(), request: request.clone(), responses: Vec::new() };
+        stream.asked.insert(request.watch_id, (watch, self.caller.history.lock().newest));
+        WatchRequest { create_request: Some(request), ..WatchRequest::default() }
+    }
+
+    /// Begins or cancels a visitor. There are few ids, so that each is used again.
+    fn change_visitors(&mut self, stream: &mut Stream, requests: &Requests) {
+        let (newest, rng) = (self.caller.history.lock().newest, &mut self.caller.rng);
+        let watch_id = rng.between(1, 3) as i64;
+        if stream.created.contains_key(&watch_id) {
+            requests
+                .send(&WatchRequest { cancel_request: Some(WatchCancelRequest { watch_id }), ..Default::default() });
+        } else if !stream.asked.contains_key(&watch_id) {
+            // From now, from the past, or from a revision that is still to come.
+            let around = (newest + 4 - rng.below(2 * REVISIONS_BACK) as i64).max(2);
+            let request = WatchCreateRequest { watch_id, start_revision: pick(rng, &[0, around]), ..draw_watch(rng) };
+            requests.send(&self.ask(stream, request));
         }
-        if response.created {
+    }
+
+    /// False if the watcher's own watch has ended.
+    async fn take(&mut self, mut response: WatchResponse, stream: &mut Stream) -> bool {
+        let (id, revision) = (response.watch_id, revision_of(&response.header));
+        if response.created
+            && let Some((mut watch, newest)) = stream.asked.remove(&id)
+        {
+            if revision < newest {
+                self.caller.note_wrong(format!("{response:?} to a watch after revision {newest}"));
+            }
+            if watch.request.start_revision == 0 {
+                watch.request.start_revision = revision + 1;
+            }
+            stream.created.insert(id, Watch { node: self.caller.node, ..watch });
             return true;
         }
+        if response.created || id != ALL && !stream.created.contains_key(&id) {
+            self.caller.note_wrong(format!("{response:?}, which is for no watch"));
+            return false;
+        }
+        if response.canceled {
+            let mut history = self.caller.history.lock();
+            history.watches.extend(stream.created.remove(&id));
+            if response.compact_revision > 0 {
+                history.called_compacted.push((response.compact_revision - 1, self.caller.world.now()));
+            }
+        } else {
+            stream.fragments.append(&mut response.events);
+            if !response.fragment {
+                response.events = std::mem::take(&mut stream.fragments);
+                let watches = stream.created.iter_mut().filter(|(own, _)| id == ALL || **own == id);
+                watches.for_each(|(id, watch)| self.hear(*id, watch, response.clone()));
+            }
+            return true;
+        }
+        if id == OWN {
+            self.skip_compacted(response).await;
+        }
+        id != OWN
+    }
+
+    fn hear(&mut self, id: i64, watch: &mut Watch, response: WatchResponse) {
         let (mut history, heard) = (self.caller.history.lock(), self.caller.world.now());
-        if is_of_whole_log(&self.request) {
+        if is_of_whole_log(&watch.request) {
             for events in response.events.chunk_by(|a, b| revision_of_event(a) == revision_of_event(b)) {
                 history.log.entry(revision_of_event(&events[0])).or_insert(Revision { events: events.into(), heard });
             }
         }
         let reached = response.events.last().map_or(revision_of(&response.header), revision_of_event);
         history.hear(reached);
-        self.request.start_revision = self.request.start_revision.max(reached + 1);
+        if id == OWN {
+            self.request.start_revision = self.request.start_revision.max(reached + 1);
+        }
         self.caller.world.record().count(if response.events.is_empty() { "etcd progress" } else { "etcd events" }, 1);
         watch.responses.push(response);
-        true
     }
 
     /// Reads all keys at the revision from which the watch can resume, as Kubernetes does.
@@ -122,7 +212,6 @@ impl Watcher {
         if response.compact_revision <= self.request.start_revision {
             return self.caller.note_wrong(format!("{response:?} to {:?}", self.request));
         }
-        self.caller.history.lock().called_compacted.push((response.compact_revision - 1, self.caller.world.now()));
         self.caller.world.record().count("etcd watches compacted", 1);
         let logged = self.caller.history.lock().log.contains_key(&response.compact_revision);
         if logged {

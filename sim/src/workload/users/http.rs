@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 26] = [
+const ROUTES: [(&str, &str, Role); 27] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -35,6 +35,7 @@ const ROUTES: [(&str, &str, Role); 26] = [
     ("GET", "/config", Role::Viewer),
     ("GET", "/metrics", Role::Viewer),
     ("GET", "/ui/", Role::Viewer),
+    ("GET", "/keyspaces", Role::Viewer),
     ("GET", "/users", Role::Admin),
     ("GET", "/top", Role::Admin),
     ("GET", "/export?bytes=1&from=tenant/a", Role::Admin),

@@ -1,0 +1,108 @@
+//! The calls of the services Lock and Election. The nodes make their writes, so each of those goes into the history as
+//! one that may have happened.
+
+use bytes::Bytes;
+use matrixkv::etcd_layer::proto::{
+    CampaignResponse, DeleteRangeRequest, HeaderResponse, LeaderKey, LeaderResponse, LockRequest, LockResponse,
+    ProclaimRequest, PutRequest, RequestOp, UnlockRequest,
+};
+
+use super::{
+    caller::Caller,
+    history::{Leadership, revision_of},
+};
+use crate::knobs::millis;
+
+/// Locks and elections share their keys, so they exclude each other.
+const NAME: &str = "job";
+
+/// Competes once, as the holder of `lease`.
+pub async fn compete(caller: &mut Caller, lease: i64) {
+    if caller.rng.chance(0.5) {
+        // A second call keeps the place of the first.
+        let mut own = lock(caller, NAME, lease).await;
+        if own.is_none() {
+            own = lock(caller, NAME, lease).await;
+        }
+        if let Some(own) = own.filter(|_| caller.rng.chance(0.9)) {
+            caller.think(millis(200)).await;
+            unlock(caller, own).await;
+        }
+    } else if let Some(leader) = campaign(caller, lease).await {
+        let proclaim = ProclaimRequest { leader: Some(leader.clone()), value: format!("proclaimed by {lease}").into() };
+        may_put(caller, &leader.key, lease, proclaim.value.clone());
+        let _ = caller.call::<HeaderResponse>("v3electionpb.Election/Proclaim", &proclaim).await;
+        may_delete(caller, &leader.key);
+        let resign = ProclaimRequest { value: Bytes::new(), ..proclaim };
+        let _ = caller.call::<HeaderResponse>("v3electionpb.Election/Resign", &resign).await;
+    } else {
+        observe(caller).await;
+    }
+}
+
+/// The key with which it holds the lock.
+pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> {
+    let (request, own) = enqueue(caller, name, lease, Bytes::new());
+    let newest = caller.history.lock().newest;
+    let Ok(LockResponse { header, key }) = caller.call("v3lockpb.Lock/Lock", &request).await else {
+        may_delete(caller, &own);
+        return None;
+    };
+    leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
+    Some(key)
+}
+
+pub async fn unlock(caller: &mut Caller, key: Bytes) {
+    may_delete(caller, &key);
+    let _ = caller.call::<HeaderResponse>("v3lockpb.Lock/Unlock", &UnlockRequest { key }).await;
+}
+
+async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
+    let (request, own) = enqueue(caller, NAME, lease, format!("candidate {lease}").into());
+    let newest = caller.history.lock().newest;
+    let Ok(CampaignResponse { header, leader }) = caller.call("v3electionpb.Election/Campaign", &request).await else {
+        may_delete(caller, &own);
+        return None;
+    };
+    leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
+    leader
+}
+
+/// Asks who leads, by either call.
+async fn observe(caller: &mut Caller) {
+    let (request, newest) = (LockRequest { name: NAME.into(), ..LockRequest::default() }, caller.history.lock().newest);
+    let response: Result<LeaderResponse, _> = if caller.rng.chance(0.5) {
+        caller.call("v3electionpb.Election/Leader", &request).await
+    } else {
+        caller.first_response("v3electionpb.Election/Observe", &request).await
+    };
+    if let Ok(LeaderResponse { header, kv }) = response {
+        let key = kv.unwrap_or_default().key;
+        leads(caller, Leadership { name: request.name, key, revision: revision_of(&header), newest });
+    }
+}
+
+/// The request of a candidate, and its key.
+fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockRequest, Bytes) {
+    let key = Bytes::from(format!("{name}/{lease:x}"));
+    may_put(caller, &key, lease, value.clone());
+    (LockRequest { name: name.to_owned().into(), lease, value }, key)
+}
+
+fn leads(caller: &Caller, leadership: Leadership) {
+    caller.world.record().count("etcd leaderships", 1);
+    let mut history = caller.history.lock();
+    history.hear(leadership.revision);
+    history.leaderships.push(leadership);
+}
+
+fn may_put(caller: &Caller, key: &Bytes, lease: i64, value: Bytes) {
+    let put = PutRequest { key: key.clone(), lease, value, ..PutRequest::default() };
+    caller.history.lock().may_write(RequestOp { request_put: Some(put), ..RequestOp::default() }, caller.world.now());
+}
+
+fn may_delete(caller: &Caller, key: &Bytes) {
+    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+    let op = RequestOp { request_delete_range: Some(delete), ..RequestOp::default() };
+    caller.history.lock().may_write(op, caller.world.now());
+}
