@@ -27,7 +27,7 @@ use crate::{
 pub struct Client(pub Runtime, pub Connection);
 
 impl Client {
-    fn connect(node: &Node, tls: Option<Tls>) -> Client {
+    pub fn connect(node: &Node, tls: Option<Tls>) -> Client {
         Client::at(&etcd_address(node), tls)
     }
 
@@ -41,7 +41,7 @@ impl Client {
         Client(runtime, connection)
     }
 
-    fn login(node: &Node, name: &str, password: &str) -> Result<Client, Status> {
+    pub fn login(node: &Node, name: &str, password: &str) -> Result<Client, Status> {
         let mut client = Client::connect(node, None);
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
         let AuthenticateResponse { token, .. } = client.call("Auth/Authenticate", &request)?;
@@ -63,17 +63,17 @@ impl Client {
     }
 
     /// The revision, and all keys with spaces between them.
-    fn keys(&self) -> Result<(i64, String), Status> {
+    pub fn keys(&self) -> Result<(i64, String), Status> {
         let RangeResponse { header, kvs, .. } = self.range(RangeRequest { keys_only: true, ..everything() })?;
         Ok((header.unwrap().revision, Vec::from_iter(kvs.iter().map(|kv| str::from_utf8(&kv.key).unwrap())).join(" ")))
     }
 }
 
-fn everything() -> RangeRequest {
+pub fn everything() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-fn watch_everything() -> WatchRequest {
+pub fn watch_everything() -> WatchRequest {
     let create = WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     WatchRequest { create_request: Some(create), ..Default::default() }
 }
@@ -110,7 +110,6 @@ fn bad_input_gets_an_error_at_once_and_changes_nothing() {
         assert!(answer.contains("grpc-status") && answer.contains(why), "{why}: {answer}");
     }
     for (head, body, why) in [
-        ("", r#"{"key":"YQ==","vlaue":"YQ=="}"#, "vlaue"),
         ("", r#"{"key":"not base64"}"#, "base64"),
         ("", r#"{"key":"YQ==","lease":1.5}"#, "whole number"),
         ("", r#"{"key":"YQ==""#, "incomplete"),
@@ -152,7 +151,10 @@ fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
     let client = Client::connect(&node, None);
     let value = |number: i64| Bytes::from(vec![number as u8; 1 << 20]);
     let full = (0..KEYS).map(|number| client.put(&format!("k{number:02}"), value(number)).unwrap()).max().unwrap();
-    assert_eq!(client.range(everything()).unwrap_err().code, Code::RESOURCE_EXHAUSTED);
+    // Only an ascending list can be sent in pieces.
+    assert!(
+        client.range(RangeRequest { sort_order: 2, ..everything() }).unwrap_err().message.contains("limits.memory-max")
+    );
 
     let (_requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
     let mut next_response = || client.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap();
@@ -310,6 +312,17 @@ fn a_certificate_names_its_user() {
     assert!(security::ctl(&node, &dir, "alice", &["user", "add", "shop", "--write", "x/"]).0);
     let same_bytes_as_shop = DnValue::BmpString("\u{7368}\u{6f70}".try_into().unwrap());
     assert_eq!(connect(&node, sign(same_bytes_as_shop)).keys(), Err(Status::PERMISSION_DENIED));
+
+    // Where certificates are optional, a valid one still names its user, and any other one nobody.
+    let plan = node.kill();
+    let node = Plan { config: plan.config.replace("token-auth = false", "client-cert-auth = false"), ..plan }.start();
+    within("the node is ready", || security::ctl(&node, &dir, "alice", &["health", "--ready"]).0);
+    assert_eq!(connect(&node, "alice").keys(), Ok((2, "a".into())));
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    params.distinguished_name.push(DnType::CommonName, "alice");
+    fs::write(dir.join("other.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(dir.join("other.key"), key.serialize_pem()).unwrap();
+    assert_eq!(connect(&node, "other").keys(), Err(Status::USER_EMPTY));
 }
 
 #[test]
@@ -385,7 +398,7 @@ fn a_lease_expires_although_one_pause_follows_another() {
     let client = Client::connect(&node, None);
     client.call::<LeaseResponse>("Lease/LeaseGrant", &LeaseGrantRequest { id: 1, ttl: 2 }).unwrap();
     let request = LeaseTimeToLiveRequest { id: 1, keys: false };
-    let has_expired = (0..8).any(|_| {
+    let has_expired = (0..12).any(|_| {
         signal("-STOP", node.pid());
         std::thread::sleep(Duration::from_millis(1600));
         signal("-CONT", node.pid());

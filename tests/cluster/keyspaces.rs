@@ -1,17 +1,21 @@
 //! `ctl` and the keyspaces of the etcd layer: backups, restores, imports, inheritance and deletion.
 
 use std::{
+    fs,
     io::{Read, Write, copy},
     net::{TcpListener, TcpStream},
     thread,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use matrixkv::etcd_layer::proto::WatchResponse;
 use serde_json::{Value, json};
 
 use crate::{
+    etcd::{Client, watch_everything},
     support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
     users::add,
+    watch_http::metric,
 };
 
 pub fn etcd_address(node: &Node) -> String {
@@ -46,17 +50,17 @@ pub fn call(address: &str, path: &str, body: Value) -> Result<Value, String> {
     if answer.status == 200 { Ok(serde_json::from_str(&answer.body).unwrap()) } else { Err(answer.body) }
 }
 
-fn put(node: &Node, key: &str, value: &[u8], lease: i64) {
+pub fn put(node: &Node, key: &str, value: &[u8], lease: i64) {
     let [key, value] = [key.as_bytes(), value].map(|bytes| BASE64_STANDARD.encode(bytes));
     call(&etcd_address(node), "kv/put", json!({ "key": key, "value": value, "lease": lease })).unwrap();
 }
 
-fn grant(address: &str, id: i64) {
+pub fn grant(address: &str, id: i64) {
     call(address, "lease/grant", json!({ "ID": id, "TTL": 600 })).unwrap();
 }
 
 /// The revision, and all keys with theirs.
-fn contents(node: &Node) -> Result<(i64, Value), String> {
+pub fn contents(node: &Node) -> Result<(i64, Value), String> {
     let all = call(&etcd_address(node), "kv/range", json!({ "key": "AA==", "range_end": "AA==" }))?;
     Ok((all["header"]["revision"].as_str().unwrap().parse().unwrap(), all["kvs"].clone()))
 }
@@ -66,12 +70,12 @@ fn serves(node: &Node, revision: i64, keys: &Value) {
     within("it serves the new contents", || contents(node).is_ok_and(|found| found == (revision, keys.clone())));
 }
 
-fn listed(node: &Node, more: &[&str]) -> Value {
+pub fn listed(node: &Node, more: &[&str]) -> Value {
     serde_json::from_str::<Value>(&done(node, &[more, &["-o", "json", "etcd", "list"]].concat())).unwrap()["keyspaces"]
         .clone()
 }
 
-fn fails(node: &Node, arguments: &[&str], code: i32, why: &str) {
+pub fn fails(node: &Node, arguments: &[&str], code: i32, why: &str) {
     let (actual, out, error) = ctl(node, arguments);
     assert!(actual == code && error.contains(why), "{arguments:?}: {actual}: {out}{error}");
 }
@@ -123,6 +127,15 @@ fn a_restore_brings_a_keyspace_back_wholly_or_not_at_all() {
     done(&old, &["etcd", "delete", "default", "--yes"]);
     done(&old, &["restore", increment, "--overwrite"]);
     serves(&old, revision + 2_000_000_000, &keys);
+
+    // One keyspace comes back beside plain keys that are newer than the backup.
+    assert!(old.writes("plain", "newer"));
+    put(&old, "later", b"3", 0);
+    fails(&old, &["restore", increment, "--keyspace", "other"], 1, "it has default");
+    fails(&old, &["restore", increment, "--keyspace", "default"], 1, "is in use");
+    done(&old, &["restore", increment, "--keyspace", "default", "--overwrite"]);
+    serves(&old, revision + 3_000_000_001, &keys);
+    assert!(old.reads("plain", "newer"));
 }
 
 /// Relays one connection to `source`, and calls `change` before the first value `trigger` passes.
@@ -158,8 +171,12 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
     put(&source, "leased", b"1", 7);
     (0..20).for_each(|number| put(&source, &format!("k{}", number % 18), b"2", 0));
 
-    let changes: [fn(&str); 2] =
-        [|address| grant(address, 8), |address| drop(call(address, "kv/put", json!({ "key": "eg==" })).unwrap())];
+    let changes: [fn(&str); 3] = [
+        |address| grant(address, 8),
+        |address| drop(call(address, "kv/put", json!({ "key": "eg==", "lease": 7 })).unwrap()),
+        // Its lease lives on.
+        |address| drop(call(address, "kv/deleterange", json!({ "key": "eg==" })).unwrap()),
+    ];
     for change in changes {
         fails(&target, &["etcd", "import", "--from", &relay(&source, change)], 1, "has changed");
         assert_eq!(listed(&target, &[])[0]["state"], "closed");
@@ -175,12 +192,12 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
         call(&etcd_address(&source), "kv/deleterange", json!({ "key": BASE64_STANDARD.encode(key) })).unwrap();
     }
 
-    assert!(done(&target, &import).contains("20 keys and 2 leases"));
+    assert!(done(&target, &import).contains("19 keys and 2 leases"));
     let (revision, keys) = contents(&source).unwrap();
     serves(&target, revision, &keys);
-    let row =
-        json!({ "name": "default", "user": null, "revision": revision, "compacted": revision, "state": "serving" });
-    assert_eq!(listed(&target, &[]), json!([row]));
+    let row = &listed(&target, &[])[0];
+    let shown = json!([row["name"], row["user"], row["revision"], row["compacted"], row["state"]]);
+    assert_eq!(shown, json!(["default", null, revision, revision, "serving"]));
     fails(&target, &import, 1, "is in use");
     has_lease(&target);
 
@@ -202,6 +219,79 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
     done(&restored, &["restore", &backup]);
     let all = listed(&restored, &["--token", &root]);
     assert_eq!([&all[0]["user"], &all[1]["name"], &all[1]["state"]], ["first", "second", "serving"]);
+}
+
+#[test]
+fn leases_may_end_at_the_source_of_an_import() {
+    let folder = Folder::new();
+    let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, ""));
+    grant(&etcd_address(&source), 7);
+    put(&source, "a", b"trigger", 0);
+    put(&source, "leased", b"1", 7);
+    let from = relay(&source, |address| drop(call(address, "lease/revoke", json!({ "ID": 7 })).unwrap()));
+    assert!(done(&target, &["etcd", "import", "--from", &from]).contains("2 keys and 1 leases"));
+    let (revision, keys) = contents(&source).unwrap();
+    serves(&target, revision, &keys);
+}
+
+#[test]
+fn a_restore_closes_a_keyspace_before_its_user_can_sign_in() {
+    let (folder, keys) = (Folder::new(), 20_000);
+    let [rows, backup] = ["rows", "backup"].map(|name| folder.0.join(name).display().to_string());
+    let old = with_etcd(&folder, "");
+    fs::write(&rows, String::from_iter((0..keys).map(|number| format!("plain/{number}\tv\n")))).unwrap();
+    done(&old, &["load", &rows]);
+    let token = add(None, &old, &["root", "--role", "admin"]);
+    Client::login(&old, "root", &token).unwrap().put("own", "").unwrap();
+    done(&old, &["--token", &token, "backup", &backup]);
+
+    let new = with_etcd(&folder, "");
+    thread::scope(|scope| {
+        scope.spawn(|| done(&new, &["restore", &backup]));
+        let mut first = None;
+        within("the user is served", || {
+            first = Client::login(&new, "root", &token).and_then(|client| client.keys()).ok();
+            first.is_some()
+        });
+        assert_eq!(first, Some((1_000_000_002, "own".into())));
+    });
+
+    // A user who has inherited `default` gets no second keyspace, on which the nodes could disagree.
+    let other = with_etcd(&folder, "");
+    let token = add(None, &other, &["root", "--role", "admin"]);
+    let client = Client::login(&other, "root", &token).unwrap();
+    let (_requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
+    done(&other, &["--token", &token, "etcd", "give", "root"]);
+    fails(&other, &["--token", &token, "restore", &backup, "--keyspace", "root"], 1, "has only one");
+    let end = std::iter::repeat_with(|| client.0.block_on(events.next::<WatchResponse>())).find_map(Result::err);
+    assert!(end.unwrap().message.contains("has got the keyspace default"));
+}
+
+#[test]
+fn an_operator_sees_the_figures_of_a_keyspace() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    grant(&etcd_address(&node), 7);
+    (0..3).for_each(|_| put(&node, "a", &[1; 100_000], 0));
+    let client = Client::connect(&node, None);
+    let (_requests, _events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
+    let name = asked(&node, "/stores")["stores"][0]["name"].clone();
+    // Each event has the value before it too.
+    within("all figures are right", || {
+        let row = &listed(&node, &[])[0];
+        let [keys, history] =
+            ["key-bytes", "history-bytes"].map(|figure| row[figure].as_u64().map(|bytes| bytes / 1000));
+        json!([keys, history, row["leases"], row["watchers"], row["lag"], row["sequencer"]])
+            == json!([100, 500, 1, 1, 0, name])
+    });
+    let of = |name: &str| metric(&node, &format!("matrixkv_etcd_{name}{{keyspace=\"default\"}}"));
+    assert_eq!(["revision", "leases", "watchers", "sequencer", "lag"].map(of), [4, 1, 1, 1, 0]);
+    assert_eq!(["key_bytes", "history_bytes"].map(|name| of(name) / 1000), [100, 500]);
+    let status = call(&etcd_address(&node), "maintenance/status", json!({})).unwrap();
+    assert!(
+        status["dbSize"].as_str().unwrap().starts_with("600") && status["dbSize"] == status["dbSizeInUse"],
+        "{status}"
+    );
 }
 
 #[test]

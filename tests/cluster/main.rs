@@ -18,6 +18,8 @@ mod demo;
 mod disasters;
 mod drills;
 mod etcd;
+mod etcd_clients;
+mod etcd_load;
 mod failover;
 mod files;
 mod first_start;

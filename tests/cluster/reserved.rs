@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     batches::batch,
-    keyspaces::{call, etcd_address, open_etcd_port, with_etcd},
+    keyspaces::{call, contents, etcd_address, fails, listed, open_etcd_port, with_etcd},
     redis,
     security::matrixkv,
     support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
@@ -223,7 +223,7 @@ fn the_reservation_hides_no_write_that_races_with_it() {
 }
 
 #[test]
-fn a_load_of_rescued_rows_leaves_out_the_reservation() {
+fn a_load_of_rescued_rows_reserves_the_range_only_for_a_keyspace_in_use() {
     let folder = Folder::new();
     let file = folder.0.join("rows").display().to_string();
     let rescue = |node: Node| {
@@ -244,8 +244,29 @@ fn a_load_of_rescued_rows_leaves_out_the_reservation() {
     old.wait_until_ready();
     call(&etcd_address(&old), "kv/put", json!({ "key": "YQ==" })).unwrap();
     rescue(old);
-    let (code, _, error) = ctl(&unreserved, &["load", &file]);
-    assert!(code == 1 && error.contains("not loaded: default"), "{code}: {error}");
+    assert!(done(&unreserved, &["load", &file]).contains("the etcd keyspace default is restored"));
     assert_eq!(done(&unreserved, &["scan"]), "plain\t1\n");
-    assert_eq!(unreserved.request("PUT", &key_path(LAST_HASH), b"last").status, 200);
+    done(&reserved, &["load", &file]);
+    within("it serves the key", || contents(&reserved).is_ok_and(|(_, keys)| keys[0]["key"] == "YQ=="));
+    fails(&reserved, &["load", &file], 1, "is in use");
+}
+
+#[test]
+fn the_rows_of_a_keyspace_stay_hidden_and_listed_without_the_reservation() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    call(&etcd_address(&node), "kv/put", json!({ "key": "YQ==" })).unwrap();
+    // So does a recovery in which the shard of that row starts empty.
+    let lose_reservation = |node: &Node| {
+        let body = json!({ "then": [{ "op": "delete", "key-base64": BASE64_STANDARD.encode(RESERVED) }] });
+        let answer = send(node, "POST /txn", OPT_IN, &body.to_string()).answer();
+        assert_eq!(answer.status, 200, "{}", answer.body);
+    };
+    lose_reservation(&node);
+    assert_eq!(listed(&node, &[])[0]["revision"], 2);
+    lose_reservation(&node);
+    let plan = node.stop();
+    let mut node = Plan { config: plan.config.split("[etcd]").next().unwrap().into(), ..plan }.start();
+    node.wait_until_ready();
+    assert_eq!(done(&node, &["scan"]), "");
 }

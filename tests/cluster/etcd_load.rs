@@ -1,0 +1,131 @@
+//! The memory and the cost of a keyspace follow the work, and its sequencer moves without harm.
+
+use std::{fs, thread, time::Duration};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use matrixkv::etcd_layer::proto::*;
+use serde_json::{Value, json};
+
+use crate::{
+    etcd::{Client, everything},
+    keyspaces::{call, etcd_address, grant, open_etcd_port, with_etcd},
+    memory::{MB, peak},
+    support::{Folder, Line, Node, Plan, asked, done, next_host, within},
+};
+
+#[test]
+fn a_list_beyond_the_memory_for_answers_is_whole() {
+    const KEYS: usize = 40;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"128MB\"");
+    let client = Client::connect(&node, None);
+    for number in 0..KEYS {
+        client.put(&format!("k{number:02}"), vec![number as u8; MB]).unwrap();
+    }
+    let list = client.range(RangeRequest { limit: KEYS as i64 - 1, ..everything() }).unwrap();
+    assert_eq!((list.count, list.more, list.kvs.len()), (KEYS as i64, true, KEYS - 1));
+    assert!(list.kvs.iter().enumerate().all(|(number, kv)| kv.value == vec![number as u8; MB]));
+
+    // HTTP/1.0 has no chunks, so the body ends with the connection.
+    let (mut line, body) = (Line::open(&etcd_address(&node)), r#"{"key":"AA==","range_end":"AA==","limit":20}"#);
+    line.send(format!("POST /v3/kv/range HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes());
+    assert_eq!(line.head().status, 200);
+    let list: Value = serde_json::from_str(&line.rest()).unwrap();
+    assert_eq!(json!([list["count"], list["more"], list["kvs"].as_array().unwrap().len()]), json!(["40", true, 20]));
+    assert_eq!(list["kvs"][19]["value"], BASE64_STANDARD.encode(vec![19; MB]));
+    assert!(peak(&node) <= 128 * MB, "the peak is {} MB", peak(&node) / MB);
+}
+
+/// Puts `keys` with values of this length, 100 in a revision.
+fn fill(client: &Client, keys: usize, value_bytes: usize) {
+    let put = |number: usize| {
+        let put = PutRequest {
+            key: format!("k{number:05}").into(),
+            value: vec![7; value_bytes].into(),
+            ..Default::default()
+        };
+        RequestOp { request_put: Some(put), ..RequestOp::default() }
+    };
+    for first in (0..keys).step_by(100) {
+        let txn = TxnRequest { success: (first..first + 100).map(put).collect(), ..TxnRequest::default() };
+        client.call::<TxnResponse>("KV/Txn", &txn).unwrap();
+    }
+}
+
+/// A counter in `/proc/PID/io`.
+fn bytes_of(node: &Node, counter: &str) -> usize {
+    let io = fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
+    io.lines().find_map(|line| line.strip_prefix(counter)).unwrap().trim().parse().unwrap()
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_list_at_an_old_revision_reads_the_log_once() {
+    const HISTORY: usize = 20 * MB;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
+    let client = Client::connect(&node, None);
+    fill(&client, 8000, 1);
+    let revision = client.put("other", "").unwrap();
+    // An event has two values.
+    for _ in 0..HISTORY / MB {
+        client.put("other", vec![1; MB / 2]).unwrap();
+    }
+    let before = bytes_of(&node, "rchar:");
+    assert_eq!(client.range(RangeRequest { revision, ..everything() }).unwrap().kvs.len(), 8001);
+    let read = bytes_of(&node, "rchar:") - before;
+    assert!(read < 3 * HISTORY, "eight pages have read {} MB", read / MB);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_applier_journals_each_value_once_also_after_a_split() {
+    const BYTES: usize = 1000 * 2000;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\ndisk-reserve = \"0B\"");
+    let client = Client::connect(&node, None);
+    let boundary = BASE64_STANDARD.encode(matrixkv::etcd_layer::rows::Rows::of("").log(0));
+    assert_eq!(node.request("POST", "/presplit", json!({ "key-base64": boundary }).to_string().as_bytes()).status, 200);
+    let before = bytes_of(&node, "wchar:");
+    fill(&client, 1000, 2000);
+    within("the log is applied", || asked(&node, "/keyspaces")["keyspaces"][0]["lag"] == 0);
+    // Once in the log, and once in the current row.
+    let written = bytes_of(&node, "wchar:") - before;
+    assert!(written < BYTES * 5 / 2, "{written} bytes are written for {BYTES}");
+}
+
+#[test]
+fn a_stop_moves_the_sequencer_with_the_remaining_ttls() {
+    let folder = Folder::new();
+    let first = open_etcd_port(Plan::member(&folder.0, &next_host(), "", ""));
+    let mut nodes =
+        Vec::from_iter((0..2).map(|_| open_etcd_port(Plan::store(&folder.0, &next_host(), &[&first.plan.host]))));
+    done(&first, &["settled", "--replicas", "3"]);
+    nodes.push(first);
+    within("a lease is granted", || {
+        call(&etcd_address(&nodes[0]), "lease/grant", json!({ "ID": 7, "TTL": 600 })).is_ok()
+    });
+    let status = |node: &Node| call(&etcd_address(node), "maintenance/status", json!({})).unwrap();
+    // The time that the lease loses is what the test looks for.
+    thread::sleep(Duration::from_secs(3));
+    let place = nodes.iter().map(status).position(|status| status["header"]["member_id"] == status["leader"]);
+    nodes.remove(place.unwrap()).stop();
+    let lease = call(&etcd_address(&nodes[0]), "lease/timetolive", json!({ "ID": 7 })).unwrap();
+    assert!(lease["TTL"].as_str().unwrap() < "598", "{lease}");
+}
+
+#[test]
+fn the_retention_is_that_of_the_nodes_with_the_port() {
+    let folder = Folder::new();
+    let mut leader = Plan::member(&folder.0, &next_host(), "", "").start();
+    leader.wait_until_ready();
+    let plan = Plan::store(&folder.0, &next_host(), &[&leader.plan.host]);
+    let section = format!("[etcd]\naddr = \"{}:2479\"\nauto-compaction-retention = \"1s\"", plan.host);
+    let mut served = Plan { config: format!("{}\n{section}", plan.config), ..plan }.start();
+    served.wait_until_ready();
+    grant(&etcd_address(&served), 7);
+    let client = Client::connect(&served, None);
+    let revision = client.put("a", "").unwrap();
+    client.put("a", "").unwrap();
+    within("the history is compacted", || client.range(RangeRequest { revision, ..everything() }).is_err());
+}
