@@ -29,8 +29,9 @@ const DEFAULT_TTL: i64 = 60;
 /// The pause after a failed read.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The target of a compare, the orders, and the target of a sort.
+/// The targets of a compare, the orders, and the target of a sort.
 const CREATE: i32 = 1;
+const MOD: i32 = 2;
 const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
 const BY_CREATE: i32 = 2;
@@ -46,8 +47,8 @@ pub(crate) async fn campaign(
     let (place, (mut sender, outcome)) = (streams::take_place(&shared)?, oneshot::channel());
     let run = async move {
         let _place = place;
-        let own = match session.enqueue(method, request).await {
-            Ok(own) => own,
+        let (own, written) = match session.enqueue(request).await {
+            Ok(enqueued) => enqueued,
             Err(status) => return drop(sender.send(Err(status))),
         };
         let led = tokio::select! {
@@ -66,7 +67,7 @@ pub(crate) async fn campaign(
         // The caller may have gone.
         let _ = sender.send(led.map(|revision| response(session.header(revision))));
         // After a failure the key goes with its lease.
-        while must_withdraw && session.withdraw(&own).await == Ok(false) {}
+        while must_withdraw && session.withdraw(&own, written).await == Ok(false) {}
     };
     shared.host.spawn("etcd candidate", Box::pin(run));
     outcome.await.unwrap_or(Err(Status::TIMED_OUT))
@@ -171,12 +172,8 @@ impl Session {
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
 
-    /// Creates the key of a candidate, unless it has one.
-    async fn enqueue(
-        &self,
-        method: Method,
-        LockRequest { name, mut lease, value }: LockRequest,
-    ) -> Result<LeaderKey, Status> {
+    /// Writes the key of a candidate, and gives it with the revision of that write. A key that exists keeps its place.
+    async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<(LeaderKey, i64), Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
             let granted = self.change(Command::Grant(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
@@ -184,14 +181,11 @@ impl Session {
         }
         let digits = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let mut own = LeaderKey { key: [&name[..], digits.as_bytes()].concat().into(), name, rev: 0, lease };
-        let create = only_if(vec![is_created_at(&own.key, 0)], put(&own, value.clone()));
-        let response = self.run(TxnRequest { failure: vec![get(&own.key)], ..create }).await?;
+        let write = TxnRequest { success: vec![get(&own.key), put(&own, value)], ..TxnRequest::default() };
+        let response = self.run(write).await?;
+        probe!(Etcd, response.found().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
         own.rev = response.found().map_or(response.revision(), |kv| kv.create_revision);
-        probe!(Etcd, !response.succeeded, "a candidate for an etcd lock keeps its place after a failed call");
-        if method == Method::Campaign && response.found().is_some_and(|kv| kv.value != value) {
-            self.proclaim(&own, value).await?;
-        }
-        Ok(own)
+        Ok((own, response.revision()))
     }
 
     /// Reads the candidate just before `own`. It fails its condition if `own` is gone.
@@ -236,13 +230,15 @@ impl Session {
         }
     }
 
-    /// Removes a candidate that still waits. One that leads stays, since another call with its lease may have said so.
-    /// False if its predecessor has changed meanwhile.
-    async fn withdraw(&self, own: &LeaderKey) -> Result<bool, Status> {
-        let read = self.run(Session::predecessor(own)).await?;
+    /// Removes a candidate that still waits, unless a later call has `written` its key again. One that leads stays, since
+    /// an earlier call with its lease may have said so. False if its predecessor has changed meanwhile.
+    async fn withdraw(&self, own: &LeaderKey, written: i64) -> Result<bool, Status> {
+        let is_last_call =
+            Compare { target: MOD, key: own.key.clone(), mod_revision: Some(written), ..Compare::default() };
+        let read = self.run(TxnRequest { compare: vec![is_last_call.clone()], ..Session::predecessor(own) }).await?;
         let Some(before) = read.found() else { return Ok(true) };
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
-        let waits = vec![is_created_at(&own.key, own.rev), is_created_at(&before.key, before.create_revision)];
+        let waits = vec![is_last_call, is_created_at(&before.key, before.create_revision)];
         Ok(self.run(only_if(waits, delete(&own.key))).await?.succeeded)
     }
 }
