@@ -1,6 +1,6 @@
 //! One watcher of a stream: its position in the log, and the responses that carry its events.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use matrixkv_base::probe::probe;
@@ -12,7 +12,7 @@ use crate::{
     grpc::{PREFIX_BYTES, frame_in_place},
     keyspace::Keyspace,
     log::Batch,
-    proto::{Event, ResponseHeader, WatchCreateRequest, WatchResponse},
+    proto::{Event, KeyValue, PUT, ResponseHeader, WatchCreateRequest, WatchResponse},
     subscriptions::Subscription,
 };
 
@@ -43,6 +43,8 @@ pub(crate) struct Responses {
     /// Of its last event.
     revision: i64,
     revision_bytes: usize,
+    /// The contents that the keys which were put in earlier parts had before. A later part may delete them again.
+    before_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
 impl Watcher {
@@ -67,6 +69,11 @@ impl Watcher {
             for number in batch.parts_in(&self.subscription.range) {
                 let part = keyspace.part(batch, number).await?;
                 self.add(&mut responses, &part, keyspace, header)?;
+                for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
+                {
+                    let KeyValue { key, mod_revision, .. } = put.subject();
+                    responses.before_parts.entry((*mod_revision, key.clone())).or_insert_with(|| put.prev_kv.clone());
+                }
             }
             self.add(&mut responses, batch, keyspace, header)?;
         }
@@ -84,7 +91,11 @@ impl Watcher {
         let is_wanted =
             |event: &&Event| event.subject().mod_revision >= self.next && !self.request.filters.contains(&event.kind);
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
-            let prev_kv = batch.before_revision(event).filter(|_| self.request.prev_kv).cloned();
+            let prev_kv = match responses.before_parts.get(&(event.subject().mod_revision, event.subject().key.clone()))
+            {
+                Some(before) => before.clone(),
+                None => batch.before_revision(event).filter(|_| self.request.prev_kv).cloned(),
+            };
             let event = &Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
             let (revision, bytes) = (event.subject().mod_revision, message::encoded_len(EVENTS_FIELD, event));
             let is_same = revision == responses.revision;

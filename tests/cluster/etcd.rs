@@ -190,6 +190,30 @@ fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
 }
 
 #[test]
+fn a_watcher_gets_the_value_before_the_revision_also_from_a_later_part() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
+    let client = Client::connect(&node, None);
+    for (key, bytes) in [("a", 600 << 10), ("b", 600 << 10), ("z", 1)] {
+        client.put(key, vec![b'1'; bytes]).unwrap();
+    }
+    let create = WatchCreateRequest { key: "z".into(), prev_kv: true, ..Default::default() };
+    let watch = WatchRequest { create_request: Some(create), ..Default::default() };
+    let (_requests, mut responses) = client.0.block_on(client.1.stream("Watch/Watch", &watch)).unwrap();
+    let mut next_response = || client.0.block_on(responses.next::<WatchResponse>()).unwrap().unwrap();
+    assert!(next_response().created);
+    // etcd lets a range without an end overlap a put.
+    let put = PutRequest { key: "z".into(), value: "2".into(), ..Default::default() };
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
+    let success = vec![
+        RequestOp { request_put: Some(put), ..Default::default() },
+        RequestOp { request_delete_range: Some(delete), ..Default::default() },
+    ];
+    client.call::<TxnResponse>("KV/Txn", &TxnRequest { success, ..Default::default() }).unwrap();
+    assert_eq!(Vec::from_iter(next_response().events.into_iter().map(|event| event.prev_kv.unwrap().value)), ["1"; 2]);
+}
+
+#[test]
 fn each_user_has_a_keyspace_and_no_keys_are_orphaned() {
     let folder = Folder::new();
     let node = with_etcd(&folder, "");
