@@ -56,7 +56,8 @@ pub(crate) async fn campaign(
             () = sender.closed() => Err(Status::DEADLINE_EXCEEDED),
             // The client calls another node, and so keeps its place.
             () = session.keyspace.host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
-            ended = streams::guard(&session, wishes) => ended.map(|()| 0),
+            // The caller keeps the deadline, as for any other call.
+            ended = streams::guard(&session, Wishes { deadline: None, ..wishes }) => ended.map(|()| 0),
             revision = session.wait_for_turn(&own) => revision,
         };
         let must_withdraw = led.is_err();

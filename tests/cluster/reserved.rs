@@ -15,7 +15,7 @@ use crate::{
     keyspaces::{call, contents, etcd_address, fails, listed, open_etcd_port, with_etcd},
     redis,
     security::matrixkv,
-    support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
+    support::{Answer, Folder, Line, Node, Plan, asked, done, next_host, single, within},
     users::add,
     watch_http::{Stream, bearer, send},
 };

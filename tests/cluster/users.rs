@@ -24,7 +24,7 @@ fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
 pub fn add(admin: Option<&str>, node: &Node, arguments: &[&str]) -> String {
     let (is_done, output) = by(admin.unwrap_or("no-token"), node, &[&["user", "add"], arguments].concat());
     assert!(is_done, "{output}");
-    output.lines().last().unwrap().to_owned()
+    output.lines().rfind(|line| !line.starts_with("matrixkv:")).unwrap().to_owned()
 }
 
 fn status(node: &Node, path: &str, header: &str) -> (u16, String) {
