@@ -93,7 +93,7 @@ impl<'a> Draft<'a> {
         match self.known.get(key) {
             Some(known) => Ok(known.clone()),
             None if self.is_deleted(key) => Ok(None),
-            None => Ok(self.view.page(&KeyRange::of_key(key), Want::Key, None).await?.kvs.pop()),
+            None => self.view.get(key).await,
         }
     }
 

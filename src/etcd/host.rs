@@ -172,6 +172,8 @@ pub(crate) struct Limits {
     pub request_bytes: usize,
     pub part_bytes: usize,
     pub tail_bytes: usize,
+    /// Of the keys that the node caches, for all keyspaces together.
+    pub cache_bytes: usize,
     /// Of the answer to a read, and of the events that one revision has for one watcher.
     pub answer_bytes: usize,
     /// Of the answer to a write, which may pass from node to node.
@@ -196,6 +198,7 @@ impl Limits {
             request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
             tail_bytes: TAIL_BYTES.get().min(memory / 16),
+            cache_bytes: TAIL_BYTES.get().min(memory / 32),
             answer_bytes: limits.bodies_bytes_max(),
             write_answer_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
             leases: memory / MEMORY_FOR_A_LEASE,

@@ -27,9 +27,9 @@ use crate::{
     host::{Limits, PAGE_ROWS, Space},
     inbox::Inbox,
     leases::Leases,
-    log::{Batch, History, Tail},
+    log::{Batch, History, Tail, TailSize},
     overlay::Overlays,
-    proto::Event,
+    proto::{Event, KeyValue},
     rows::{self, Head, Rows},
     subscriptions::{Alarm, Subscription, Subscriptions},
 };
@@ -155,6 +155,11 @@ impl Keyspace {
         self.limits().tail_bytes / self.shared.keyspaces.load(SeqCst)
     }
 
+    fn tail_size(&self) -> TailSize {
+        let cache_bytes = self.limits().cache_bytes / self.shared.keyspaces.load(SeqCst);
+        TailSize { log_bytes: self.tail_bytes(), cache_bytes }
+    }
+
     /// The latest head that this node has seen. There may be a later one.
     pub fn known(&self) -> Option<Head> {
         self.lock().head.clone()
@@ -168,7 +173,7 @@ impl Keyspace {
     /// Takes a head that was committed, with the rows of the log that were read before it. `before` is the head that
     /// was known before both were read.
     pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
-        let (bytes_max, now) = (self.tail_bytes(), self.host().now());
+        let (size, now) = (self.tail_size(), self.host().now());
         let mut known = self.lock();
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         // Only a tool or a recovery makes a head that does not follow from an earlier one.
@@ -184,7 +189,7 @@ impl Keyspace {
         } else {
             // Under the lock, so that a stream which sees this head finds its watchers woken.
             self.subscriptions.advance(head.revision, &batches);
-            batches.into_iter().for_each(|batch| known.tail.push(batch, bytes_max));
+            batches.into_iter().for_each(|batch| known.tail.push(batch, size));
         }
         if is_new || known.head.as_ref().is_some_and(|known| known.commits < head.commits) {
             known.head = Some(head.clone());
@@ -247,6 +252,25 @@ impl Keyspace {
     pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
         let known = self.lock();
         known.is_of(head) && known.tail.has_event(range, head.applied)
+    }
+
+    pub fn has_cached(&self, key: &[u8]) -> bool {
+        self.lock().tail.has_key(key)
+    }
+
+    /// The contents of `key` at `head`, if they are cached.
+    pub fn cached(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
+        let known = self.lock();
+        known.tail.key_at(key, head.revision).filter(|_| known.is_of(head))
+    }
+
+    /// Caches the contents that a key has at `head`.
+    pub fn cache(&self, kv: &KeyValue, head: &Head) {
+        let (size, mut known) = (self.tail_size(), self.lock());
+        // Not only the generation: after a recovery a revision may come again with other events.
+        if known.head.as_ref() == Some(head) {
+            known.tail.keep_key(kv, head.revision, size);
+        }
     }
 
     /// Whether the tail has the row of the log after `revision`.

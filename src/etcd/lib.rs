@@ -8,6 +8,7 @@
 
 mod applier;
 mod backlog;
+mod cache;
 mod call;
 
 pub mod client;

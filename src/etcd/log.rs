@@ -11,6 +11,7 @@ use prost::Message;
 
 use crate::{
     Status,
+    cache::KeyCache,
     proto::{Event, KeyValue},
     rows::{LogRow, PartBounds},
 };
@@ -160,6 +161,14 @@ pub(crate) struct Tail {
     bytes: usize,
     /// The revision after which the next row begins.
     pub end: i64,
+    cache: KeyCache,
+}
+
+/// The memory that a tail may take.
+#[derive(Clone, Copy)]
+pub(crate) struct TailSize {
+    pub log_bytes: usize,
+    pub cache_bytes: usize,
 }
 
 impl Tail {
@@ -168,16 +177,34 @@ impl Tail {
         Tail { end: revision, ..Tail::default() }
     }
 
-    /// Appends `batch` if it is the next one, and drops the oldest rows beyond `bytes_max`.
-    pub fn push(&mut self, batch: Arc<Batch>, bytes_max: usize) {
+    /// Appends `batch` if it is the next one, and drops the oldest rows beyond `size`.
+    pub fn push(&mut self, batch: Arc<Batch>, size: TailSize) {
         if batch.row.after != self.end {
             return;
         }
+        self.cache.follow(&batch, size.cache_bytes);
         self.end = batch.row.last;
         self.bytes += batch.bytes;
         self.batches.push_back(batch);
-        while self.bytes > bytes_max {
+        while self.bytes > size.log_bytes {
             self.bytes -= self.batches.pop_front().expect("the bytes are theirs").bytes;
+        }
+    }
+
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.cache.get(key).is_some()
+    }
+
+    /// The contents of `key` at `revision`, if they are cached.
+    pub fn key_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
+        let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.end).contains(&revision))?;
+        Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
+    }
+
+    /// Caches the contents that a key had at `revision`, unless the tail may have passed a later change.
+    pub fn keep_key(&mut self, kv: &KeyValue, revision: i64, size: TailSize) {
+        if revision == self.end {
+            self.cache.insert(kv, size.cache_bytes);
         }
     }
 

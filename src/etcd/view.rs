@@ -72,6 +72,23 @@ impl<'a> View<'a> {
         Ok(self.head.get_or_init(|| head))
     }
 
+    /// The contents of a key, at the revision of the view.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Status> {
+        // A key that is not cached needs its row before the head, or it would take two syncs.
+        if self.keyspace.has_cached(key)
+            && let Some(kv) = self.keyspace.cached(key, self.head().await?)
+        {
+            probe!(Etcd, !self.is_of_sequencer, "a get of an etcd key is answered from its node's cache");
+            return Ok(Some(kv));
+        }
+        let kv = Box::pin(self.page(&KeyRange::of_key(key), Want::Key, None)).await?.kvs.pop();
+        // A sequencer's read may be wrong, since nothing has shown yet that its head is current.
+        if let Some(kv) = kv.as_ref().filter(|_| !self.is_of_sequencer) {
+            self.keyspace.cache(kv, self.head().await?);
+        }
+        Ok(kv)
+    }
+
     /// The first keys of `range`, at an earlier revision or at that of the view.
     pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Status> {
         for _ in 0..TRIES {

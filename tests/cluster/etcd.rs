@@ -152,7 +152,10 @@ fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
     let value = |number: i64| Bytes::from(vec![number as u8; 1 << 20]);
     let full = (0..KEYS).map(|number| client.put(&format!("k{number:02}"), value(number)).unwrap()).max().unwrap();
     // Only an ascending list can be sent in pieces.
-    assert_eq!(client.range(RangeRequest { sort_order: 2, ..everything() }).unwrap_err().code, Code::RESOURCE_EXHAUSTED);
+    assert_eq!(
+        client.range(RangeRequest { sort_order: 2, ..everything() }).unwrap_err().code,
+        Code::RESOURCE_EXHAUSTED
+    );
 
     let (_requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
     let mut next_response = || client.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap();
