@@ -18,7 +18,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
     pub command: Option<Command>,
 }
 
@@ -53,6 +53,16 @@ pub(crate) enum Command {
     /// To any node: the number of its watchers. Since [`matrixkv_base::types::ClusterVersion::ETCD_FIGURES`].
     #[prost(message, tag = 14)]
     Watchers(Empty),
+    /// Since [`matrixkv_base::types::ClusterVersion::ETCD_BATCHES`].
+    #[prost(message, tag = 15)]
+    Writes(Writes),
+}
+
+/// Writes that [travel together](crate::forward).
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Writes {
+    #[prost(bytes = "bytes", repeated, tag = 1)]
+    pub writes: Vec<Bytes>,
 }
 
 impl Command {
@@ -68,7 +78,7 @@ impl Command {
 
     /// Whether it may add to the log.
     pub fn may_log(&self) -> bool {
-        matches!(self, Command::Txn(_) | Command::Put(_) | Command::Revoke(_))
+        matches!(self, Command::Txn(_) | Command::Put(_) | Command::Revoke(_) | Command::Writes(_))
     }
 }
 
@@ -103,6 +113,9 @@ pub(crate) struct Reply {
     /// By keyspace.
     #[prost(btree_map = "string, uint64", tag = 11)]
     pub watchers: BTreeMap<String, u64>,
+    /// Of the first [`Writes`], in order.
+    #[prost(bytes = "bytes", repeated, tag = 12)]
+    pub outcomes: Vec<Bytes>,
 }
 
 impl Reply {

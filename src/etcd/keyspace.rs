@@ -24,6 +24,7 @@ use crate::{
     Host, Status,
     call::{Call, Command, Reply},
     counts::Counts,
+    forward::Outbox,
     host::{Limits, PAGE_ROWS, Space},
     inbox::Inbox,
     leases::Leases,
@@ -84,6 +85,7 @@ pub(crate) struct Keyspace {
     pub first_stream: Notify,
     pub counts: Counts,
     pub inbox: Inbox,
+    pub outbox: Outbox,
     leases: Mutex<Leases>,
     /// Notified when a sequencer on this node begins, ends, or has ended a round that changes leases.
     pub leases_changed: Notify,
@@ -112,6 +114,7 @@ impl Keyspace {
             first_stream: Notify::new(),
             counts: Counts::default(),
             inbox: Inbox::default(),
+            outbox: Outbox::default(),
             leases: Mutex::default(),
             leases_changed: Notify::new(),
             is_followed: AtomicBool::new(false),

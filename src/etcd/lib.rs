@@ -15,6 +15,7 @@ pub mod client;
 mod counts;
 mod draft;
 mod election;
+mod forward;
 mod grpc;
 mod handover;
 mod host;

@@ -55,7 +55,8 @@ impl Proposal<'_> {
             | Command::Follow(_)
             | Command::Url(_)
             | Command::Resign(_)
-            | Command::Watchers(_) => {
+            | Command::Watchers(_)
+            | Command::Writes(_) => {
                 unreachable!("these are in no round")
             }
         }

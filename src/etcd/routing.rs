@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::{
     Code, Status,
     call::{Command, Reply},
-    handover,
+    forward, handover,
     inbox::Job,
     keyspace::Keyspace,
     lessor, sequencer,
@@ -54,7 +54,7 @@ impl Search {
             Some(node) if node == host.identity().1 => execute(keyspace, command.clone(), timeout).await,
             Some(node) => {
                 probe!(Etcd, !command.may_repeat(), "an etcd write goes to the sequencer on another node");
-                keyspace.call(node, command.clone(), timeout).await
+                forward::send(keyspace, node, command, timeout).await
             }
         };
         *self = match &outcome {
@@ -103,6 +103,9 @@ pub(crate) async fn execute(keyspace: &Arc<Keyspace>, command: Command, timeout:
         if !leads || matches!(command, Command::Resign(_)) {
             return Err(Status::NO_LEADER);
         }
+    }
+    if let Command::Writes(all) = command {
+        return Box::pin(forward::execute(keyspace, all.writes, timeout)).await;
     }
     if let Command::KeepAlive(id) = command {
         sequencer::submit(keyspace, None);

@@ -81,6 +81,8 @@ impl ClusterVersion {
     pub const ETCD_MOVES: ClusterVersion = ClusterVersion(15);
     /// The figures of etcd's keyspaces: scans for sizes, and the question for a node's watchers.
     pub const ETCD_FIGURES: ClusterVersion = ClusterVersion(15);
+    /// A node forwards several writes of an etcd keyspace in one call.
+    pub const ETCD_BATCHES: ClusterVersion = ClusterVersion(15);
     /// A user may name the keyspace of another one: [`super::Grant::of_keyspace`].
     pub const SHARED_KEYSPACES: ClusterVersion = ClusterVersion(15);
     /// The newest version that this build knows.
