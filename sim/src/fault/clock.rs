@@ -12,7 +12,7 @@ use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::W
 const DRIFTS: RangeInclusive<i32> = -500_000..=1_000_000;
 
 /// The drift of a clock that stands still.
-const STILL: i32 = -1_000_000;
+pub(crate) const STILL: i32 = -1_000_000;
 
 /// A node's clock jumps ahead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -2,12 +2,14 @@
 //! one that may have happened.
 
 use bytes::Bytes;
+use madsim::time::timeout;
 use matrixkv::etcd_layer::proto::{
     CampaignResponse, DeleteRangeRequest, HeaderResponse, LeaderKey, LeaderResponse, LockRequest, LockResponse,
     ProclaimRequest, PutRequest, RequestOp, UnlockRequest,
 };
 
 use super::{
+    Etcd,
     caller::Caller,
     history::{Leadership, revision_of},
 };
@@ -25,6 +27,10 @@ pub async fn compete(caller: &mut Caller, lease: i64) {
             own = lock(caller, NAME, lease).await;
         }
         if let Some(own) = own.filter(|_| caller.rng.chance(0.9)) {
+            // A restore may have taken the lock away.
+            if caller.rng.chance(0.5) && !caller.world.knobs().get::<Etcd>().restores_keyspace {
+                abandon_second_call(caller, lease).await;
+            }
             caller.think(millis(200)).await;
             unlock(caller, own).await;
         }
@@ -45,11 +51,22 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
     let (request, own) = enqueue(caller, name, lease, Bytes::new());
     let newest = caller.history.lock().newest;
     let Ok(LockResponse { header, key }) = caller.call("v3lockpb.Lock/Lock", &request).await else {
-        may_delete(caller, &own);
+        may_delete_after(caller, &own, newest);
         return None;
     };
     leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
     Some(key)
+}
+
+/// The holder asks for its lock again, and gives that call up. Its key must stay.
+async fn abandon_second_call(caller: &mut Caller, lease: i64) {
+    let Ok(connection) = caller.connect().await else { return };
+    let ((request, own), patience) =
+        (enqueue(caller, NAME, lease, Bytes::new()), caller.rng.duration(millis(1), millis(40)));
+    timeout(patience, connection.call::<LockResponse>("v3lockpb.Lock/Lock", &request)).await.ok();
+    caller.think(millis(800)).await;
+    // The call may be so late that it comes after the release, and then it leaves the queue.
+    may_delete(caller, &own);
 }
 
 pub async fn unlock(caller: &mut Caller, key: Bytes) {
@@ -61,7 +78,7 @@ async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
     let (request, own) = enqueue(caller, NAME, lease, format!("candidate {lease}").into());
     let newest = caller.history.lock().newest;
     let Ok(CampaignResponse { header, leader }) = caller.call("v3electionpb.Election/Campaign", &request).await else {
-        may_delete(caller, &own);
+        may_delete_after(caller, &own, newest);
         return None;
     };
     leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
@@ -98,11 +115,20 @@ fn leads(caller: &Caller, leadership: Leadership) {
 
 fn may_put(caller: &Caller, key: &Bytes, lease: i64, value: Bytes) {
     let put = PutRequest { key: key.clone(), lease, value, ..PutRequest::default() };
-    caller.history.lock().may_write(RequestOp { request_put: Some(put), ..RequestOp::default() }, caller.world.now());
+    caller.history.lock().may_write(
+        RequestOp { request_put: Some(put), ..RequestOp::default() },
+        caller.world.now(),
+        0,
+    );
 }
 
 fn may_delete(caller: &Caller, key: &Bytes) {
+    let newest = caller.history.lock().newest;
+    may_delete_after(caller, key, newest);
+}
+
+fn may_delete_after(caller: &Caller, key: &Bytes, newest: i64) {
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     let op = RequestOp { request_delete_range: Some(delete), ..RequestOp::default() };
-    caller.history.lock().may_write(op, caller.world.now());
+    caller.history.lock().may_write(op, caller.world.now(), newest);
 }

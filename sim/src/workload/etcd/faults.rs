@@ -15,6 +15,7 @@ use matrixkv::{
 use serde_json::{Value, json};
 
 use super::{
+    Etcd,
     caller::Caller,
     requests::{KEYS, key},
 };
@@ -23,7 +24,7 @@ use crate::{
         call::{Call, elements},
         login,
     },
-    fault::post,
+    fault::{STILL, post},
     knobs::{millis, pick},
     plan::Plan,
     world::World,
@@ -98,6 +99,10 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     let until = world.now() + caller.rng.duration(election, election * 2 + world.knobs().request_deadline);
     let Some(node) = node.filter(|_| until < heal_at) else { return };
     let Some(incarnation) = world.pause_under(node, "a sequencer") else { return };
+    // A suspended machine wakes with no timer due, so its sequencer serves requests before it looks at the head.
+    let suspended = world.clock(node).filter(|_| world.knobs().get::<Etcd>().is_dense && caller.rng.chance(0.6));
+    suspended.iter().for_each(|clock| world.set_drift(clock, STILL));
     world.sleep_until(until).await;
+    suspended.iter().for_each(|clock| world.set_drift(clock, 0));
     world.resume(node, incarnation);
 }

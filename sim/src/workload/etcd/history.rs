@@ -112,10 +112,10 @@ impl History {
         self.newest = self.newest.max(revision);
     }
 
-    /// A node may make this write for a client from now on.
-    pub fn may_write(&mut self, op: RequestOp, asked: Duration) {
+    /// A node may make this write for a client after the revision `newest`.
+    pub fn may_write(&mut self, op: RequestOp, asked: Duration, newest: i64) {
         let (request, outcome) = (TxnRequest { success: vec![op], ..TxnRequest::default() }, Err(Status::TIMED_OUT));
-        self.calls.push(Call { asked, newest: 0, compacted: 0, request, outcome });
+        self.calls.push(Call { asked, newest, compacted: 0, request, outcome });
     }
 
     /// A node says that the lease does not exist.
