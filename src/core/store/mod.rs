@@ -52,7 +52,7 @@ pub use inspect::{
 pub use io::{
     Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket,
 };
-pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
+pub use rows_needed::{has_values_cached, may_bring_writes, read_chunk_ahead, read_rows_of};
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 
 use self::{

@@ -5,7 +5,7 @@ use raft::eraftpb::{EntryType, Message};
 
 use super::Input;
 use crate::{
-    engine::{EngineError, Table, View},
+    engine::{EngineError, Glimpse, Table, View},
     shard::{Command, Head, needs_old_value},
     types::KeyRange,
     wire::{Op, RaftMessage, RangeOp, ScanDetail, TxnOp, Write, decode},
@@ -13,6 +13,11 @@ use crate::{
 
 /// Bytes of a scan that are read before.
 const SCAN_BYTES_MAX: usize = 1 << 20;
+/// One in so many long values of a chunk is looked for in memory. The store reads about as many from the disk itself
+/// if the look misses the cold ones.
+const SAMPLE_EVERY: usize = 16;
+/// So is each value of this length, whose read costs far more than the look.
+const SAMPLED_BYTES: usize = 16 << 10;
 /// A shorter raft message has no write.
 const WRITE_BYTES_MIN: usize = 40;
 
@@ -72,8 +77,26 @@ pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
     }
 }
 
+/// Brings the rows of a snapshot's next chunk into memory. Values that seem to be there are not read a second time.
+pub fn read_chunk_ahead(view: &View, range: &KeyRange, bytes: usize) -> Result<(), EngineError> {
+    let (mut left, mut long_values) = (bytes, 0usize);
+    for row in view.scan_glimpses(Table::Data, &range.start, &range.end)? {
+        let (key, glimpse) = row?;
+        if let Glimpse::Long(outline) = &glimpse {
+            let is_sample = long_values.is_multiple_of(SAMPLE_EVERY) || outline.bytes >= SAMPLED_BYTES;
+            if is_sample && !view.is_value_cached(Table::Data, &key) {
+                return read_range(view, range, usize::MAX, bytes);
+            }
+            long_values += 1;
+        }
+        let Some(rest) = left.checked_sub(key.len() + glimpse.bytes()) else { break };
+        left = rest;
+    }
+    Ok(())
+}
+
 /// Reads the first rows of `range`: one more than `rows_max` rows, or than `bytes` bytes.
-pub fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
+fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
     for length in view.prefetch_range(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
         let Some(left) = bytes.checked_sub(length?) else { break };
         bytes = left;

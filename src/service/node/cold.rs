@@ -111,8 +111,7 @@ impl Cold {
 pub(super) fn read_chunk<E: Env>(parts: &Arc<Parts<E>>, id: SnapshotId, range: KeyRange, bytes: u64) {
     let (own, engine) = (parts.clone(), parts.engine.clone());
     parts.env.spawn("read cold rows", async move {
-        let _ =
-            own.env.disk().offload(move || store::read_range(&engine.view(), &range, usize::MAX, bytes as usize)).await;
+        let _ = own.env.disk().offload(move || store::read_chunk_ahead(&engine.view(), &range, bytes as usize)).await;
         own.inboxes.to_store(Input::ReadAhead(id));
     });
 }
