@@ -12,7 +12,8 @@
 #                 the store of the case "etcd-api". `NAME=PATH` is another binary of MatrixKV, which must know `--peers`
 #   ETCD=FOLDER   the etcd to compare with, instead of the newest one of Debian unstable
 #   TESTS=...     some of the tests that `tests_of` names. "mixed" is half sets and half gets, in a skewed test half of the requests go to
-#                 a thousandth of the keys, and "get-beside-N" has one reader on each node beside N writers
+#                 a thousandth of the keys, "get-beside-N" has one reader on each node beside N writers, and "update" writes as
+#                 the API server of Kubernetes does
 #   ROWS=FILE     keeps the figures of each round there, for tables.awk
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -31,7 +32,8 @@ keys_of() {
 # tests_of CASE STORE. A test has 256 callers, unless its name has another number.
 tests_of() {
     case $1/$2 in
-        etcd-api/*-grpc-shared) echo set get set-1 ;;
+        etcd-api/*-grpc-shared) echo set get set-1 update ;;
+        small/etcd-shared) echo "$(tests_of small matrixkv)" update ;;
         etcd-api/* | */*-grpc-shared) ;;
         shards/etcd* | ten-million/etcd*) ;;
         txn/matrixkv-rust | slow/matrixkv-rust) ;;
@@ -98,7 +100,7 @@ for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
     local op=$1 connections=256 before found writers= drivers lasts=$lasts
-    [[ $case == txn || $op =~ ^(set|get|mixed|scan)$ ]] || lasts=$(((lasts + 3) / 4))
+    [[ $case == txn || $op =~ ^(set|get|mixed|scan|update)$ ]] || lasts=$(((lasts + 3) / 4))
     # The tests of other clusters may have pushed these files out of the page cache.
     [ "$case" != million ] || find $(each folder_of) -type f \( -name 'store.*' -o -name db \) -exec python3 -c "$READ" {} +
     await_calm
@@ -166,7 +168,7 @@ table=${ROWS:-$work/table}
 row() { printf '| %-11s | %-15s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
 row case store test "a second" "p50 ms" "p99 ms" wrong "CPU µs" written
 for _ in $(seq "$rounds"); do
-    for test in ${TESTS:-$(tests_of small matrixkv) get-beside-6 get-beside-256 txn-one txn-two txn-one-1 txn-two-1 txn-hot}; do
+    for test in ${TESTS:-$(tests_of small etcd-shared) get-beside-6 get-beside-256 txn-one txn-two txn-one-1 txn-two-1 txn-hot}; do
         for one in "${cases[@]}"; do
             for named in "${stores[@]}"; do
                 choose "$one" "$named"

@@ -80,7 +80,7 @@ measure() {
     case $1 in
         failover) KILLS=$((10 * ROUNDS)) from_script failover && write_readme ;;
         throughput)
-            LASTS=${LASTS:-4} CASES="small shards etcd-api" TESTS="set get scan set-1 get-1" \
+            LASTS=${LASTS:-4} CASES="small shards etcd-api" TESTS="set get scan set-1 get-1 update" \
                 STORES="matrixkv matrixkv-rust matrixkv-shared matrixkv-grpc-shared etcd-shared" from_bench bench etcd-api && write_readme
             ;;
         txn)

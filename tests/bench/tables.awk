@@ -67,6 +67,7 @@ function print_etcd_api(    ours, etcd) {
     print_comparison("put, 256 callers", ours, etcd, "set")
     print_comparison("get, 256 callers", ours, etcd, "get")
     print_comparison("put, one caller", ours, etcd, "set-1")
+    print_comparison("update beside a watcher, 256 callers", ours, etcd, "update")
     print ""
 }
 function print_transactions(    ours, etcd) {

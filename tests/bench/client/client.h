@@ -31,6 +31,8 @@ struct Caller {
     long key, second, rows;
     /* The stamp of a set. A set replaces all values with a stamp below `floor`, and a get must find none of those. */
     long stamp, floor;
+    /* Only in gRPC: a set with a revision demands that its key was last changed then, and each answer has the key's new one. */
+    long revision;
     double began;
     void *state;
     size_t answer_bytes;
@@ -51,3 +53,6 @@ void send_request(Caller *c);
 void flush(Connection *connection);
 /* Reads what has arrived, and calls `take_answer` for each whole answer. */
 void receive(Connection *connection);
+/* Only in gRPC: watches all keys with their previous values, and counts the events in `watched_events`. */
+void watch(Connection *connection) __attribute__((weak));
+extern long watched_events;

@@ -3,6 +3,8 @@
  * OP is set, get, mixed (half and half) or scan. With `skewed-` before it, half of the requests go to a thousandth of the keys.
  * `load` writes each key once, and `age` writes as many random keys. The second key of txn-one is in the same half of the keys
  * as the first, and that of txn-two in the other half. txn-hot is as txn-two, and its first key is always 0.
+ * `update` is for gRPC. It writes as the API server of Kubernetes does, on the condition of the key's revision, beside one watcher of all
+ * keys. It reads each key first, before its time counts. An update without an event counts as wrong.
  * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost.
  * Each caller has a connection of its own. With CONNECTIONS=N in the environment they share so many, which HTTP cannot.
  * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
@@ -26,7 +28,8 @@ char values[VALUES][VALUE_BYTES + 1];
 static const char *op;
 static long keys, sent, answered, wrong, right_in_time;
 static double began, end, open_rate;
-static long *floors, last_stamp;
+static long *floors, *revisions, last_stamp;
+long watched_events;
 /* The sets of each key that are under way, and the stamp of the first one since there was none. Those may happen in any order. */
 static struct { long count, since; } *overlaps;
 /* The callers of an open loop that have no request. */
@@ -62,12 +65,18 @@ long stamp_of(const Caller *c, long key, const char *head) {
     return number_at(head, 8) == key && stamp >= (c->rows == 1 ? c->floor : floors[key]) ? stamp : -1;
 }
 
+/* Whether the test ends after one request for each key, or as many. */
+static int is_one_pass(void) { return is("load") || is("age") || is("read-all"); }
+
 static void ask(Caller *c, double due) {
     double x = drand48(), square = x * x, fourth = square * square;
     long drawn = (long)((is_skewed ? fourth * fourth * square : x) * keys) * PRIME % keys, half = keys / 2;
-    c->rows = is("scan") ? SCAN_ROWS : is("get") || (is("mixed") && sent % 2);
+    c->rows = is("scan") ? SCAN_ROWS : is("get") || is("read-all") || (is("mixed") && sent % 2);
     c->kind = c->rows ? READ : strncmp(op, "txn", 3) ? SET : TXN;
-    c->key = is("load") ? sent % keys : is("txn-hot") ? 0 : drawn < keys - c->rows ? drawn : keys - c->rows;
+    c->key = is("load") || is("read-all") ? sent % keys : is("txn-hot") ? 0 : drawn < keys - c->rows ? drawn : keys - c->rows;
+    /* No two updates of a key meet, so each must succeed. */
+    while (is("update") && overlaps[c->key].count) c->key = (c->key + 1) % keys;
+    c->revision = is("update") ? revisions[c->key] : 0;
     c->second = ((c->key < half) == is("txn-one") ? 0 : half) + (c->key + 1 + lrand48() % (half - 1)) % half;
     c->stamp = c->kind == READ ? 0 : new_stamp();
     if (c->kind == SET && overlaps[c->key].count++ == 0) overlaps[c->key].since = c->stamp;
@@ -93,11 +102,12 @@ void take_answer(Caller *c, Answer answer) {
         overlaps[c->key].count--;
         if (c->floor > floors[c->key]) floors[c->key] = c->floor;
     }
+    if (answer == RIGHT) revisions[c->key] = c->revision;
     double time = now();
     took[answered++ % ANSWERS_MAX] = (time - c->began) * 1000;
     right_in_time += answer == RIGHT && time < end;
-    if (open_rate) idle[idle_count++] = c;
-    else if (time < end && (sent < keys || !(is("load") || is("age")))) ask(c, time);
+    if (!open_rate && time < end && (sent < keys || !is_one_pass())) ask(c, time);
+    else idle[idle_count++] = c;
 }
 
 /* The requests of an open loop that are due by `time`. */
@@ -131,6 +141,25 @@ static int ascending(const void *a, const void *b) { return (*(float *)a > *(flo
 static volatile sig_atomic_t is_stopped;
 static void stop(int number) { is_stopped = number; }
 
+static long missing_events(void) { return is("update") && watched_events < answered - wrong ? answered - wrong - watched_events : 0; }
+
+static void run(int poll, double seconds) {
+    sent = answered = right_in_time = 0;
+    began = now();
+    end = began + seconds;
+    while (!open_rate && idle_count) wake(take_idle(), now());
+    while ((answered < sent || sent < due_by(end) || missing_events()) && now() < end + PATIENCE) {
+        while (idle_count && sent < due_by(now())) wake(take_idle(), began + (sent + 1) / open_rate);
+        if (is_stopped && now() < end) end = now();
+        struct epoll_event events[EVENTS_MAX];
+        int ready = epoll_wait(poll, events, EVENTS_MAX, open_rate ? 1 : 100);
+        for (int n = 0; n < ready; n++) {
+            receive(events[n].data.ptr);
+            flush(events[n].data.ptr);
+        }
+    }
+}
+
 int main(int count, char **arguments) {
     if (count < 7) errx(2, "usage: client FLOORS OP KEYS CALLERS SECONDS PORT...");
     signal(SIGUSR1, stop);
@@ -143,6 +172,7 @@ int main(int count, char **arguments) {
     open_rate = getenv("RATE") ? atof(getenv("RATE")) : 0;
     floors = map_floors(arguments[1]);
     overlaps = calloc(keys, sizeof *overlaps);
+    revisions = calloc(keys, sizeof *revisions);
     idle = calloc(callers, sizeof *idle);
     srand48(time(NULL) ^ getpid());
     for (int n = 0; n < VALUES; n++)
@@ -153,22 +183,17 @@ int main(int count, char **arguments) {
         idle[idle_count] = calloc(1, sizeof(Caller));
         idle[idle_count]->connection = connections + idle_count % connection_count;
     }
-    began = now();
-    end = began + atof(arguments[5]);
-    while (!open_rate && idle_count) wake(take_idle(), now());
-    while ((answered < sent || sent < due_by(end)) && now() < end + PATIENCE) {
-        while (idle_count && sent < due_by(now())) wake(take_idle(), began + (sent + 1) / open_rate);
-        if (is_stopped && now() < end) end = now();
-        struct epoll_event events[EVENTS_MAX];
-        int ready = epoll_wait(poll, events, EVENTS_MAX, open_rate ? 1 : 100);
-        for (int n = 0; n < ready; n++) {
-            receive(events[n].data.ptr);
-            flush(events[n].data.ptr);
-        }
+    if (is("update")) {
+        if (!watch) errx(2, "only gRPC has updates");
+        watch(connections);
+        op = "read-all";
+        run(poll, 3600);
+        op = "update";
     }
+    run(poll, atof(arguments[5]));
     if (answered == 0) errx(1, "no answer has come");
     double rate = right_in_time / ((now() < end ? now() : end) - began);
     long kept = answered < ANSWERS_MAX ? answered : ANSWERS_MAX, asked = open_rate ? due_by(end) : sent;
     qsort(took, kept, sizeof *took, ascending);
-    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + asked - answered);
+    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + asked - answered + missing_events());
 }
