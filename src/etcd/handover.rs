@@ -23,6 +23,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) const ROUND_WAIT: Duration = Duration::from_millis(300);
 /// The interval at which a sequencer looks where the head is led. It moves if it finds the same other node twice.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// A stopping node tries for so long to hand a sequencer over, and beyond that only while it is in a round.
+const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+/// The pause between two of those tries.
+const LEAVE_POLL: Duration = Duration::from_millis(20);
 
 /// Asks the sequencer of `head` to resign, and gives the remaining time of its leases. That is empty for a failover.
 pub(crate) async fn depose(keyspace: &Keyspace, head: &Head) -> Result<BTreeMap<i64, Duration>, Status> {
@@ -56,15 +60,34 @@ pub(crate) fn resign(keyspace: &Keyspace) -> Reply {
 }
 
 /// The node that should have the sequencer, if that is another one.
-pub(crate) fn successor(keyspace: &Keyspace) -> Option<u64> {
+fn successor(keyspace: &Keyspace) -> Option<u64> {
     let host = keyspace.host();
     host.leader_of(&keyspace.rows.head(), 0).filter(|leader| *leader != host.identity().1)
 }
 
 /// Starts a sequencer on `node`, if that leads the shard of the head.
-pub(crate) async fn invite(keyspace: &Keyspace, node: u64) {
+async fn invite(keyspace: &Keyspace, node: u64) {
     // The caller looks again whether it has worked.
     let _ = keyspace.call(node, Command::Follow(0), keyspace.host().patience(ANSWER_WITHIN)).await;
+}
+
+/// Hands the sequencer of a stopping node over. The node may not know yet who has got its leadership, and its answer to
+/// the successor must still leave. So it stays until the head names another node.
+pub(crate) async fn leave(keyspace: &Keyspace) {
+    let (host, began) = (keyspace.host(), keyspace.host().now());
+    let is_alone = host.nodes().len() < 2;
+    while !is_alone && (keyspace.inbox.is_busy() || host.now().since(began) < LEAVE_WITHIN) {
+        if let Some(node) = successor(keyspace) {
+            probe!(Etcd, "a stopping node hands an etcd sequencer over");
+            invite(keyspace, node).await;
+        }
+        if let Some(Ok(head)) = host.within(LEAVE_WITHIN, keyspace.sync()).await
+            && head.node != host.identity().1
+        {
+            return;
+        }
+        host.sleep(LEAVE_POLL).await;
+    }
 }
 
 /// Runs beside a sequencer, and lets it follow the leader of the head's shard.

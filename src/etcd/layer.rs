@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join_all, select};
-use matrixkv_base::{config::Config, probe::probe, types::KeyRange, wire::ScanDetail};
+use matrixkv_base::{config::Config, types::KeyRange, wire::ScanDetail};
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -27,10 +27,6 @@ use crate::{
 
 /// Reads of the log from the cluster that a node makes at once.
 const LOG_READERS: usize = 4;
-/// A stopping node tries for so long to hand a sequencer over, and beyond that only while it is in a round.
-const HAND_OVER: Duration = Duration::from_secs(2);
-/// The pause between two of those tries.
-const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 /// The time for another node to name its URL.
 const URL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -110,18 +106,8 @@ impl Layer {
 
     /// Moves the sequencers of a stopping node to the nodes that have got its leaderships.
     pub async fn hand_over(&self) {
-        let hand_over = async |keyspace: &Arc<Keyspace>| {
-            let began = self.shared.host.now();
-            while keyspace.inbox.has_sequencer()
-                && (keyspace.inbox.is_busy() || self.shared.host.now().since(began) < HAND_OVER)
-                && let Some(node) = handover::successor(keyspace)
-            {
-                probe!(Etcd, "a stopping node hands an etcd sequencer over");
-                handover::invite(keyspace, node).await;
-                self.shared.host.sleep(HAND_OVER_POLL).await;
-            }
-        };
-        join_all(self.all().iter().map(hand_over)).await;
+        let running = self.all().into_iter().filter(|keyspace| keyspace.inbox.has_sequencer());
+        join_all(running.map(async |keyspace| handover::leave(&keyspace).await)).await;
     }
 
     /// The last revision of the keyspace of `user` that this node has seen; zero if it has seen none.

@@ -108,10 +108,16 @@ fn a_stop_moves_the_sequencer_with_the_remaining_ttls() {
     let status = |node: &Node| call(&etcd_address(node), "maintenance/status", json!({})).unwrap();
     // The time that the lease loses is what the test looks for.
     thread::sleep(Duration::from_secs(3));
-    let place = nodes.iter().map(status).position(|status| status["header"]["member_id"] == status["leader"]);
-    nodes.remove(place.unwrap()).stop();
-    let lease = call(&etcd_address(&nodes[0]), "lease/timetolive", json!({ "ID": 7 })).unwrap();
-    assert!(lease["TTL"].as_str().unwrap() < "598", "{lease}");
+    // A stop races with the election of the next leader, so one alone shows little.
+    for _ in 0..3 {
+        let place = nodes.iter().map(status).position(|status| status["header"]["member_id"] == status["leader"]);
+        let stopped = nodes.remove(place.unwrap()).stop();
+        let lease = call(&etcd_address(&nodes[0]), "lease/timetolive", json!({ "ID": 7 })).unwrap();
+        assert!(lease["TTL"].as_str().unwrap() < "598", "{lease}");
+        nodes.push(stopped.start());
+        nodes[2].wait_until_ready();
+        done(&nodes[2], &["settled", "--replicas", "3"]);
+    }
 }
 
 #[test]
