@@ -31,15 +31,19 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// The responses of a streaming call.
 pub(crate) struct Outbound {
     sender: mpsc::Sender<Result<Bytes, Status>>,
-    shared: Arc<Shared>,
+    session: Arc<Session>,
     backlog: Arc<Backlog>,
 }
 
 impl Outbound {
     /// Sends a framed response, when the client has taken the earlier ones.
     pub async fn send(&self, response: Bytes) -> Result<(), Status> {
-        let response = self.backlog.track(response, self.shared.host.now());
-        self.sender.send(Ok(response)).await.map_err(|_| Status::unavailable("the client has gone"))
+        let response = self.backlog.track(response, self.session.keyspace.host().now());
+        let place = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
+        // A user who was removed gets nothing more, however long the guard still sleeps.
+        self.session.demand_current()?;
+        place.send(Ok(response));
+        Ok(())
     }
 }
 
@@ -65,10 +69,10 @@ pub(crate) enum Work {
 
 /// Begins a stream, and returns the body of its answer.
 pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
-    let shared = session.keyspace.shared.clone();
+    let (shared, session) = (session.keyspace.shared.clone(), Arc::new(session));
     let place = take_place(&shared)?;
     let (sender, mut receiver) = mpsc::channel(1);
-    let out = Outbound { sender, shared: shared.clone(), backlog };
+    let out = Outbound { sender, session: session.clone(), backlog };
     let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
     let run = async move {
         let _place = place;

@@ -121,3 +121,22 @@ fn tools_get_the_answers_that_they_check() {
     line.send(format!("POST /v3/lease/leases HTTP/1.1\r\nhost: x\r\n{head}\r\n\r\n").as_bytes());
     assert_eq!(line.answer().status, 200);
 }
+
+#[test]
+fn a_removed_user_gets_no_further_event() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let root = add(None, &node, &["root", "--role", "admin"]);
+    let writer = Client::login(&node, "root", &root).unwrap();
+    for name in ["one", "two", "three"] {
+        let token = add(Some(&root), &node, &[name, "--read", "x", "--keyspace", "root"]);
+        let reader = Client::login(&node, name, &token).unwrap();
+        let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let watch = WatchRequest { create_request: Some(create), ..Default::default() };
+        let (_requests, mut responses) = reader.0.block_on(reader.1.stream("Watch/Watch", &watch)).unwrap();
+        assert!(reader.0.block_on(responses.next::<WatchResponse>()).unwrap().unwrap().created);
+        done(&node, &["--token", &root, "user", "remove", name]);
+        writer.put("k", "secret").unwrap();
+        assert_eq!(reader.0.block_on(responses.next::<WatchResponse>()), Err(Status::INVALID_TOKEN));
+    }
+}
