@@ -64,6 +64,11 @@ impl Connection {
         outcome.unwrap_or_else(|status| Connection::refusal(&head.headers, &status))
     }
 
+    /// Whether a call of the gateway at `path` waits for a lock or an election.
+    pub fn is_candidacy(path: &str) -> bool {
+        Route::find(path, false).is_ok_and(|route| matches!(route.method, Method::Lock | Method::Campaign))
+    }
+
     /// The answer to a request with these headers that has failed.
     pub fn refusal(headers: &HeaderMap, status: &Status) -> Response<Body> {
         if !is_grpc(headers) {

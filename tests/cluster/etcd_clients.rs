@@ -32,6 +32,13 @@ fn a_lock_goes_to_the_next_waiter_and_one_that_gives_up_leaves() {
     impatient.1.metadata.insert("grpc-timeout", "500m".parse().unwrap());
     assert_eq!(impatient.call::<LockResponse>("v3lockpb.Lock/Lock", &candidate(27, "")), Err(Status::TIMED_OUT));
     queue_is("job/1a");
+    let (mut line, body) = (Line::open(&etcd_address(&node)), r#"{"name":"am9i","lease":27}"#);
+    line.send(
+        format!("POST /v3/lock/lock HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
+    queue_is("job/1a job/1b");
+    drop(line);
+    queue_is("job/1a");
 
     thread::scope(|scope| {
         let second = scope.spawn(|| lock(28));

@@ -76,6 +76,10 @@ impl AnyHandler for Connection {
         (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &status_of(error)))
     }
 
+    fn needs_listener(&self, request: &Request) -> bool {
+        Connection::is_candidacy(request.uri().path())
+    }
+
     fn given_up(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.overdue())
     }

@@ -35,6 +35,8 @@ pub(crate) struct Progress {
     has_ended: AtomicBool,
     /// Whether the last answer has no known end.
     is_streaming: AtomicBool,
+    /// Whether the present request must end when its client closes its side.
+    needs_listener: AtomicBool,
     /// Wakes the connection when another task has read the end of a request.
     connection: AtomicWaker,
 }
@@ -68,6 +70,10 @@ impl Progress {
 
     pub(super) fn set_streaming(&self, is_streaming: bool) {
         self.is_streaming.store(is_streaming, Relaxed);
+    }
+
+    pub(super) fn set_needs_listener(&self, needs_listener: bool) {
+        self.needs_listener.store(needs_listener, Relaxed);
     }
 
     pub(super) fn is_in_request(&self) -> bool {
@@ -140,21 +146,26 @@ impl<E: Env> Guarded<E> {
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "a request did not end (limits.header-timeout)")))
     }
 
+    /// Reads ahead of the protocol, to find the end of the client's bytes.
+    fn has_client_closed(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+        let mut bytes = [0; 512];
+        let mut ahead = ReadBuf::new(&mut bytes);
+        if Pin::new(&mut self.stream).poll_read(context, &mut ahead)?.is_pending() {
+            return Ok(false);
+        }
+        if !ahead.filled().is_empty() {
+            self.unread.extend(ahead.filled());
+            // The protocol may wait for these very bytes.
+            context.waker().wake_by_ref();
+        }
+        Ok(ahead.filled().is_empty())
+    }
+
     /// Fails if the client of a streamed answer has closed its side, and the answer has been silent for as long as any
     /// request may take. A client that is gone looks the same as one that waits, and hyper reads nothing meanwhile.
     fn check_listener(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.silence.is_none() && self.unread.len() < READ_AHEAD_BYTES {
-            let mut bytes = [0; 512];
-            let mut ahead = ReadBuf::new(&mut bytes);
-            if Pin::new(&mut self.stream).poll_read(context, &mut ahead)?.is_pending() {
-                return Ok(());
-            }
-            if !ahead.filled().is_empty() {
-                self.unread.extend(ahead.filled());
-                // The protocol may wait for these very bytes.
-                context.waker().wake_by_ref();
-                return Ok(());
-            }
+        if self.silence.is_none() && self.unread.len() < READ_AHEAD_BYTES && !self.has_client_closed(context)? {
+            return Ok(());
         }
         let timer = self.silence.get_or_insert_with(|| self.env.sleep(self.silence_max).boxed());
         if timer.poll_unpin(context).is_pending() {
@@ -205,7 +216,11 @@ impl<E: Env> AsyncWrite for Guarded<E> {
     /// hyper flushes in each poll of a connection, also if it has written nothing.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        if self.progress.is_streaming.load(Relaxed) {
+        if self.progress.needs_listener.load(Relaxed) {
+            if self.unread.len() < READ_AHEAD_BYTES && self.has_client_closed(context)? {
+                return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+            }
+        } else if self.progress.is_streaming.load(Relaxed) {
             self.progress.connection.register(context.waker());
             if !self.progress.is_in_request() {
                 self.check_listener(context)?;

@@ -30,6 +30,12 @@ pub(crate) trait Handler: Send + Sync + 'static {
         false
     }
 
+    /// Whether `request` waits for other clients, and takes something for its own. On HTTP/1 it then ends as soon as its
+    /// client closes its side, since a client that has gone looks the same.
+    fn needs_listener(&self, _: &Request) -> bool {
+        false
+    }
+
     /// Resolves when the protocol wants the connection closed at once.
     fn given_up(&self) -> impl Future<Output = ()> + Send {
         pending()
@@ -43,6 +49,11 @@ pub(crate) trait AnyHandler: Send + Sync + 'static {
 
     /// See [`Handler::refuse_unless_probe`].
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
+
+    /// See [`Handler::needs_listener`].
+    fn needs_listener(&self, _: &Request) -> bool {
+        false
+    }
 
     /// See [`Handler::given_up`].
     fn given_up(&self) -> BoxFuture<'_, ()>;
@@ -58,6 +69,10 @@ impl Handler for Erased {
 
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         self.0.refuse_unless_probe(request, error)
+    }
+
+    fn needs_listener(&self, request: &Request) -> bool {
+        self.0.needs_listener(request)
     }
 
     fn given_up(&self) -> impl Future<Output = ()> + Send {

@@ -182,6 +182,7 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
         let request = Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new));
         let refusal =
             if self.is_spare { self.handler.refuse_unless_probe(&request, too_many_connections()) } else { None };
+        self.progress.set_needs_listener(self.handler.needs_listener(&request));
         let mut answer = match refusal {
             Some(refusal) => {
                 drop(request);
@@ -189,6 +190,7 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
             }
             None => self.handler.answer(request).await,
         };
+        self.progress.set_needs_listener(false);
         let may_stay = match lent.filter(|body| !body.is_end_stream()) {
             // The call is a stream in both directions, and goes on reading.
             Some(rest) if rest.is_kept() => {
