@@ -7,7 +7,7 @@ use prost::{Message, Oneof};
 
 use crate::{
     Code, Status,
-    proto::{Empty, LeaseGrantRequest, LeaseTimeToLiveRequest, TxnRequest, TxnResponse},
+    proto::{Empty, LeaseGrantRequest, LeaseTimeToLiveRequest, Op, TxnRequest, TxnResponse},
     rows::Head,
 };
 
@@ -71,9 +71,17 @@ impl Command {
         !self.may_log() && !matches!(self, Command::Compact(_) | Command::Grant(_))
     }
 
-    /// Whether it may add rows, so that a full disk refuses it.
+    /// Whether it may add keys or leases, so that a full disk refuses it.
     pub fn needs_space(&self) -> bool {
-        self.may_log() || matches!(self, Command::Grant(_))
+        self.may_log() && !self.only_deletes() || matches!(self, Command::Grant(_))
+    }
+
+    /// Whether it adds only the history of the keys that it deletes.
+    pub fn only_deletes(&self) -> bool {
+        match self {
+            Command::Txn(txn) => !txn.has(|op| matches!(op, Op::Put(_))),
+            command => matches!(command, Command::Revoke(_)),
+        }
     }
 
     /// Whether it may add to the log.

@@ -116,7 +116,7 @@ pub struct Node {
 pub enum Space {
     /// That beyond `limits.disk-reserve`.
     Free,
-    /// Half of the reserve too. It is for the writes that a compaction needs, since only that frees the history.
+    /// Half of the reserve too. It is for the writes that lead to free space: deletions, and all that a compaction needs.
     Reserve,
 }
 
@@ -174,6 +174,8 @@ pub(crate) struct Limits {
     pub tail_bytes: usize,
     /// Of the keys that the node caches, for all keyspaces together.
     pub cache_bytes: usize,
+    /// Of the history that deletions may add on a full disk until the next compaction, for all keyspaces together.
+    pub reserve_bytes: usize,
     /// Of the answer to a read, and of the events that one revision has for one watcher.
     pub answer_bytes: usize,
     /// Of the answer to a write, which may pass from node to node.
@@ -199,6 +201,8 @@ impl Limits {
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),
             tail_bytes: TAIL_BYTES.get().min(memory / 16),
             cache_bytes: TAIL_BYTES.get().min(memory / 32),
+            // With its copies in the raft log and the journal, it stays far from the half that a compaction needs.
+            reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             answer_bytes: limits.bodies_bytes_max(),
             write_answer_bytes: limits.bodies_bytes_max().min(limits.queue_bytes_max() as usize / 2),
             leases: memory / MEMORY_FOR_A_LEASE,

@@ -158,6 +158,10 @@ impl Keyspace {
         self.limits().tail_bytes / self.shared.keyspaces.load(SeqCst)
     }
 
+    pub fn reserve_bytes(&self) -> usize {
+        self.limits().reserve_bytes / self.shared.keyspaces.load(SeqCst)
+    }
+
     fn tail_size(&self) -> TailSize {
         let cache_bytes = self.limits().cache_bytes / self.shared.keyspaces.load(SeqCst);
         TailSize { log_bytes: self.tail_bytes(), cache_bytes }
@@ -479,7 +483,7 @@ pub(crate) fn replaced() -> Status {
 
 pub(crate) fn demand_open(head: Head) -> Result<Head, Status> {
     if head.is_closed {
-        return Err(Status::unavailable("a restore, an import or a deletion of this keyspace is not finished"));
+        return Err(Status::CLOSED);
     }
     Ok(head)
 }

@@ -97,8 +97,12 @@ pub(crate) async fn status(
     let (mut status, keyspace) = match outcome {
         Some(Ok(found)) => found,
         Some(Err(status)) if status.code != Code::UNAVAILABLE => return Err(status),
+        Some(Err(status)) if status == Status::CLOSED => {
+            (StatusResponse { errors: vec![status.message.into()], ..status_of_node(layer, revision) }, None)
+        }
         _ => (StatusResponse { errors, ..status_of_node(layer, revision) }, None),
     };
+    status.errors.extend(host.full_nodes().iter().map(|id| format!("memberID:{id} alarm:NOSPACE ")));
     if let Some(name) = keyspace
         && let Some(sizes) = layer.meter(&name).fresh().await
     {

@@ -7,7 +7,8 @@
 //!   range reads and errors;
 //! - after any failure of a commit it ends, and its successor takes over from the rows alone. The exception is a full
 //!   disk, which has certainly refused the commit;
-//! - a commit that adds no row may use the reserve of a full disk, so a compaction always works.
+//! - a commit that adds no row may use the reserve of a full disk, so a compaction always works. Deletions may use a
+//!   small part of it between two compactions, so that keys can go too.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -97,6 +98,8 @@ struct Sequencer<'a> {
     progress: Arc<Progress>,
     /// Until then the disks count as full.
     full_until: Instant,
+    /// Bytes of the log that deletions have added in the reserve since the last compaction.
+    reserve_used: usize,
 }
 
 impl<'a> Sequencer<'a> {
@@ -112,11 +115,19 @@ impl<'a> Sequencer<'a> {
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let (name, progress) = (keyspace.host().random(), Arc::new(Progress::inherit(keyspace, &head).await));
         let (committed_at, retention) = (keyspace.host().now(), keyspace.shared.retention());
-        let full_until = Instant::default();
-        let mut sequencer = Sequencer { keyspace, head, head_row, committed_at, retention, progress, full_until };
+        let (full_until, reserve_used) = (Instant::default(), 0);
+        let mut sequencer =
+            Sequencer { keyspace, head, head_row, committed_at, retention, progress, full_until, reserve_used };
         let next = Head { sequencer: name, node: keyspace.host().identity().1, ..sequencer.next_head() };
         let fence = [(keyspace.rows.applier(), name), (keyspace.rows.step(), 0)];
-        sequencer.commit(next, None, fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into()).await?;
+        sequencer
+            .commit(
+                next,
+                None,
+                fence.map(|(key, number)| (key, Edit::Put(number_value(number)))).into(),
+                Space::Reserve,
+            )
+            .await?;
         sequencer.progress.abandon_parts(&sequencer.head);
         lessor::load(keyspace, name, remaining).await?;
         Ok(sequencer)
@@ -138,7 +149,7 @@ impl<'a> Sequencer<'a> {
             let batch = take_batch(jobs, room, now);
             let expiry = self.keyspace.leases().next_expiry(now).filter(|_| room == Room::Enough);
             let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
-                self.round(batch, jobs, now).await
+                self.round(batch, jobs, room, now).await
             } else if now >= next_tick {
                 next_tick = now + TICK;
                 self.tick().await
@@ -171,14 +182,20 @@ impl<'a> Sequencer<'a> {
         if essence(&next) == essence(&self.head) {
             self.confirm().await
         } else {
-            self.commit(next, None, Vec::new()).await
+            self.commit(next, None, Vec::new(), Space::Reserve).await
         }
     }
 
     /// Proposes `batch`, and lets the keep-alives go on that have waited for its outcome.
-    async fn round(&mut self, batch: VecDeque<Job>, queue: &mut VecDeque<Job>, now: Instant) -> Result<(), Status> {
+    async fn round(
+        &mut self,
+        batch: VecDeque<Job>,
+        queue: &mut VecDeque<Job>,
+        room: Room,
+        now: Instant,
+    ) -> Result<(), Status> {
         self.keyspace.inbox.set_busy(true);
-        let outcome = self.propose(batch, queue, now).await;
+        let outcome = self.propose(batch, queue, room, now).await;
         self.keyspace.inbox.set_busy(false);
         // After a failure the commit may still happen, so they wait until this sequencer has ended.
         if outcome.is_ok() && !std::mem::take(&mut self.keyspace.leases().changing).is_empty() {
@@ -192,9 +209,10 @@ impl<'a> Sequencer<'a> {
         &mut self,
         mut batch: VecDeque<Job>,
         queue: &mut VecDeque<Job>,
+        room: Room,
         now: Instant,
     ) -> Result<(), Status> {
-        let may_expire = self.room(now) == Room::Enough;
+        let (may_expire, is_full) = (room == Room::Enough, room == Room::DiskFull);
         let draft = Draft::new(View::of_sequencer(self.keyspace, self.head.clone()));
         let (lease_changes, compacted) = (BTreeMap::new(), self.head.compacted);
         let mut proposal = Proposal { draft, lease_changes, compacted };
@@ -225,8 +243,17 @@ impl<'a> Sequencer<'a> {
         let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
         let outcome = match draft.into_row().await? {
             None if lease_changes.is_empty() && compacted == self.head.compacted => self.confirm().await,
-            row => self.commit_changes(row, lease_changes, compacted).await,
+            Some(row) if is_full && !self.take_reserve(&row) => Err(Status::NO_SPACE),
+            row => {
+                let space = if adds_rows && !is_full { Space::Free } else { Space::Reserve };
+                self.commit_changes(row, lease_changes, compacted, space).await
+            }
         };
+        if is_full && adds_rows && outcome == Err(Status::NO_SPACE) {
+            // This deletion was alone in its batch.
+            done.into_iter().for_each(|(job, _)| job.answer(Err(Status::NO_SPACE)));
+            return self.abandon(has_parts).await;
+        }
         if adds_rows && outcome == Err(Status::NO_SPACE) {
             // Their results stem from a draft that is lost. The next round refuses the writes, and runs the others again.
             done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
@@ -236,6 +263,15 @@ impl<'a> Sequencer<'a> {
             job.answer(outcome.clone().and(result));
         }
         outcome
+    }
+
+    /// Whether the reserve of a full disk has room for this row of a deletion.
+    fn take_reserve(&mut self, row: &LogRow) -> bool {
+        let used = self.reserve_used + row.encoded_len();
+        let fits = row.parts.is_empty() && used <= self.keyspace.reserve_bytes();
+        probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
+        self.reserve_used = if fits { used } else { self.reserve_used };
+        fits
     }
 
     /// Gives up a draft that a full disk has refused.
@@ -251,7 +287,7 @@ impl<'a> Sequencer<'a> {
         if !has_parts {
             return self.confirm().await;
         }
-        self.commit(self.next_head(), None, Vec::new()).await?;
+        self.commit(self.next_head(), None, Vec::new(), Space::Reserve).await?;
         self.progress.abandon_parts(&self.head);
         Ok(())
     }
@@ -281,6 +317,7 @@ impl<'a> Sequencer<'a> {
         row: Option<LogRow>,
         leases: BTreeMap<i64, Option<i64>>,
         compacted: i64,
+        space: Space,
     ) -> Result<(), Status> {
         let mut next = self.next_head();
         next.revision = row.as_ref().map_or(next.revision, |row| row.last);
@@ -289,7 +326,7 @@ impl<'a> Sequencer<'a> {
             (self.keyspace.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
         };
         self.keyspace.leases().changing.extend(leases.keys());
-        self.commit(next, row.map(|row| row.encode_to_vec().into()), leases.iter().map(write).collect()).await?;
+        self.commit(next, row.map(|row| row.encode_to_vec().into()), leases.iter().map(write).collect(), space).await?;
         let now = self.keyspace.host().now();
         for (id, ttl) in leases {
             match ttl {
@@ -301,14 +338,18 @@ impl<'a> Sequencer<'a> {
     }
 
     /// Replaces the head with `next`, together with the log row that leads there and with `writes`.
-    async fn commit(&mut self, next: Head, row: Option<Bytes>, mut writes: Vec<(Bytes, Edit)>) -> Result<(), Status> {
+    async fn commit(
+        &mut self,
+        next: Head,
+        row: Option<Bytes>,
+        mut writes: Vec<(Bytes, Edit)>,
+        space: Space,
+    ) -> Result<(), Status> {
         assert!(
             next.commits > self.head.commits && next.revision >= self.head.revision && next.applied <= next.revision
         );
         let (rows, next_row) = (&self.keyspace.rows, Bytes::from(next.encode_to_vec()));
         let passed = self.keyspace.host().now().since(self.committed_at);
-        let is_grant = |(key, edit): &(Bytes, Edit)| matches!(edit, Edit::Put(_)) && rows.leases().contains(key);
-        let space = if row.is_some() || writes.iter().any(is_grant) { Space::Free } else { Space::Reserve };
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
@@ -335,6 +376,9 @@ impl<'a> Sequencer<'a> {
         self.progress.committed(&next, batch.as_deref());
         // Whole milliseconds only, or frequent commits would lose time.
         self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
+        if next.compacted > self.head.compacted || space == Space::Free {
+            self.reserve_used = 0;
+        }
         (self.head, self.head_row) = (next, Some(next_row));
         Ok(())
     }
@@ -368,7 +412,7 @@ enum Room {
     Enough,
     /// They wait for the applier.
     Behind,
-    /// They are refused. No lease expires meanwhile, since that writes the history of its keys.
+    /// They are refused, except for some deletions. No lease expires meanwhile, since that writes the history of its keys.
     DiskFull,
 }
 
@@ -394,6 +438,14 @@ fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Jo
             job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
         } else if room == Room::DiskFull && job.command.needs_space() {
             job.answer(Err(Status::NO_SPACE));
+        } else if room == Room::DiskFull && job.command.only_deletes() {
+            // It goes alone, since its refusal must not take a compaction along.
+            if batch.is_empty() {
+                batch.push_back(job)
+            } else {
+                held.push(job)
+            }
+            break;
         } else if room == Room::Behind && job.command.may_log() {
             probe!(Etcd, "an etcd write waits for the applier");
             held.push(job);

@@ -76,6 +76,7 @@ impl Status {
         INVALID_TOKEN = UNAUTHENTICATED "etcdserver: invalid auth token",
         PERMISSION_DENIED = PERMISSION_DENIED "etcdserver: permission denied",
         NO_LEADER = UNAVAILABLE "etcdserver: no leader",
+        CLOSED = UNAVAILABLE "matrixkv: a restore, an import or a deletion of this keyspace is not finished",
         BUSY = UNAVAILABLE "matrixkv: the sequencer of this keyspace is busy with a long write",
         SESSION_EXPIRED = UNKNOWN "mutex: session is expired",
         NOT_ELECTED = UNKNOWN "election: not leader",

@@ -220,6 +220,8 @@ fn a_compaction_cures_a_disk_that_is_full_of_history_also_after_a_restart() {
     within("the lease is kept", || {
         call(&address, "lease/timetolive", json!({ "ID": 7 })).is_ok_and(|lease| lease["grantedTTL"] == "600")
     });
+    assert!(call(&address, "maintenance/status", json!({})).unwrap()["errors"].to_string().contains("alarm:NOSPACE"));
+    assert_eq!(call(&address, "kv/deleterange", json!({ "key": "b25l" })).unwrap()["deleted"], "1");
     call(&address, "kv/compaction", json!({ "revision": revision(&node) })).unwrap();
     let client = etcd::Client::at(&address, None);
     within("writes are taken again", || (0..20).all(|_| client.put("one", vec![8; MB / 2]).is_ok()));
