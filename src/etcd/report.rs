@@ -57,7 +57,7 @@ impl Layer {
     pub fn own_report(&self) -> Vec<Report> {
         let mut reports = Vec::new();
         for keyspace in self.all() {
-            let Some(head) = keyspace.known() else { continue };
+            let Some(head) = keyspace.known().filter(|_| !keyspace.is_replaced()) else { continue };
             let (name, watchers) = (keyspace.name.clone(), keyspace.subscriptions.count() as u64);
             let is_here = keyspace.inbox.has_sequencer() && head.node == self.shared.host.identity().1;
             let (sizes, sequencer) =

@@ -184,7 +184,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
         },
         KeyCommand::Verify(Verify { file: None, delete_lost, .. }) => scrub::verify(env, &client, delete_lost).await,
         KeyCommand::Verify(Verify { file: Some(file), in_flight, give_up, .. }) => match file.read() {
-            Ok(pairs) => verify::verify(env, nodes, &pairs, tries(in_flight, give_up)).await,
+            Ok(pairs) => verify::verify(env, nodes, pairs, tries(in_flight, give_up)).await,
             Err(why) => refused(&why),
         },
     }

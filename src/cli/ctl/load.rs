@@ -15,11 +15,20 @@ const SHOWN: usize = 20;
 pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tries: Tries) -> End {
     let keyspaces = backup::Rescued::take(&mut pairs);
     let total = pairs.len();
-    let (bar, began) = (file::bar(total, "loading"), env.now());
-    let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;
-    bar.finish_and_clear();
-    let end = report(&sums, total, env.now().since(began));
-    let of_keyspaces = report_keyspaces(keyspaces.load(env, nodes, tries).await);
+    let plain = async {
+        let (bar, began) = (file::bar(total, "loading"), env.now());
+        let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;
+        bar.finish_and_clear();
+        report(&sums, total, env.now().since(began))
+    };
+    let (end, outcomes) = keyspaces.load_after(env, nodes, tries, plain).await;
+    if outcomes.iter().any(Result::is_ok) {
+        eprintln!(
+            "matrixkv: warning: a keyspace has only the keys that were in this file. If other files have more of them, \
+             run `ctl etcd delete`, join the files with `cat`, and load the result"
+        );
+    }
+    let of_keyspaces = report_keyspaces(outcomes);
     if end == End::Done { of_keyspaces } else { end }
 }
 

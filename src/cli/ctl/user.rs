@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{End, ask, print_answer, print_done, show};
 use crate::{
     api::{
-        keyspaces::Keyspaces,
+        keyspaces::{Keyspace, Keyspaces},
         users::{Change, Role},
     },
     cli::out,
@@ -36,7 +36,7 @@ pub enum UserCommand {
         /// Its other rights
         #[arg(long, value_enum, default_value_t)]
         role: RoleArg,
-        /// As a client of etcd it shares the keyspace of the user NAME, or "default". With any --write it may write all of it
+        /// As a client of etcd it has the keyspace NAME of `ctl etcd list`, not one of its own. With any --write it may write all of it
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
     },
@@ -111,6 +111,10 @@ async fn warn_of_empty_keyspace<E: Env>(env: &E, nodes: &[String], name: &str, s
     let names = Vec::from_iter(keyspaces.iter().map(|keyspace| printable(&keyspace.name))).join(", ");
     match shared {
         Some(shared) if shared == name => {}
+        // Its user may have inherited the default one.
+        Some(shared) if keyspaces.iter().any(|keyspace| keyspace.name == Keyspace::DEFAULT) => eprintln!(
+            "matrixkv: warning: unless {shared:?} has got the keyspace default, it names none of those in use: {names}"
+        ),
         Some(shared) => eprintln!("matrixkv: warning: no keyspace in use is called {shared:?}; these are: {names}"),
         None => eprintln!(
             "matrixkv: warning: as a client of etcd, this user has an empty keyspace that nobody can write. --keyspace \

@@ -8,7 +8,7 @@ use std::{
 use super::{End, file, get_path};
 use crate::{
     api::keys::Read,
-    backup::{Pairs, Tries},
+    backup::{Pairs, Rescued, Tries},
     cli::out::print_line,
     client::http::{Answer, ask_one, host_of, reason},
     env::Env,
@@ -23,9 +23,12 @@ const SHOWN: usize = 20;
 pub(super) async fn verify<E: Env>(
     env: &E,
     nodes: &[String],
-    pairs: &Pairs,
+    mut pairs: Pairs,
     Tries { in_flight, give_up }: Tries,
 ) -> End {
+    if !Rescued::take(&mut pairs).is_empty() {
+        eprintln!("matrixkv: the keyspaces of etcd's API are not compared, since a load changes their rows");
+    }
     let mut all_equal = true;
     for node in nodes {
         let began = env.now();

@@ -170,7 +170,10 @@ impl<'a, E: Env> Keyspaces<'a, E> {
             }
             if !keyspace.is_free() {
                 let title = keyspace.title();
-                let why = format!("the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it");
+                let why = format!(
+                    "the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it, and `ctl restore \
+                     --keyspace {title} --overwrite` replaces it"
+                );
                 return Err(Failure::Invalid(why));
             }
             let mut txn = keyspace.unchanged();

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use super::{
-    keyspaces::Keyspaces,
+    keyspaces::InUse,
     load::Tries,
     pairs::Pairs,
-    restore_keyspaces::{Outcome, ended_early, give_default, outcome},
+    restore_keyspaces::{Contents, Outcome, Restoring},
 };
 use crate::{
     client::tool::Tool,
@@ -55,34 +55,32 @@ impl Rescued {
         rescued
     }
 
-    /// Loads each keyspace that is free in the cluster.
-    pub async fn load<E: Env>(self, env: &E, nodes: &[String], tries: Tries) -> Vec<Outcome> {
-        if self.keyspaces.is_empty() {
-            return Vec::new();
+    /// Whether the file has no keyspace.
+    pub fn is_empty(&self) -> bool {
+        self.keyspaces.is_empty()
+    }
+
+    /// Loads each keyspace that is free in the cluster. They are closed during `first`, or else a client would find its
+    /// keyspace empty, and its first write would keep the load out.
+    pub async fn load_after<E: Env, T>(
+        self,
+        env: &E,
+        nodes: &[String],
+        tries: Tries,
+        first: impl Future<Output = T>,
+    ) -> (T, Vec<Outcome>) {
+        if self.is_empty() {
+            return (first.await, Vec::new());
         }
-        let tool = Tool::new(env, nodes, tries.give_up);
-        let keyspaces = match Keyspaces::of(&tool).await {
-            Ok(keyspaces) => keyspaces,
-            Err(failure) => return vec![Err(format!("no etcd keyspace is restored: {failure}"))],
-        };
-        let (mut outcomes, mut has_default) = (Vec::new(), false);
+        let (tool, mut contents, mut rows) =
+            (Tool::new(env, nodes, tries.give_up), Contents::default(), BTreeMap::new());
+        contents.default_owner = self.default_owner;
         for (name, head, pairs) in self.keyspaces {
-            let loaded = async {
-                if head.is_closed {
-                    return Err("a restore, import or deletion was under way".into());
-                }
-                let mut closed = keyspaces.close(&name).await.map_err(|failure| failure.to_string())?;
-                closed.write_copied(pairs).await.map_err(ended_early)?;
-                closed.open_raised(&head).await.map_err(ended_early)
-            };
-            let loaded = loaded.await;
-            has_default |= name.is_empty() && loaded.is_ok();
-            outcomes.push(outcome(&name, loaded));
+            contents.heads.push((name.clone(), Some(head)));
+            rows.insert(name, pairs);
         }
-        if let Some(owner) = self.default_owner {
-            outcomes.extend(give_default(&keyspaces, &owner, has_default).await);
-        }
-        outcomes
+        let restoring = Restoring::close(&tool, contents, InUse::Refuse).await;
+        (first.await, restoring.fill_from(rows).await)
     }
 }
 

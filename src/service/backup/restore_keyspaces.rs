@@ -1,8 +1,11 @@
 //! Restores the keyspaces of the etcd layer that a backup has, each wholly or not at all.
 
+use std::collections::BTreeMap;
+
 use super::{
     keyspaces::{Closed, InUse, Keyspace, Keyspaces},
     load::Tries,
+    pairs::Pairs,
     parts::Backup,
     rows::Rows,
     undo::Selection,
@@ -18,9 +21,9 @@ pub type Outcome = Result<String, String>;
 
 /// The heads of a backup's keyspaces, and the owner of the one without a name.
 #[derive(Default)]
-struct Contents {
-    heads: Vec<(String, Option<Head>)>,
-    default_owner: Option<String>,
+pub(super) struct Contents {
+    pub heads: Vec<(String, Option<Head>)>,
+    pub default_owner: Option<String>,
 }
 
 impl Contents {
@@ -53,12 +56,18 @@ pub async fn restore_keyspaces<E: Env>(
     tries: Tries,
 ) -> Result<Vec<Outcome>, String> {
     let mut contents = Contents::read(env.disk(), backup)?;
+    // The user who has inherited the keyspace without a name has no other one.
+    let is_owner = |title: &String| {
+        contents.default_owner.as_ref() == Some(title) && contents.heads.iter().all(|(name, _)| name != title)
+    };
+    let titles =
+        Vec::from_iter(titles.iter().map(|title| if is_owner(title) { Keyspace::title_of("") } else { title }));
     let all = Vec::from_iter(contents.heads.iter().map(|(name, _)| Keyspace::title_of(name)));
-    if let Some(missing) = titles.iter().find(|title| !all.contains(&title.as_str())) {
+    if let Some(missing) = titles.iter().find(|title| !all.contains(title)) {
         let others = if all.is_empty() { "none".into() } else { all.join(", ") };
         return Err(format!("the backup has no keyspace {missing:?}; it has {others}"));
     }
-    contents.heads.retain(|(name, _)| titles.iter().any(|title| title == Keyspace::title_of(name)));
+    contents.heads.retain(|(name, _)| titles.contains(&Keyspace::title_of(name)));
     contents.default_owner.take_if(|_| contents.heads.iter().all(|(name, _)| !name.is_empty()));
     Selection::check_cluster(env, nodes, backup, tries).await?;
     let tool = Tool::new(env, nodes, tries.give_up);
@@ -67,11 +76,7 @@ pub async fn restore_keyspaces<E: Env>(
 }
 
 /// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
-pub(super) async fn give_default<E: Env>(
-    keyspaces: &Keyspaces<'_, E>,
-    owner: &str,
-    is_copied: bool,
-) -> Option<Outcome> {
+async fn give_default<E: Env>(keyspaces: &Keyspaces<'_, E>, owner: &str, is_copied: bool) -> Option<Outcome> {
     // The owner of the copied keyspace must not get the keys that this cluster has in its place.
     let given = match keyspaces.read("").await {
         Ok(present) if is_copied || present.is_unused() => keyspaces.give(owner).await,
@@ -100,7 +105,7 @@ impl<'a, E: Env> Restoring<'a, E> {
     }
 
     /// A refused keyspace costs no other.
-    async fn close(tool: &'a Tool<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
+    pub async fn close(tool: &'a Tool<E>, Contents { heads, default_owner }: Contents, in_use: InUse) -> Self {
         let mut restoring = Restoring { closed: Vec::new(), outcomes: Vec::new() };
         if heads.is_empty() && default_owner.is_none() {
             return restoring;
@@ -115,7 +120,7 @@ impl<'a, E: Env> Restoring<'a, E> {
         for (name, head) in heads {
             let closed = match head {
                 Some(head) if head.is_closed => {
-                    Err("a restore, import or deletion was under way during the backup".into())
+                    Err("a restore, import or deletion was under way when it was copied".into())
                 }
                 Some(head) => {
                     keyspaces.take(&name, in_use).await.map(|closed| (head, closed)).map_err(|why| why.to_string())
@@ -142,10 +147,22 @@ impl<'a, E: Env> Restoring<'a, E> {
         }
         self.outcomes
     }
+
+    /// As [`Self::fill`], with the rows of each keyspace in memory.
+    pub async fn fill_from(mut self, mut rows: BTreeMap<String, Pairs>) -> Vec<Outcome> {
+        for (name, head, mut closed) in self.closed {
+            let filled = async {
+                closed.write_copied(rows.remove(&name).unwrap_or_default()).await?;
+                closed.open_raised(&head).await
+            };
+            self.outcomes.push(outcome(&name, filled.await.map_err(ended_early)));
+        }
+        self.outcomes
+    }
 }
 
 /// The sentence for a keyspace that has got this revision, or has failed.
-pub(super) fn outcome(name: &str, revision: Result<i64, String>) -> Outcome {
+fn outcome(name: &str, revision: Result<i64, String>) -> Outcome {
     let title = Keyspace::title_of(name);
     match revision {
         Ok(revision) => Ok(format!("the etcd keyspace {title} is restored, at revision {revision}")),
@@ -153,7 +170,7 @@ pub(super) fn outcome(name: &str, revision: Result<i64, String>) -> Outcome {
     }
 }
 
-pub(super) fn ended_early(failure: Failure) -> String {
+fn ended_early(failure: Failure) -> String {
     format!("{failure}. It serves nothing until a restore is complete")
 }
 
