@@ -33,7 +33,7 @@ use crate::{
     draft::Draft,
     handover,
     host::Space,
-    inbox::Job,
+    inbox::{Job, Room, take_batch, take_successor},
     keyspace::{Keyspace, demand_open, deposed, number_value, replaced},
     leases::{Leases, seconds},
     lessor,
@@ -43,8 +43,6 @@ use crate::{
     view::View,
 };
 
-/// Commands of one commit. Each of them, and each expiry, may write the row of a lease, and a transaction has 1,024 keys.
-const COMMANDS_MAX: usize = 500;
 /// Expiries of one commit. Their reads go together, so a round takes a few round trips however many leases end.
 const EXPIRIES_MAX: usize = 100;
 /// An idle sequencer looks at the head at this interval.
@@ -404,57 +402,6 @@ impl<'a> Sequencer<'a> {
         }
         Err(Status::TIMED_OUT)
     }
-}
-
-/// Whether a keyspace takes writes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Room {
-    Enough,
-    /// They wait for the applier.
-    Behind,
-    /// They are refused, except for some deletions. No lease expires meanwhile, since that writes the history of its keys.
-    DiskFull,
-}
-
-/// The request of a successor that still waits for the sequencer with this `name`. Other such requests are dropped.
-fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
-    while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
-        let job = jobs.remove(place).expect("it was found");
-        if job.command == Command::Resign(name) && !job.reply.is_closed() {
-            return Some(job);
-        }
-        job.answer(Err(Status::BUSY));
-    }
-    None
-}
-
-/// The next jobs that may run. Writes stay in `jobs` while the applier is behind, and end when their time is over.
-fn take_batch(jobs: &mut VecDeque<Job>, room: Room, now: Instant) -> VecDeque<Job> {
-    let (mut batch, mut held) = (VecDeque::new(), Vec::new());
-    while batch.len() < COMMANDS_MAX
-        && let Some(job) = jobs.pop_front()
-    {
-        if job.deadline <= now || job.reply.is_closed() {
-            job.answer(Err(Status::unavailable("the writes of this keyspace are too far behind")));
-        } else if room == Room::DiskFull && job.command.needs_space() {
-            job.answer(Err(Status::NO_SPACE));
-        } else if room == Room::DiskFull && job.command.only_deletes() {
-            // It goes alone, since its refusal must not take a compaction along.
-            if batch.is_empty() {
-                batch.push_back(job)
-            } else {
-                held.push(job)
-            }
-            break;
-        } else if room == Room::Behind && job.command.may_log() {
-            probe!(Etcd, "an etcd write waits for the applier");
-            held.push(job);
-        } else {
-            batch.push_back(job);
-        }
-    }
-    held.into_iter().rev().for_each(|job| jobs.push_front(job));
-    batch
 }
 
 /// Executes the first jobs of `batch`. It ends after one that fails and leaves its revision open.

@@ -409,6 +409,7 @@ fn settings_and_users(api: &mut Description) {
         role: Role::Client,
         read: vec!["prices/".into()],
         write: vec!["orders/".into()],
+        keyspace: None,
     };
     api.route("POST /users", "changeUser", "Adds, replaces or removes a user.")
         .details("The first user must have the role `admin`.")
