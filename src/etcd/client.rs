@@ -73,11 +73,16 @@ impl Connection {
 
     /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
     pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
-        let mut responses = self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await?;
+        let mut responses = self.responses(method, request).await?;
         let response = responses.next().await?.ok_or_else(|| broken("the call has no response"))?;
         // The status comes last.
         responses.next::<R>().await?;
         Ok(response)
+    }
+
+    /// Begins a call with one request and any number of responses.
+    pub async fn responses(&self, method: &str, request: &impl Message) -> Result<Responses, Status> {
+        self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await
     }
 
     /// Begins a streaming call such as `Watch/Watch`. It needs a first request, since etcd sends nothing before one.

@@ -96,7 +96,7 @@ impl Caller {
     ) -> Result<R, Status> {
         let connection = self.connect().await?;
         let first = async {
-            let mut responses = connection.stream(method, request).await?.1;
+            let mut responses = connection.responses(method, request).await?;
             responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))
         };
         self.finish(first).await
