@@ -135,3 +135,19 @@ fn the_retention_is_that_of_the_nodes_with_the_port() {
     client.put("a", "").unwrap();
     within("the history is compacted", || client.range(RangeRequest { revision, ..everything() }).is_err());
 }
+
+/// A sequencer looks at the head once a second, and a tool tells it nothing.
+#[test]
+fn a_write_that_changes_nothing_is_not_answered_from_a_replaced_keyspace() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let address = etcd_address(&node);
+    let create = json!({
+        "compare": [{ "key": "aw==", "target": "VERSION", "version": 0 }],
+        "success": [{ "request_put": { "key": "aw==" } }],
+    });
+    for _ in 0..3 {
+        assert_eq!(call(&address, "kv/txn", create.clone()).unwrap()["succeeded"], true);
+        done(&node, &["etcd", "delete", "default", "--yes"]);
+    }
+}
