@@ -2,7 +2,8 @@
 # Measures every table of docs/reference/benchmarks.md and the figures of README.md, and writes each as soon as it is measured. A
 # measurement that fails does not stop the others. Takes about half an hour on two cores, which must be idle. Needs 30 GB of disk, curl, jq,
 # and the packages libnghttp2-dev and python3-venv.
-#   tests/bench/benchmarks.sh [PART...]   repeats only these parts, if the page is of the same commit, machine and options
+#   tests/bench/benchmarks.sh [PART...]   repeats only these parts, if the page is of the same commit, machine and options. The part
+#                                         etcd-api states its own, and so can always be repeated
 #   MATRIXKV=FILE RUST_CLIENT=FILE        builds of this commit, of the server and of rust_client.rs; else cargo builds them
 #   ETCD=FOLDER                           the etcd to compare with, instead of the newest one of Debian unstable
 #   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3); failover has ten kills for each
@@ -11,7 +12,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 PAGE=docs/reference/benchmarks.md
-PARTS=(failover throughput txn watches bulk scale etcd-list)
+PARTS=(failover throughput etcd-api txn watches bulk scale etcd-list)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
@@ -32,7 +33,7 @@ insert() { bash tests/bench/insert.sh "$@"; }
 conditions=$(PATH=$ETCD:$PATH bash tests/bench/conditions.sh "$command" "" etcd)
 if [ $# -eq 0 ]; then
     insert conditions <<<"$conditions"
-elif ! grep -qxF "$conditions" $PAGE; then
+elif [ "$*" != etcd-api ] && ! grep -qxF "$conditions" $PAGE; then
     printf 'the other tables were not measured as these would be, so run all parts:\n%s\n' "$conditions" >&2
     exit 2
 fi
@@ -80,8 +81,12 @@ measure() {
     case $1 in
         failover) KILLS=$((10 * ROUNDS)) from_script failover && write_readme ;;
         throughput)
-            LASTS=${LASTS:-4} CASES="small shards etcd-api" TESTS="set get scan set-1 get-1 update" \
-                STORES="matrixkv matrixkv-rust matrixkv-shared matrixkv-grpc-shared etcd-shared" from_bench bench etcd-api && write_readme
+            LASTS=${LASTS:-4} CASES="small shards" TESTS="set get scan set-1 get-1" \
+                STORES="matrixkv matrixkv-rust matrixkv-shared etcd-shared" from_bench bench && write_readme
+            ;;
+        etcd-api)
+            LASTS=${LASTS:-4} CASES="small etcd-api" TESTS="set get set-1 update" STORES="matrixkv-grpc-shared etcd-shared" from_bench etcd-api &&
+                PATH=$ETCD:$PATH bash tests/bench/conditions.sh "$command etcd-api" "$ROUNDS" etcd | insert etcd-api-conditions && write_readme
             ;;
         txn)
             LASTS=${LASTS:-2} CASES=txn TESTS="set txn-one txn-two txn-hot txn-one-1 txn-two-1" STORES="matrixkv etcd-shared" from_bench txn
