@@ -52,8 +52,9 @@ impl Leases {
         self.by_id.get(&id).copied()
     }
 
+    /// In the order in which they expire, as etcd lists them.
     pub fn ids(&self) -> impl ExactSizeIterator<Item = i64> {
-        self.by_id.keys().copied()
+        self.by_deadline.iter().map(|(_, id)| *id)
     }
 
     /// Sets the timer of a new or a renewed lease.

@@ -161,6 +161,9 @@ impl Stream<'_> {
     /// The error is the reason of the refusal.
     fn create(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
         let keyspace = &self.session.keyspace;
+        if request.start_revision < 0 {
+            return Err(Status::COMPACTED.message.into());
+        }
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
         let range = key_range(key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
         if range.start.len().max(range.end.len()) > keyspace.limits().key_bytes {
