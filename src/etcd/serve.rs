@@ -114,7 +114,13 @@ impl Connection {
         let (layer, host) = (&*self.layer, &*self.layer.shared.host);
         let content_type = if wishes.json.is_some() { JSON } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
-            let session = layer.session(login::caller(&*self.peer, headers).await?).await?;
+            let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
+            let session = match wishes.needs_leader {
+                true => {
+                    host.within(host.patience(streams::LEADER_WITHIN), session).await.ok_or(Status::NO_LEADER)??
+                }
+                false => session.await?,
+            };
             // hyper asks such a client for its body at the first read, but only before the answer has begun.
             if headers.contains_key(header::EXPECT) {
                 requests.fill().await?;

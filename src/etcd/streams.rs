@@ -17,7 +17,7 @@ use crate::{
     host::holding,
     inbound::Inbound,
     json,
-    keyspace::Shared,
+    keyspace::{Keyspace, Shared},
     layer::Session,
     list::LongList,
     proto::LockRequest,
@@ -27,6 +27,10 @@ use crate::{
 
 /// The interval at which the user of a stream, and the contact of its node with the cluster, are checked.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// A stream that demands a leader reads the head if its node has not done so for this time.
+const HEAD_AGE_MAX: Duration = Duration::from_secs(1);
+/// It ends if the cluster gives no answer in this time, so that its client tries another node. etcd waits as long.
+pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The responses of a streaming call.
 pub(crate) struct Outbound {
@@ -78,7 +82,7 @@ pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<B
         let _place = place;
         let work = async {
             match work {
-                Work::Watch(requests) => watch::serve(&session, requests, &out, wishes.needs_leader).await,
+                Work::Watch(requests) => watch::serve(&session, requests, &out).await,
                 Work::KeepAlive(requests) => session.keep_alive(requests, &out).await,
                 Work::Observe(request) => session.observe(request, &out).await,
                 Work::List(opening, list) => list.send(&session.keyspace, opening, wishes.json.is_some(), &out).await,
@@ -127,10 +131,21 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
         }
         host.sleep(left.unwrap_or(CHECK_EVERY).min(CHECK_EVERY)).await;
         session.demand_current()?;
-        if wishes.needs_leader && host.is_cut_off() {
+        if wishes.needs_leader && (host.is_cut_off() || !has_leader(&session.keyspace).await) {
             return Err(Status::NO_LEADER);
         }
     }
+}
+
+async fn has_leader(keyspace: &Keyspace) -> bool {
+    let host = keyspace.host();
+    let head_age = || host.now().since(keyspace.confirmed());
+    if head_age() <= HEAD_AGE_MAX {
+        return true;
+    }
+    let timeout = host.patience(LEADER_WITHIN);
+    // A quick refusal, such as one for overload, counts only if it lasts.
+    host.within(timeout, keyspace.sync()).await.is_some() && head_age() <= HEAD_AGE_MAX + timeout
 }
 
 /// The frame for a response of a stream, for its failure, or for its end.

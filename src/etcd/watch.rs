@@ -35,10 +35,8 @@ use crate::{
 const NO_WATCHER: i64 = -1;
 /// A quiet watcher that has asked for it is told the revision at this interval.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// The interval at which the contact with the sequencer is checked.
+/// An idle stream looks at this interval whether that is due.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A stream that demands a leader ends after so long without a head, so that its client tries another node.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// The pause after a failed read, and while there is no memory for events.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Bytes of responses after which the stream waits for its client, before it serves further watchers.
@@ -64,12 +62,7 @@ impl Drop for Stream<'_> {
 }
 
 /// Serves a stream until it fails. After the last request it goes on for as long as it has a watcher.
-pub(crate) async fn serve(
-    session: &Session,
-    mut requests: Inbound,
-    out: &Outbound,
-    needs_leader: bool,
-) -> Result<(), Status> {
+pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
     let (keyspace, host) = (&session.keyspace, session.keyspace.host());
     let generation = keyspace.sync().await?.generation;
     let (listener, (watchers, awake, outbox)) = (Listener::new(keyspace), Default::default());
@@ -112,12 +105,7 @@ pub(crate) async fn serve(
         };
         tokio::select! {
             biased;
-            () = &mut check => {
-                check = host.sleep(CHECK_EVERY);
-                if needs_leader && host.now().since(keyspace.confirmed()) > SILENCE_MAX {
-                    return Err(Status::NO_LEADER);
-                }
-            }
+            () = &mut check => check = host.sleep(CHECK_EVERY),
             request = requests.next::<WatchRequest>(), if has_requests => match request? {
                 Some(request) => stream.take(request).boxed().await?,
                 None => has_requests = false,
