@@ -4,6 +4,8 @@
 //! A group is a value: `step` and `tick` take input, [`Group::ready`] fills a batch and gives messages,
 //! [`Group::advance`] confirms that the batch is committed.
 //!
+//! [`node`] owns raft-rs's state, and `node/deviations.rs` lists each place where we differ from it.
+//!
 //! Invariants:
 //! - a message that depends on a write leaves after that write is durable. Only a leader's appends leave before (Raft
 //!   thesis 10.2.1). Applied data need no sync of their own: the log has them;
@@ -15,6 +17,7 @@
 
 mod group;
 mod log;
+mod node;
 mod pending;
 mod row;
 mod windows;

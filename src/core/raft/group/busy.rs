@@ -31,7 +31,7 @@ impl<M: Machine> Group<M> {
             self.growth = Growth::default();
             return;
         }
-        let (now, raft) = (self.now(), &mut self.raft.raft);
+        let (now, raft) = (self.now(), &self.raft);
         let [(earlier, began), (known, _)] = self.growth.at_ticks;
         let last = raft.raft_log.last_index();
         self.growth.at_ticks = [self.growth.at_ticks[1], (last, now)];
@@ -51,6 +51,6 @@ impl<M: Machine> Group<M> {
             self.quorum.round_at = self.quorum.round_at.max(began);
         }
         probe!(Raft, !raft.msgs.is_empty(), "appends stand for the heartbeats of a leader");
-        raft.msgs.retain(|message| message.get_msg_type() != MessageType::MsgHeartbeat);
+        self.raft.drop_messages(MessageType::MsgHeartbeat);
     }
 }

@@ -28,7 +28,7 @@ impl<M: Machine> Group<M> {
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated()) >= window || self.is_gaining(**id, progress)
             };
-            let waited_for = self.raft.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
+            let waited_for = self.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
             to = waited_for.chain(held).fold(to, u64::min);
         }
         if log.bytes() > budget {
@@ -68,7 +68,7 @@ impl<M: Machine> Group<M> {
         if !self.leads() {
             return self.heard_replicated;
         }
-        self.raft.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
+        self.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
     /// The last index that may be removed if `windows` times the usual number of entries stay behind `applied`.
@@ -90,7 +90,7 @@ impl<M: Machine> Group<M> {
         // A follower that needs an entry which is gone needs another snapshot anyway.
         let truncated = self.raft.store().truncated();
         let mut held = None;
-        for (id, progress) in self.raft.raft.prs().iter() {
+        for (id, progress) in self.raft.prs().iter() {
             let from = if progress.state == raft::ProgressState::Snapshot {
                 self.snapshots.recovering.insert(*id, until);
                 Some(progress.pending_snapshot)

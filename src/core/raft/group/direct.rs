@@ -30,7 +30,7 @@ impl<M: Machine> Group<M> {
 
     /// On a leader that needs nothing but a majority: the index that a read has to see.
     fn read_index(&self) -> Option<u64> {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         let is_steady = if planted(Bug::ConfirmTooSoon) { true } else { is_steady };
         let is_fenced = self.fence.is_due || self.fence.index > raft.raft_log.committed;
@@ -39,7 +39,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether the queued reads can be confirmed in this way.
     pub(super) fn may_ask_directly(&self) -> bool {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let is_enough = || {
             if planted(Bug::AskerIsMajority) {
                 return true;
@@ -64,7 +64,7 @@ impl<M: Machine> Group<M> {
         if !self.may_ask_directly() {
             return self.tick_again();
         }
-        let (from, raft) = (self.row.replica, &self.raft.raft);
+        let (from, raft) = (self.row.replica, &self.raft);
         let round = (self.incarnation, self.reads.ask_directly(self.ticks));
         let asked = if self.leads() { &self.row.voters[..] } else { &[raft.leader_id] };
         let peers =
@@ -79,7 +79,7 @@ impl<M: Machine> Group<M> {
 
     /// The answer to a question. On a leader, `time` gives the time of the shard.
     pub(crate) fn answer(&self, question: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
-        let has_term = question.term == self.raft.raft.term;
+        let has_term = question.term == self.raft.term;
         let has_term = if planted(Bug::AgreeInAnyTerm) { has_term || !self.leads() } else { has_term };
         let is_enough = self.is_majority_with(&[question.from]);
         let is_enough = if planted(Bug::AskerIsMajority) { true } else { is_enough };
@@ -97,13 +97,13 @@ impl<M: Machine> Group<M> {
     pub(crate) fn take_answer(&mut self, answer: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
         let number = answer.round.1;
         let number = if planted(Bug::ConfirmLaterReads) { self.reads.counter } else { number };
-        let is_own = answer.round.0 == self.incarnation && answer.term == self.raft.raft.term;
+        let is_own = answer.round.0 == self.incarnation && answer.term == self.raft.term;
         let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
         match answer.step {
-            ConfirmStep::Agree if self.raft.raft.state == StateRole::Leader => self.agree(number, answer.from),
-            ConfirmStep::ReadIndex { index, time } if answer.from.0 == self.raft.raft.leader_id => {
+            ConfirmStep::Agree if self.raft.state == StateRole::Leader => self.agree(number, answer.from),
+            ConfirmStep::ReadIndex { index, time } if answer.from.0 == self.raft.leader_id => {
                 round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
-                self.raft.raft.raft_log.maybe_commit(index, answer.term);
+                self.raft.commit_by_read_index(answer.from.0, index);
                 self.confirm_directly(number, index);
             }
             _ => {
@@ -131,7 +131,7 @@ impl<M: Machine> Group<M> {
 
     fn confirm_directly(&mut self, number: u64, index: u64) {
         probe!(Raft, self.is_quiet(), "a read is confirmed in a quiet group");
-        if index > self.raft.raft.raft_log.committed {
+        if index > self.raft.raft_log.committed {
             // Ticks end the wait if the entries do not come.
             self.tick_again();
         }

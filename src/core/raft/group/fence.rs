@@ -24,21 +24,21 @@ impl<M: Machine> Group<M> {
         self.fence.is_due = true;
         if self.has_successor() {
             self.next_ready.refused_reads.extend(self.reads.give_up());
-            self.raft.raft.msgs.retain(|message| message.get_msg_type() != MessageType::MsgReadIndexResp);
+            self.raft.drop_messages(MessageType::MsgReadIndexResp);
         }
     }
 
     /// To be called when all proposals are in the log.
     pub(super) fn move_fence(&mut self) {
         if std::mem::take(&mut self.fence.is_due) {
-            self.fence.index = self.raft.raft.raft_log.last_index();
+            self.fence.index = self.raft.raft_log.last_index();
         }
     }
 
     /// Takes the answer to a follower's question for a read index. Gives it back if it may leave now.
     pub(super) fn pass_fence(&mut self, mut answer: Message) -> Option<Message> {
         answer.index = answer.index.max(self.fence.index);
-        if answer.index <= self.raft.raft.raft_log.committed {
+        if answer.index <= self.raft.raft_log.committed {
             return Some(answer);
         }
         probe!(Raft, "a follower's read waits for the removal of expired keys");
@@ -48,7 +48,7 @@ impl<M: Machine> Group<M> {
 
     /// Sends the read indexes that are committed by now.
     pub(super) fn release_read_indexes(&mut self, to: &mut Vec<Outgoing>) {
-        let committed = self.raft.raft.raft_log.committed;
+        let committed = self.raft.raft_log.committed;
         while self.fence.held.first().is_some_and(|answer| answer.index <= committed) {
             let answer = self.fence.held.remove(0);
             to.extend(self.to_outgoing(&answer));

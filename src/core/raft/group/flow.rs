@@ -56,7 +56,7 @@ impl<M: Machine> Group<M> {
             ProgressState::Replicate => self.credit(*id, progress, from - 1),
             _ => Some(0),
         };
-        let asking = self.raft.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
+        let asking = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
         // If none does any more, raft-rs asks again.
         asking.map(credit).max().unwrap_or(Some(0))
     }
@@ -66,8 +66,8 @@ impl<M: Machine> Group<M> {
         if planted(Bug::SendAllAppends) {
             return Some(append.compute_size() as usize > BULK_BYTES.get());
         }
-        let is_current = self.leads() && append.term == self.raft.raft.term;
-        let Some(progress) = self.raft.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
+        let is_current = self.leads() && append.term == self.raft.term;
+        let Some(progress) = self.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
         let (bytes, matched) = (append.entries.iter().map(entry_bytes).sum::<u64>(), progress.matched);
         if progress.state != ProgressState::Replicate {
             if bytes > PROBE_BYTES_MAX.get() {
@@ -83,9 +83,7 @@ impl<M: Machine> Group<M> {
         }
         if bytes > 0 && append.index > matched && self.credit(append.to, progress, append.index).is_none() {
             probe!(Raft, "an append waits for the window of its follower");
-            let progress = self.raft.raft.mut_prs().get_mut(append.to).expect("found just now");
-            progress.next_idx = append.index + 1;
-            progress.ins.reset();
+            self.raft.take_back_append(append.to, append.index);
             return None;
         }
         let last = append.index + append.entries.len() as u64;
@@ -101,21 +99,19 @@ impl<M: Machine> Group<M> {
 
     /// A follower has accepted an append up to `index`. raft-rs ends a probe only if that is a new entry.
     pub(super) fn end_empty_probe(&mut self, id: u64, index: u64) {
-        let is_confirmed = |progress: &&mut Progress| {
-            progress.state == ProgressState::Probe && progress.matched == index && progress.next_idx == index + 1
-        };
-        let Some(progress) = self.raft.raft.mut_prs().get_mut(id).filter(is_confirmed) else { return };
+        if !self.raft.is_probed_at_match(id, index) {
+            return;
+        }
         // A follower that drops its entries would have them sent again and again.
         if self.flows.entry(id).or_default().resumed_at.replace(self.ticks) != Some(self.ticks) {
-            progress.become_replicate();
-            self.raft.raft.send_append(id);
+            self.raft.end_probe(id, index);
         }
     }
 
     /// Reports the progress of the followers to `windows`, and takes their shares. Call it after each tick.
     pub(crate) fn share_windows(&mut self, windows: &mut Windows) {
         let Some(machine) = self.machine.as_ref().filter(|_| self.leads() && !self.is_quiet()) else { return };
-        let (raft, log) = (&self.raft.raft, self.raft.store());
+        let (raft, log) = (&self.raft, self.raft.store());
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
             let (flow, offset) = (self.flows.entry(*id).or_default(), log.offset(progress.matched));
@@ -141,26 +137,16 @@ impl<M: Machine> Group<M> {
         if !self.leads() || !self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
             return;
         }
-        let raft = &self.raft.raft;
-        let empty = |(id, progress): (&u64, &Progress)| {
-            let index = progress.next_idx - 1;
-            let waits = *id != raft.id && progress.state == ProgressState::Replicate && index > progress.matched;
-            let is_full = waits && index < raft.raft_log.last_index() && self.credit(*id, progress, index).is_none();
-            let log_term = raft.raft_log.term(index).ok().filter(|term| is_full && *term > 0)?;
-            let (msg_type, commit) = (MessageType::MsgAppend, raft.raft_log.committed);
-            Some(Message {
-                msg_type,
-                from: raft.id,
-                to: *id,
-                term: raft.term,
-                index,
-                log_term,
-                commit,
-                ..Message::new()
-            })
+        let is_full = |(id, progress): &(&u64, &Progress)| {
+            let sent = progress.next_idx - 1;
+            let waits = **id != self.raft.id && progress.state == ProgressState::Replicate && sent > progress.matched;
+            waits && sent < self.raft.raft_log.last_index() && self.credit(**id, progress, sent).is_none()
         };
-        let mut appends: Vec<_> = raft.prs().iter().filter_map(empty).collect();
-        appends.sort_unstable_by_key(|append| append.to);
-        self.raft.raft.msgs.extend(appends);
+        let mut full: Vec<u64> = self.raft.prs().iter().filter(is_full).map(|(id, _)| *id).collect();
+        // raft-rs has its followers in a hash map.
+        full.sort_unstable();
+        for id in full {
+            self.raft.send_empty_append(id);
+        }
     }
 }

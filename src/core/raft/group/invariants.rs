@@ -12,7 +12,7 @@ impl<M: Machine> Group<M> {
 
     /// Row, log and raft-rs agree on what is applied, committed and removed.
     fn assert_log(&self) {
-        let (shard, row, log, raft) = (self.shard, &self.row, self.raft.store(), &self.raft.raft);
+        let (shard, row, log, raft) = (self.shard, &self.row, self.raft.store(), &self.raft);
         let (committed, last) = (raft.raft_log.committed, raft.raft_log.last_index());
         let applied = row.applied;
         assert!(applied <= committed && committed <= last, "{shard}: applied {applied} of {committed} of {last}");
@@ -34,8 +34,8 @@ impl<M: Machine> Group<M> {
 
     /// Proposals wait on a leader only, and for entries that are still to be applied. Reads wait on a follower too.
     fn assert_requests(&self) {
-        let (shard, committed) = (self.shard, self.raft.raft.raft_log.committed);
-        let (proposals, state) = (self.proposals.len(), self.raft.raft.state);
+        let (shard, committed) = (self.shard, self.raft.raft_log.committed);
+        let (proposals, state) = (self.proposals.len(), self.raft.state);
         assert!(self.leads() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
         assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");

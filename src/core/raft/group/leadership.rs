@@ -7,23 +7,22 @@ use crate::probe::probe;
 impl<M: Machine> Group<M> {
     /// The leader, if one is known, and the term.
     pub fn leadership(&self) -> (ReplicaId, u64) {
-        (ReplicaId(self.raft.raft.leader_id), self.raft.raft.term)
+        (ReplicaId(self.raft.leader_id), self.raft.term)
     }
 
     /// Whether this replica leads.
     pub fn leads(&self) -> bool {
-        self.raft.raft.state == StateRole::Leader
+        self.raft.is_leader()
     }
 
     /// Whether this replica leads and has applied an entry of its term, and so all entries of earlier leaders.
     pub fn has_applied_own_term(&self) -> bool {
-        self.leads() && self.row.applied_term == self.raft.raft.term
+        self.leads() && self.row.applied_term == self.raft.term
     }
 
     /// Starts an election now instead of after a time-out.
     pub fn campaign(&mut self) {
-        // raft-rs refuses only while a membership change is unapplied; the next time-out tries again.
-        let _ = self.raft.campaign();
+        self.raft.campaign();
         self.notice_role_change();
     }
 
@@ -33,14 +32,13 @@ impl<M: Machine> Group<M> {
     /// If the leader lives, no harm is done: in the pre-vote phase all voters that still hear the leader ignore the
     /// question, and this one follows it again after its next heartbeat.
     pub fn leader_is_gone(&mut self, store: StoreId) -> bool {
-        let leader = ReplicaId(self.raft.raft.leader_id);
+        let leader = ReplicaId(self.raft.leader_id);
         let home = self.machine.as_ref().and_then(|machine| machine.peer(leader)).map(|peer| peer.store);
         if self.leads() || home != Some(store) || !self.row.voters.contains(&self.row.replica.0) {
             return false;
         }
         self.wake();
-        let term = self.raft.raft.term;
-        self.raft.raft.become_follower(term, raft::INVALID_ID);
+        self.raft.step_down();
         probe!(Raft, "fast failover: a voter campaigns since its leader's process is gone");
         if self.is_witness {
             return false;
@@ -57,7 +55,7 @@ impl<M: Machine> Group<M> {
         if self.is_stopping || self.is_witness {
             return;
         }
-        let _ = self.raft.step(message);
+        self.raft.step(message);
         let is_voter = self.row.voters.contains(&self.row.replica.0);
         self.leader_gone_at = is_voter.then_some(self.ticks);
     }
@@ -67,13 +65,13 @@ impl<M: Machine> Group<M> {
     pub(super) fn ask_for_votes_in_turn(&mut self) {
         let Some(since) = self.leader_gone_at else { return };
         let waited = self.ticks - since;
-        if self.leads() || self.raft.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
+        if self.leads() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
             self.leader_gone_at = None;
             return;
         }
         let voters = self.voters();
         // The votes of the first election may still be on their way.
-        let may_ask = self.raft.raft.state != StateRole::Candidate || waited as usize > voters.len();
+        let may_ask = self.raft.state != StateRole::Candidate || waited as usize > voters.len();
         if voters[waited as usize % voters.len()] == self.replica() && may_ask {
             probe!(Raft, "fast failover: the first election fails, and a voter asks again in its turn");
             self.campaign();
@@ -83,27 +81,18 @@ impl<M: Machine> Group<M> {
     /// Starts an election at once if this replica is the only voter.
     pub fn campaign_alone(&mut self) {
         if self.row.voters == [self.row.replica.0] {
-            // raft-rs refuses only while a membership change is unapplied; the next time-out tries again.
-            let _ = self.raft.campaign();
-            self.notice_role_change();
+            self.campaign();
         }
     }
 
-    /// Leads a new group in its first term, without an election. Only one replica may do so: that of the store which
-    /// proposed the split, in the incarnation that proposed it. So the first term has one leader (Raft, section 5.2).
-    /// No other replica can win that term, because a candidate asks for votes in a later one, and nothing is committed
-    /// before it. If a later term was heard of already, this replica campaigns.
+    /// Leads a new group in its first term, without an election. Only the store that has proposed the split may call
+    /// this, in the incarnation that proposed it. If a later term was heard of already, this replica campaigns.
     pub fn lead_first_term(&mut self) {
-        let is_voter = self.row.voters.contains(&self.row.replica.0);
-        let raft = &mut self.raft.raft;
-        let is_first = raft.term == FIRST_INDEX && raft.vote == 0 && raft.raft_log.last_index() == FIRST_INDEX;
-        if !is_first || !is_voter || raft.state != StateRole::Follower {
+        if !self.raft.is_untouched() || !self.row.voters.contains(&self.row.replica.0) {
             return self.campaign();
         }
         probe!(Raft, "the proposer of a split leads the new shard without an election");
-        raft.state = StateRole::Candidate;
-        raft.become_leader();
-        raft.bcast_append();
+        self.raft.lead_first_term();
         self.notice_role_change();
     }
 
@@ -118,9 +107,7 @@ impl<M: Machine> Group<M> {
     /// Takes proposals again, if the leadership was on its way to `replica`.
     pub(super) fn end_transfer_to(&mut self, replica: ReplicaId) {
         self.successor = self.successor.filter(|(to, _)| *to != replica);
-        if self.raft.raft.lead_transferee == Some(replica.0) {
-            self.raft.raft.abort_leader_transfer();
-        }
+        self.raft.abort_transfer_to(replica.0);
     }
 
     fn begin_transfer(&mut self, to: ReplicaId) {
@@ -142,9 +129,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.successor = None;
-        let is_under_way = self.raft.raft.lead_transferee == Some(to.0);
+        let is_under_way = self.raft.lead_transferee == Some(to.0);
         self.raft.transfer_leader(to.0);
-        if !is_under_way && self.raft.raft.lead_transferee == Some(to.0) {
+        if !is_under_way && self.raft.lead_transferee == Some(to.0) {
             self.next_ready.facts.push(Fact::Transferring { shard: self.shard, replica: self.row.replica, to });
         }
     }
@@ -153,12 +140,9 @@ impl<M: Machine> Group<M> {
     /// may be lost, or reach a new voter that does not know yet that its promotion is committed. So each tick sends the
     /// commit index and the order again.
     pub(super) fn repeat_transfer(&mut self) {
-        let raft = &mut self.raft.raft;
-        let has_all = |to: &u64| raft.prs().get(*to).is_some_and(|to| to.matched == raft.raft_log.last_index());
-        if let Some(to) = raft.lead_transferee.filter(has_all) {
+        if let Some(to) = self.raft.ready_transferee() {
             probe!(Raft, "a leader repeats its order to the successor");
-            raft.send_append(to);
-            raft.send_timeout_now(to);
+            self.raft.repeat_timeout_now(to);
         }
     }
 
@@ -167,14 +151,14 @@ impl<M: Machine> Group<M> {
         if !self.leads() {
             return;
         }
-        let own = self.raft.raft.id;
+        let own = self.raft.id;
         let others = self
             .row
             .voters
             .iter()
             .filter(|id| **id != own && !self.is_slow(**id) && !self.quorum.unreachable.contains(id));
         let progress = |id: &u64| {
-            let raft::Progress { recent_active, matched, .. } = *self.raft.raft.prs().get(*id)?;
+            let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
             // raft-rs clears the flags of all followers once in an election time-out.
             (recent_active || matched > 0 && !self.is_silent(*id))
                 .then(|| (recent_active, matched, self.quorum.heard_at.get(id).filter(|_| !recent_active)))
@@ -198,26 +182,20 @@ impl<M: Machine> Group<M> {
     }
 
     pub(super) fn has_successor(&self) -> bool {
-        self.successor.is_some() || self.raft.raft.lead_transferee.is_some()
+        self.successor.is_some() || self.raft.lead_transferee.is_some()
     }
 
-    /// A leader may find its own removal in the log, proposed by an earlier leader. raft-rs would let it lead on
-    /// without progress of its own, and panic at the next acknowledgement. So it sends the commit index once more and
-    /// steps down.
+    /// A leader may find its own removal in the log, proposed by an earlier leader. Gives its last messages then.
     pub(super) fn step_down_if_removed(&mut self) -> Vec<Message> {
         if !self.leads() || self.row.voters.contains(&self.row.replica.0) {
             return Vec::new();
         }
-        self.raft.raft.bcast_append();
-        // A follower of raft-rs sends no messages of a leader, so they are taken out first.
-        let farewell = std::mem::take(&mut self.raft.raft.msgs);
-        self.raft.raft.become_follower(self.raft.raft.term, raft::INVALID_ID);
-        farewell
+        self.raft.step_down_as_removed()
     }
 
     /// When role or term changed: draws a new election time-out, and gives every waiting request its result.
     pub(super) fn notice_role_change(&mut self) {
-        let seen = (self.raft.raft.term, self.raft.raft.state);
+        let seen = (self.raft.term, self.raft.state);
         if seen == self.seen {
             return;
         }

@@ -8,28 +8,26 @@ const AHEAD: u64 = 1 << 20;
 impl<M: Machine> Group<M> {
     /// Takes the whole log for committed: only the lost voters knew how much of it is.
     pub fn commit_all(&mut self) {
-        let log = &mut self.raft.raft.raft_log;
-        log.commit_to(log.last_index());
+        self.raft.force_commit_all();
     }
 
     /// As [`Self::commit_all`], and the replica leaves its group: a membership change in the log could give it a
     /// majority among those that are left, and it would lead them in place of its successor.
     pub fn leave_with_all(&mut self) {
         self.commit_all();
-        let term = self.raft.raft.term;
-        self.raft.raft.become_follower(term, raft::INVALID_ID);
+        self.raft.step_down();
         self.has_left = true;
         self.notice_role_change();
     }
 
     /// Whether every entry of the log is applied.
     pub fn has_applied_all(&self) -> bool {
-        self.row.applied == self.raft.raft.raft_log.last_index()
+        self.row.applied == self.raft.raft_log.last_index()
     }
 
     /// Writes the only replica of the group `shard`, which goes on where this group ends, with `machine` as its data.
     pub fn write_successor(&self, shard: ShardId, peer: Peer, machine: &M, batch: &mut Batch) {
-        let (term, index) = (self.raft.raft.term + AHEAD, self.row.applied + AHEAD);
+        let (term, index) = (self.raft.term + AHEAD, self.row.applied + AHEAD);
         let first = GroupRow::first(peer.replica, &[peer], machine.row());
         let row = GroupRow { applied: index, truncated: index, applied_term: term, truncated_term: term, ..first };
         row.write(shard, batch);
@@ -38,7 +36,7 @@ impl<M: Machine> Group<M> {
 
     /// The term and the index of the last entry. Of two replicas that with the higher pair has all that the other has.
     pub fn log_end(&self) -> (u64, u64) {
-        let log = &self.raft.raft.raft_log;
+        let log = &self.raft.raft_log;
         (log.last_term(), log.last_index())
     }
 }

@@ -28,12 +28,12 @@ impl<M: Machine> Group<M> {
         }
         probe!(
             Raft,
-            inner.term != 0 && inner.term < self.raft.raft.term && self.leads(),
+            inner.term != 0 && inner.term < self.raft.term && self.leads(),
             "a leader gets a message of an earlier term"
         );
         probe!(
             Raft,
-            kind == MessageType::MsgAppend && inner.term > self.raft.raft.term && self.leads(),
+            kind == MessageType::MsgAppend && inner.term > self.raft.term && self.leads(),
             "a leader learns of its successor from an append"
         );
         self.measure_round(&inner);
@@ -53,12 +53,12 @@ impl<M: Machine> Group<M> {
             );
             probe!(
                 Raft,
-                !self.raft.raft.commit_to_current_term(),
+                !self.raft.commit_to_current_term(),
                 "a follower's ReadIndex reaches a leader before its first commit"
             );
             inner.entries[0].data = self.reads.round_for_follower(&inner.entries[0].data);
         }
-        let log = &self.raft.raft.raft_log;
+        let log = &self.raft.raft_log;
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
                 probe!(Raft, "the order to take over waits until committed entries are applied");
@@ -67,16 +67,15 @@ impl<M: Machine> Group<M> {
             }
             MessageType::MsgTimeoutNow => self.take_over(inner),
             MessageType::MsgSnapshot => self.step_snapshot(inner),
-            MessageType::MsgAppendResponse if !inner.reject && self.leads() && inner.term == self.raft.raft.term => {
+            MessageType::MsgAppendResponse if !inner.reject && self.leads() && inner.term == self.raft.term => {
                 let (from, index) = (inner.from, inner.index);
-                let is_news = self.raft.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
-                drop(self.raft.step(inner));
+                let is_news = self.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
+                self.raft.step(inner);
                 if !is_news {
                     self.end_empty_probe(from, index);
                 }
             }
-            // raft-rs returns an error for messages that it ignores, such as those of replicas that were removed.
-            _ => drop(self.raft.step(inner)),
+            _ => self.raft.step(inner),
         }
         if let Some(last) = message.quiet.filter(|_| kind == MessageType::MsgHeartbeat) {
             self.follow_quiet(message.from.replica, last);
@@ -86,13 +85,13 @@ impl<M: Machine> Group<M> {
 
     /// Whether a round for this context of a follower is under way.
     fn is_asked_already(&self, context: &[u8]) -> bool {
-        self.raft.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
+        self.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
     }
 
     /// Remembers the store of a sender that the descriptor does not have: a new leader may have joined since.
     fn remember_sender(&mut self, from: Peer) {
         self.has_newcomer |= self.quorum.unreachable.remove(&from.replica.0);
-        if self.raft.raft.prs().get(from.replica.0).is_some() {
+        if self.raft.prs().get(from.replica.0).is_some() {
             if self.leads() && self.is_silent(from.replica.0) {
                 self.quorum.returned_at.insert(from.replica.0, self.ticks);
                 self.has_newcomer = true;
@@ -110,7 +109,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether raft-rs would mishandle the message, or panic over it.
     fn is_harmful(&self, message: &Message) -> bool {
-        let (raft, own) = (&self.raft.raft, self.row.replica.0);
+        let (raft, own) = (&self.raft, self.row.replica.0);
         let kind = message.get_msg_type();
         // raft-rs takes a message without a term for one of its own. A follower's question for a read index has none.
         let has_term = message.term != 0 || kind == MessageType::MsgReadIndex;
@@ -194,7 +193,7 @@ impl<M: Machine> Group<M> {
         // raft-rs cannot mark heartbeats, so those of the turn in which the leader went quiet get a mark here.
         let quiet = match kind {
             MessageType::MsgHeartbeat if self.quiescence.is_announcing && self.quiescence.is_quiet => {
-                Some(self.raft.raft.raft_log.last_index())
+                Some(self.raft.raft_log.last_index())
             }
             MessageType::MsgHeartbeatResponse if self.quiescence.is_quiet => Some(self.row.applied),
             _ => None,
@@ -205,7 +204,7 @@ impl<M: Machine> Group<M> {
 
     /// On a leader: whether `replica` has acknowledged nothing yet.
     fn has_acknowledged_nothing(&self, replica: ReplicaId) -> bool {
-        self.leads() && self.raft.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
+        self.leads() && self.raft.prs().get(replica.0).is_some_and(|progress| progress.matched == 0)
     }
 
     /// On a leader: whether `replica` is a learner that has acknowledged nothing yet.

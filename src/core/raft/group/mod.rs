@@ -36,7 +36,7 @@ use std::{
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::{
-    RawNode, StateRole,
+    StateRole,
     eraftpb::{
         ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
     },
@@ -44,8 +44,9 @@ use raft::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    FIRST_INDEX, GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused, RowUse,
+    GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused, RowUse,
     log::Log,
+    node::{APPLY_BYTES_MAX, Node},
     pending::{Proposals, Reads, Token},
 };
 use crate::{
@@ -58,12 +59,8 @@ use crate::{
 
 /// Bytes. A larger message goes over the bulk channel, so that it does not delay heartbeats.
 const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
-/// Bytes of committed entries that one turn applies, about.
-const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
 /// An entry ends with so many commands that may read a row without replacing it.
 const ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
-/// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
-const UNCOMMITTED: u64 = 4;
 /// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
 const HAND_OVERS_MAX: u8 = 2;
 /// Senders outside of the descriptor whose stores are remembered.
@@ -146,7 +143,7 @@ pub struct Group<M: Machine> {
     shard: ShardId,
     incarnation: Incarnation,
     config: GroupConfig,
-    raft: RawNode<Log>,
+    raft: Node,
     row: GroupRow,
     machine: Option<M>,
     rng: Rng,
@@ -311,15 +308,14 @@ impl<M: Machine> Group<M> {
             row
         };
         let log = Log::open(shard, &row, view)?;
-        let raft = RawNode::new(&raft_config(&config, &row), log, &slog::Logger::root(slog::Discard, slog::o!()))
-            .map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
+        let raft = Node::open(&config, &row, log).map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
         let election_ticks = draw(&mut rng, config.election_ticks);
-        let seen = (raft.raft.term, raft.raft.state);
+        let seen = (raft.term, raft.state);
         let mut next_ready = GroupReady::default();
         let (replica, index, rolling) = (row.replica, row.applied, row.rolling);
         let (term, vote) = raft.store().vote();
         next_ready.facts.push(Fact::Opened { shard, replica, index, rolling, term, vote });
-        let (index, term) = (raft.raft.raft_log.last_index(), raft.raft.raft_log.last_term());
+        let (index, term) = (raft.raft_log.last_index(), raft.raft_log.last_term());
         next_ready.facts.push(Fact::Logged { shard, replica, index, term, is_new: false });
         Ok(Group {
             shard,
@@ -432,13 +428,13 @@ impl<M: Machine> Group<M> {
 
     /// The term and the last index of a leader that has applied its whole log, and has no proposal for it.
     pub(crate) fn applied_log(&self) -> Option<(u64, u64)> {
-        let last = self.raft.raft.raft_log.last_index();
-        (self.leads() && self.row.applied == last && self.proposals.len() == 0).then_some((self.raft.raft.term, last))
+        let last = self.raft.raft_log.last_index();
+        (self.leads() && self.row.applied == last && self.proposals.len() == 0).then_some((self.raft.term, last))
     }
 
     /// The state of this replica now.
     pub fn status(&self) -> Status {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let mut status = Status {
             leads: self.leads(),
             term: raft.term,
@@ -478,10 +474,8 @@ impl<M: Machine> Group<M> {
         if self.quiescence.is_quiet || self.has_left || self.lets_others_campaign() {
             return;
         }
-        // raft-rs draws its own time-out whenever it resets; ours is set over it before it can be looked at.
         let timeout = if self.is_witness { 2 * self.config.election_ticks - 1 } else { self.election_ticks };
-        self.raft.raft.set_randomized_election_timeout(timeout);
-        self.raft.tick();
+        self.raft.tick(timeout);
         self.spare_heartbeats();
         self.ask_for_votes_in_turn();
         self.retry_snapshots();
@@ -491,23 +485,6 @@ impl<M: Machine> Group<M> {
         self.transfer_when_decided();
         self.notice_role_change();
         self.may_go_quiet(lost);
-    }
-}
-
-fn raft_config(config: &GroupConfig, row: &GroupRow) -> raft::Config {
-    raft::Config {
-        id: row.replica.0,
-        election_tick: config.election_ticks,
-        heartbeat_tick: config.heartbeat_ticks,
-        applied: row.applied,
-        max_size_per_msg: config.max_size_per_msg,
-        max_inflight_msgs: config.max_inflight_msgs,
-        check_quorum: true,
-        skip_bcast_commit: !config.sends_commits,
-        pre_vote: true,
-        max_uncommitted_size: UNCOMMITTED * config.compact_bytes.max(config.max_entry_bytes),
-        max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
-        ..Default::default()
     }
 }
 

@@ -42,10 +42,8 @@ impl<M: Machine> Group<M> {
     /// As [`Self::wake`], for a request. A quiet follower wakes its leader too, which the request may never do: two
     /// followers that ticked without their leader would elect another one.
     pub(super) fn wake_for_request(&mut self) {
-        let raft = &mut self.raft.raft;
-        if self.quiescence.is_quiet && raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID {
-            let (msg_type, from, to, term) = (MessageType::MsgHeartbeatResponse, raft.id, raft.leader_id, raft.term);
-            raft.msgs.push(Message { msg_type, from, to, term, ..Default::default() });
+        if self.quiescence.is_quiet && self.raft.has_leader() {
+            self.raft.wake_leader();
         }
         self.wake();
     }
@@ -62,7 +60,7 @@ impl<M: Machine> Group<M> {
         self.reads.count_anew(self.now());
         self.growth.count_anew(self.now());
         if self.leads() {
-            self.raft.raft.election_elapsed = 0;
+            self.raft.postpone_quorum_check();
         }
     }
 
@@ -74,7 +72,7 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let is_order = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot | MsgTimeoutNow);
-        message.term < self.raft.raft.term || message.term == self.raft.raft.term && !is_order
+        message.term < self.raft.term || message.term == self.raft.term && !is_order
     }
 
     /// The leader's store has been silent for an election time-out. The replica campaigns as if it had counted that
@@ -83,8 +81,7 @@ impl<M: Machine> Group<M> {
         probe!(Raft, self.quiescence.is_quiet && !self.leads(), "a quiet follower wakes to campaign");
         self.wake();
         if !self.leads() {
-            let elapsed = &mut self.raft.raft.election_elapsed;
-            *elapsed = self.config.election_ticks.min(self.election_ticks - 1).max(*elapsed);
+            self.raft.count_leader_silence(self.config.election_ticks.min(self.election_ticks - 1));
         }
     }
 
@@ -107,7 +104,7 @@ impl<M: Machine> Group<M> {
     /// such a store wakes the group. A learner that has acknowledged nothing may not exist yet, so its store would not
     /// wake the group.
     fn is_settled(&self, lost: &BTreeSet<StoreId>) -> bool {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let last = raft.raft_log.last_index();
         let is_done = raft.raft_log.committed == last && self.row.applied == last && self.committed.is_empty();
         let has_no_reads = self.reads.len() == self.reads.len_direct() && self.reads.oldest().is_none();
@@ -136,7 +133,7 @@ impl<M: Machine> Group<M> {
 
     fn replicas_on(&self, stores: &BTreeSet<StoreId>) -> BTreeSet<u64> {
         let home = |id: u64| self.machine.as_ref()?.peer(ReplicaId(id)).map(|peer| peer.store);
-        let all = self.raft.raft.prs().iter().map(|(id, _)| *id);
+        let all = self.raft.prs().iter().map(|(id, _)| *id);
         all.filter(|id| home(*id).is_some_and(|store| stores.contains(&store))).collect()
     }
 
@@ -148,7 +145,7 @@ impl<M: Machine> Group<M> {
 
     /// After a membership change: new members start without silence, and removed ones are forgotten.
     pub(super) fn count_silence_anew(&mut self) {
-        let members: BTreeSet<u64> = self.raft.raft.prs().iter().map(|(id, _)| *id).collect();
+        let members: BTreeSet<u64> = self.raft.prs().iter().map(|(id, _)| *id).collect();
         self.quorum.heard_at.retain(|id, _| members.contains(id));
         self.quorum.returned_at.retain(|id, _| members.contains(id));
         self.quorum.rounds.retain(|id, _| members.contains(id));
@@ -165,7 +162,7 @@ impl<M: Machine> Group<M> {
 
     /// A heartbeat says that the leader goes quiet with `last` as its last entry.
     pub(super) fn follow_quiet(&mut self, from: ReplicaId, last: u64) {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let agrees = raft.leader_id == from.0 && raft.raft_log.last_index() == last && raft.raft_log.committed == last;
         self.quiescence.is_quiet = agrees && raft.state == StateRole::Follower && self.config.quiet_after_ticks > 0;
         if self.quiescence.is_quiet {

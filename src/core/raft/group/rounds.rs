@@ -91,9 +91,7 @@ impl<M: Machine> Group<M> {
             probe!(Raft, self.is_quiet(), "a read wakes a quiet group");
             self.wake_for_request();
         }
-        let raft = &self.raft.raft;
-        let knows_leader = raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID;
-        let may_read = self.leads() || may_ask_leader && knows_leader;
+        let may_read = self.leads() || may_ask_leader && self.raft.has_leader();
         if !may_read {
             return Err(Refused::NotLeader);
         }
@@ -102,7 +100,7 @@ impl<M: Machine> Group<M> {
         }
         probe!(
             Raft,
-            self.leads() && !self.raft.raft.commit_to_current_term(),
+            self.leads() && !self.raft.commit_to_current_term(),
             "a read reaches a leader before its first commit"
         );
         probe!(
@@ -110,7 +108,7 @@ impl<M: Machine> Group<M> {
             !self.leads() && self.reads.oldest().is_some(),
             "a read reaches a follower whose earlier ReadIndex is under way"
         );
-        probe!(Raft, self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
+        probe!(Raft, self.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
         if planted(Bug::JoinReadIndex) {
             let follows = !self.leads();
@@ -123,7 +121,7 @@ impl<M: Machine> Group<M> {
 
     /// The reads that a read index with this context would confirm. There are none if one has arrived for them before.
     pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
-        let has_index = self.raft.raft.read_states.iter().any(|state| state.request_ctx == context);
+        let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);
         if has_index { &[] } else { self.reads.of_round(context) }
     }
 
@@ -133,7 +131,7 @@ impl<M: Machine> Group<M> {
         if self.reads.queued.is_empty() {
             return false;
         }
-        let has_committed = self.raft.raft.commit_to_current_term();
+        let has_committed = self.raft.commit_to_current_term();
         let has_committed = if planted(Bug::AskTooSoon) { true } else { has_committed };
         if self.leads() { has_committed } else { self.reads.oldest().is_none() }
     }
@@ -172,7 +170,7 @@ impl<M: Machine> Group<M> {
     /// How long the sender of `message` took, if it answers a round.
     pub(super) fn measure_round(&mut self, message: &Message) {
         let is_answer = message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.leads();
-        let is_current = is_answer && message.term == self.raft.raft.term;
+        let is_current = is_answer && message.term == self.raft.term;
         let asked = Reads::asked_at(self.row.replica.0, self.incarnation.0, &message.context).filter(|_| is_current);
         if let Some(asked) = asked {
             self.quorum.rounds.insert(message.from, self.now().since(asked));
@@ -189,16 +187,16 @@ impl<M: Machine> Group<M> {
         if !self.leads() {
             return self.refuse_late_reads();
         }
-        if !self.raft.raft.commit_to_current_term() {
+        if !self.raft.commit_to_current_term() {
             return;
         }
         let (now, time_out, oldest) = (self.now(), self.time_out(), self.reads.oldest());
         if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
-            let (shard, replica, term) = (self.shard, self.row.replica, self.raft.raft.term);
+            let (shard, replica, term) = (self.shard, self.row.replica, self.raft.term);
             self.next_ready.facts.push(Fact::GaveUp { shard, replica, term });
             probe!(Raft, "a leader gives up since its rounds are answered too late");
             self.quorum.gave_up = true;
-            return self.raft.raft.become_follower(term, raft::INVALID_ID);
+            return self.raft.step_down();
         }
         if oldest.is_none() && now.since(self.quorum.round_at) >= time_out {
             self.ask_round();

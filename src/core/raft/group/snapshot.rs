@@ -53,7 +53,7 @@ impl<M: Machine> Group<M> {
     /// The use of a snapshot for this replica now. raft-rs installs just those that are [`SnapshotUse::Needed`].
     pub fn judge_snapshot(&self, message: &RaftMessage) -> SnapshotUse {
         let Ok(message) = Message::parse_from_bytes(&message.message) else { return SnapshotUse::Outdated };
-        let (metadata, raft) = (metadata(&message), &self.raft.raft);
+        let (metadata, raft) = (metadata(&message), &self.raft);
         let conf = metadata.get_conf_state();
         let is_member = conf.voters.contains(&raft.id) || conf.learners.contains(&raft.id);
         if message.term < raft.term || self.leads() || !is_member {
@@ -74,7 +74,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether raft-rs waits for that replica to get a snapshot.
     pub fn is_sending_snapshot(&self, replica: ReplicaId) -> bool {
-        let progress = self.raft.raft.prs().get(replica.0);
+        let progress = self.raft.prs().get(replica.0);
         self.leads() && progress.is_some_and(|progress| progress.state == raft::ProgressState::Snapshot)
     }
 
@@ -121,7 +121,7 @@ impl<M: Machine> Group<M> {
         let row = GroupRow::read(view, self.shard)?.filter(|row| row.is_initialised());
         let row = row.ok_or_else(|| EngineError::Damaged(format!("{}: a leader without a row", self.shard)))?;
         let snapshot = snapshot(&row, encode(&(row.rolling, M::snapshot(&row.machine, view)?)));
-        for mut message in promised.into_iter().filter(|message| message.term == self.raft.raft.term) {
+        for mut message in promised.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.snapshots.silent_ticks.insert(message.to, 0);
             out.send_before_commit.extend(self.to_outgoing(&message));

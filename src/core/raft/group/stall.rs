@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
     /// No replica has the value, and an administrator has given it up. The leader goes on as if the key were missing.
     /// All others stall at the same entry, and so get its state in a snapshot.
     pub(crate) fn discard(&mut self) {
-        let leads = self.leads() && self.raft.raft.commit_to_current_term();
+        let leads = self.leads() && self.raft.commit_to_current_term();
         if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
             (stall.may_retry, stall.must_discard) = (true, true);
         }
@@ -104,42 +104,27 @@ impl<M: Machine> Group<M> {
         self.machine.as_mut().expect("only a machine applies").discard(key, batch)
     }
 
-    /// Asks the leader for a snapshot, once. raft-rs's own `request_snapshot` would answer no heartbeat until one
-    /// arrives, and the follower would be missing from the quorum of each read.
+    /// Asks the leader for a snapshot, once.
     pub(crate) fn ask_for_snapshot(&mut self) {
-        let raft = &mut self.raft.raft;
-        if raft.state != StateRole::Follower || raft.leader_id == raft::INVALID_ID || self.has_left {
-            return;
+        if self.raft.has_leader() && !self.has_left {
+            self.raft.ask_for_snapshot();
+            self.wake();
         }
-        let last = raft.raft_log.last_index();
-        raft.msgs.push(Message {
-            msg_type: MessageType::MsgAppendResponse,
-            from: raft.id,
-            to: raft.leader_id,
-            term: raft.term,
-            index: last,
-            reject: true,
-            reject_hint: last,
-            request_snapshot: last,
-            ..Default::default()
-        });
-        self.wake();
     }
 
     /// Whether a snapshot of this index can take the place of entries that are here and not applied.
     pub(super) fn is_covered_by(&self, index: u64) -> bool {
-        index > self.row.applied && index == self.raft.raft.raft_log.last_index()
+        index > self.row.applied && index == self.raft.raft_log.last_index()
     }
 
-    /// Gives raft-rs a snapshot whose rows are in place. It would only raise its commit index for one of an entry that
-    /// it has.
+    /// Gives raft-rs a snapshot whose rows are in place.
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         if self.is_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
             probe!(Damage, "a snapshot takes the place of entries that a replica cannot apply");
-            self.raft.raft.pending_request_snapshot = index;
+            self.raft.step_covering_snapshot(message);
+        } else {
+            self.raft.step(message);
         }
-        let _ = self.raft.step(message);
-        self.raft.raft.pending_request_snapshot = raft::INVALID_INDEX;
     }
 }

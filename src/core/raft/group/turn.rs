@@ -16,7 +16,7 @@ impl<M: Machine> Group<M> {
         if !self.leads() {
             return Err(Refused::NotLeader);
         }
-        if self.successor.is_some() || self.raft.raft.lead_transferee.is_some() {
+        if self.successor.is_some() || self.raft.lead_transferee.is_some() {
             probe!(Raft, "a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
@@ -38,7 +38,7 @@ impl<M: Machine> Group<M> {
 
     fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
         // With a change pending raft-rs would append an empty entry, which looks like success.
-        if self.raft.raft.has_pending_conf() {
+        if self.raft.has_pending_conf() {
             probe!(Raft, "a membership change meets another one");
             return Err(Refused::ChangePending);
         }
@@ -70,7 +70,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether this replica leads, and has entries that are not committed.
     pub fn awaits_followers(&self) -> bool {
-        let log = &self.raft.raft.raft_log;
+        let log = &self.raft.raft_log;
         self.leads() && log.committed < log.last_index()
     }
 
@@ -190,7 +190,7 @@ impl<M: Machine> Group<M> {
             self.raft.store().write_hard_up_to(self.row.applied, batch);
         }
         if planted(Bug::AppliedAhead) {
-            let log = &self.raft.raft.raft_log;
+            let log = &self.raft.raft_log;
             if self.machine.is_some() && log.committed > self.row.applied {
                 let term = log.term(log.committed).expect("what is committed is in the log");
                 GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() }.write(self.shard, batch);
@@ -202,7 +202,7 @@ impl<M: Machine> Group<M> {
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
         let must_sync = if planted(Bug::VoteWithoutSync) {
-            must_sync && !(self.raft.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty())
+            must_sync && !(self.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty())
         } else {
             must_sync
         };
@@ -226,7 +226,7 @@ impl<M: Machine> Group<M> {
     /// The commit index of this leader, if it has risen. Only applied entries change the voters, so at the start of a
     /// turn they are still those by which raft-rs has counted.
     fn new_commit(&mut self) -> Option<Fact> {
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         let (index, term) = (raft.raft_log.committed, raft.term);
         if !self.has_observer || index <= self.reported_commit || !self.leads() || !raft.commit_to_current_term() {
             return None;
@@ -253,7 +253,7 @@ impl<M: Machine> Group<M> {
                     break;
                 }
             }
-            match self.raft.propose(Vec::new(), encode(&commands)) {
+            match self.raft.propose(encode(&commands)) {
                 Ok(()) => self.appended(tokens),
                 Err(_) => {
                     let refused = tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::Overloaded)));
@@ -264,8 +264,8 @@ impl<M: Machine> Group<M> {
     }
 
     fn appended(&mut self, tokens: Vec<Token>) {
-        let index = self.raft.raft.raft_log.last_index();
-        self.proposals.appended(index, self.raft.raft.term, tokens);
+        let index = self.raft.raft_log.last_index();
+        self.proposals.appended(index, self.raft.term, tokens);
     }
 
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
@@ -387,7 +387,7 @@ impl<M: Machine> Group<M> {
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);
-                if self.raft.raft.state == StateRole::Leader {
+                if self.raft.state == StateRole::Leader {
                     // The first heartbeat creates a new replica on its store.
                     self.raft.ping();
                 }
@@ -402,9 +402,9 @@ impl<M: Machine> Group<M> {
             out.timed = Some((entry.index, entry.term));
         }
         let events = machine.take_events();
-        if !events.is_empty() && self.raft.raft.state == StateRole::Leader {
+        if !events.is_empty() && self.raft.state == StateRole::Leader {
             // Followers split at once, rather than with the next write.
-            self.raft.raft.bcast_append();
+            self.raft.broadcast_commit();
         }
         out.events.extend(events);
         self.row.applied = entry.index;
@@ -432,43 +432,31 @@ impl<M: Machine> Group<M> {
     /// [`Self::synced`], so it gives term and index of its last entry for that.
     pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
         let (last, leads) = (self.log_end(), self.leads());
-        let log = &mut self.raft.raft.raft_log;
-        let has_staged = self.outstanding.is_some() && log.persisted != last.1;
+        let has_staged = self.outstanding.is_some() && self.raft.raft_log.persisted != last.1;
         let has_staged = if planted(Bug::CountOwnBeforeSync) { has_staged && !leads } else { has_staged };
         if !has_staged {
             return None;
         }
-        // raft-rs applies no entry beyond this index, and counts a leader only when it raises the index itself.
-        log.persisted = last.1;
+        self.raft.allow_applying_unsynced();
         leads.then_some(last)
     }
 
     /// The entries up to this one of [`Self::stage`] are durable. Whether that commits some.
     pub(crate) fn synced(&mut self, (term, index): (u64, u64)) -> bool {
-        let (id, leads) = (self.row.replica.0, self.leads() && self.raft.raft.term == term);
-        let raft = &mut self.raft.raft;
+        let leads = self.leads() && self.raft.term == term;
         probe!(
             Raft,
-            leads && raft.raft_log.committed >= index,
+            leads && self.raft.raft_log.committed >= index,
             "followers commit an entry before their leader has synced it"
         );
-        let has_risen = leads && raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
-        let commits = has_risen && raft.maybe_commit();
-        if commits && raft.should_bcast_commit() {
-            raft.bcast_append();
-        }
-        commits
+        leads && self.raft.count_own_log(index)
     }
 
     /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
     pub fn advance(&mut self) -> Vec<Outgoing> {
         let Some(ready) = self.outstanding.take() else { return Vec::new() };
         let farewell = self.step_down_if_removed();
-        let mut light = self.raft.advance_append(*ready);
-        if let Some(commit) = light.commit_index() {
-            self.raft.mut_store().set_commit(commit);
-        }
-        self.raft.advance_apply_to(self.row.applied);
+        let mut light = self.raft.advance(*ready, self.row.applied);
         self.add_committed(light.take_committed_entries());
         let (mut messages, mut after) = (Vec::new(), Vec::new());
         self.collect_messages(farewell, &mut messages);
@@ -493,17 +481,15 @@ impl<M: Machine> Group<M> {
         if planted(Bug::AnnounceUnsavedChange) {
             return false;
         }
-        let raft = &self.raft.raft;
+        let raft = &self.raft;
         self.leads() && (self.row.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
     }
 }
 
-fn change_membership(raft: &mut RawNode<Log>, entry: &Entry) -> Result<ConfState, EngineError> {
+fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
     let damaged = |error: String| EngineError::Damaged(format!("membership entry {}: {error}", entry.index));
     let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| damaged(error.to_string()))?;
-    let conf = raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))?;
-    raft.mut_store().set_conf(conf.clone());
-    Ok(conf)
+    raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
 }
 
 /// The hash over all entries up to this one.

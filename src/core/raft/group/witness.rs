@@ -27,13 +27,13 @@ impl<M: Machine> Group<M> {
         let is_witness = self.is_witness;
         let is_witness =
             if planted(Bug::WitnessServesReads) { is_witness && self.reads.len() == 0 } else { is_witness };
-        let must_try = || self.has_left || self.leads() && self.raft.raft.commit_to_current_term();
+        let must_try = || self.has_left || self.leads() && self.raft.commit_to_current_term();
         is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
     /// Whether a witness leaves this tick out. It counts up to the time after which it votes, and slowly from there.
     pub(super) fn lets_others_campaign(&self) -> bool {
-        let is_due = || !self.leads() && self.raft.raft.election_elapsed >= self.config.election_ticks;
+        let is_due = || !self.leads() && self.raft.election_elapsed >= self.config.election_ticks;
         self.is_witness && is_due() && !self.ticks.is_multiple_of(PATIENCE)
     }
 }

@@ -1,0 +1,229 @@
+//! Each place where we differ from raft-rs. A method here writes a field of raft-rs, calls one of its internal steps, or
+//! makes a message in its name. It asserts its preconditions, and says why it is safe.
+//!
+//! Messages also change on their way in and out, which touches no state of raft-rs:
+//! - `group::messages` drops those that raft-rs mishandles, and delays `MsgTimeoutNow`. Raft tolerates both;
+//! - `group::flow` and `group::stall` remove the entries of an append. What is left is a valid empty append;
+//! - an append carries the index that all replicas have in its unused `reject_hint`, for the compaction of the log;
+//! - the ReadIndex of a follower gets a context of its own, so that a repeated one never joins an earlier round;
+//! - `group::fence` raises a read index, and holds it until it is committed. A later index is as linearizable;
+//! - `group::snapshot` fills raft-rs's empty snapshot from a later view, which only covers more of the log.
+
+use raft::{
+    INVALID_ID, INVALID_INDEX, ProgressState, StateRole,
+    eraftpb::{Message, MessageType},
+};
+
+use super::Node;
+use crate::raft::FIRST_INDEX;
+
+/// Timers. The safety of Raft depends on none: no read here trusts a lease.
+impl Node {
+    /// A tick with our own election `timeout`. raft-rs draws one from the thread's generator whenever it resets, which no
+    /// seed could repeat, so ours is set before the tick can look at it.
+    pub fn tick(&mut self, timeout: usize) {
+        self.0.raft.set_randomized_election_timeout(timeout);
+        self.0.tick();
+    }
+
+    /// A leader that has been quiet gives its followers a whole election timeout before it checks the quorum.
+    pub fn postpone_quorum_check(&mut self) {
+        assert!(self.is_leader());
+        self.0.raft.election_elapsed = 0;
+    }
+
+    /// A quiet follower counts `ticks` for which its leader's store was silent, and so campaigns earlier.
+    pub fn count_leader_silence(&mut self, ticks: usize) {
+        assert!(!self.is_leader());
+        self.0.raft.election_elapsed = self.election_elapsed.max(ticks);
+    }
+}
+
+/// Roles.
+impl Node {
+    /// Becomes a follower without a leader. The term and the vote stay, so this is what a restart would do.
+    pub fn step_down(&mut self) {
+        let (term, vote) = (self.term, self.vote);
+        self.0.raft.become_follower(term, INVALID_ID);
+        assert_eq!((self.term, self.vote), (term, vote), "a replica votes once in a term");
+    }
+
+    /// A leader that has applied its own removal sends the commit index once more, and steps down. raft-rs would let it
+    /// lead on without a progress of its own, and panic at the next acknowledgement. Gives its last messages.
+    pub fn step_down_as_removed(&mut self) -> Vec<Message> {
+        self.broadcast_commit();
+        // raft-rs would hold the messages of a follower back until the next sync, so they are taken out first.
+        let farewell = std::mem::take(&mut self.0.raft.msgs);
+        self.step_down();
+        farewell
+    }
+
+    /// Whether nothing has happened since its group was made: no vote, no entry and no later term.
+    pub fn is_untouched(&self) -> bool {
+        let has_no_vote = self.term == FIRST_INDEX && self.vote == INVALID_ID && self.state == StateRole::Follower;
+        has_no_vote && self.raft_log.last_index() == FIRST_INDEX
+    }
+
+    /// Leads a new group in its first term, without an election.
+    ///
+    /// The caller must be the only one in the cluster that may do so, and only once: the store that has proposed the
+    /// split, in the incarnation that proposed it. No other replica can win this term, because a candidate asks for
+    /// votes in a later one. So the term has one leader (Raft, section 5.2), and nothing is committed before it.
+    pub fn lead_first_term(&mut self) {
+        assert!(self.is_untouched());
+        let raft = &mut self.0.raft;
+        // raft-rs lets no follower become the leader.
+        raft.state = StateRole::Candidate;
+        raft.become_leader();
+        raft.bcast_append();
+    }
+
+    /// Takes proposals again, if the leadership was on its way to `id`. raft-rs does the same after an election timeout.
+    /// A successor that has got the order still wins or loses an ordinary election.
+    pub fn abort_transfer_to(&mut self, id: u64) {
+        if self.lead_transferee == Some(id) {
+            self.0.raft.abort_leader_transfer();
+        }
+    }
+
+    /// The replica to which it transfers the leadership, once that has the whole log.
+    pub fn ready_transferee(&self) -> Option<u64> {
+        let has_all = |to: &u64| self.prs().get(*to).is_some_and(|to| to.matched == self.raft_log.last_index());
+        self.lead_transferee.filter(has_all)
+    }
+
+    /// Sends the commit index and the order to campaign again. raft-rs has sent the same order under the same condition,
+    /// so this is a duplicate, as the network may make it.
+    pub fn repeat_timeout_now(&mut self, to: u64) {
+        assert_eq!(self.ready_transferee(), Some(to));
+        self.0.raft.send_append(to);
+        self.0.raft.send_timeout_now(to);
+    }
+}
+
+/// Replication. `next_idx` and the state of a progress only decide what is sent. The commit index follows from `matched`,
+/// which nothing here changes.
+impl Node {
+    /// Sends the commit index now, instead of with the next entry. A leader may send an append at any time.
+    pub fn broadcast_commit(&mut self) {
+        assert!(self.is_leader());
+        self.0.raft.bcast_append();
+    }
+
+    /// The append to `to` that follows the entry `index` does not leave, so raft-rs is to send its entries again.
+    pub fn take_back_append(&mut self, to: u64, index: u64) {
+        let progress = self.0.raft.mut_prs().get_mut(to).expect("only a member gets appends");
+        assert!(progress.state == ProgressState::Replicate && progress.matched < index && index < progress.next_idx);
+        progress.next_idx = index + 1;
+        progress.ins.reset();
+    }
+
+    /// Whether `id` is probed at `index`, which it has acknowledged.
+    pub fn is_probed_at_match(&self, id: u64, index: u64) -> bool {
+        self.prs().get(id).is_some_and(|progress| {
+            progress.state == ProgressState::Probe && progress.matched == index && progress.next_idx == index + 1
+        })
+    }
+
+    /// Streams entries to a follower that has accepted an empty probe. raft-rs ends a probe only at a new entry, but its
+    /// purpose is met: the logs are known to match at `index`.
+    pub fn end_probe(&mut self, id: u64, index: u64) {
+        assert!(self.is_leader() && self.is_probed_at_match(id, index));
+        self.0.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
+        self.0.raft.send_append(id);
+    }
+
+    /// Sends an empty append behind the last entry that went to `to`, who rejects it if one before it was lost. It has a
+    /// true index and term of this log, as raft-rs's own empty appends do.
+    pub fn send_empty_append(&mut self, to: u64) {
+        assert!(self.is_leader());
+        let index = self.prs().get(to).expect("only a member gets appends").next_idx - 1;
+        // The entry may be compacted.
+        if let Ok(log_term @ 1..) = self.raft_log.term(index) {
+            let append = self.message(MessageType::MsgAppend, to);
+            let commit = self.raft_log.committed;
+            self.0.raft.msgs.push(Message { index, log_term, commit, ..append });
+        }
+    }
+
+    /// Drops the messages of this type that have not left yet, as the network may.
+    pub fn drop_messages(&mut self, kind: MessageType) {
+        self.0.raft.msgs.retain(|message| message.get_msg_type() != kind);
+    }
+
+    /// Answers a heartbeat that was never sent, so that a quiet leader wakes. The answer has no context, so it confirms
+    /// no read. It says only that this follower has the leader's term, which is true.
+    pub fn wake_leader(&mut self) {
+        assert!(self.has_leader());
+        let answer = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
+        self.0.raft.msgs.push(answer);
+    }
+
+    fn message(&self, msg_type: MessageType, to: u64) -> Message {
+        Message { msg_type, from: self.id, to, term: self.term, ..Message::default() }
+    }
+}
+
+/// Snapshots.
+impl Node {
+    /// Asks the leader for a snapshot, once. It is the message of raft-rs's `request_snapshot`, without its lasting state,
+    /// in which a follower answers no heartbeat and is missing from the quorum of each read. A rejection promises nothing.
+    pub fn ask_for_snapshot(&mut self) {
+        assert!(self.has_leader());
+        let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
+        let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..answer };
+        self.0.raft.msgs.push(request);
+    }
+
+    /// Installs a snapshot of an entry that the log has, for which raft-rs would only raise the commit index. The
+    /// snapshot replaces the whole log, so it must cover it. Otherwise the replica would forget acknowledged entries.
+    pub fn step_covering_snapshot(&mut self, message: Message) {
+        let index = message.get_snapshot().get_metadata().index;
+        assert_eq!(index, self.raft_log.last_index());
+        self.0.raft.pending_request_snapshot = index;
+        self.step(message);
+        self.0.raft.pending_request_snapshot = INVALID_INDEX;
+    }
+}
+
+/// The commit index. Mistakes here lose data.
+impl Node {
+    /// Lets a replica apply entries that are in its journal and not synced yet. raft-rs applies none beyond `persisted`.
+    ///
+    /// An entry is still applied only when it is committed, and its rows follow it in the same journal, so no crash
+    /// leaves the rows without the entry. raft-rs counts a leader only when it raises `persisted` itself, so the leader
+    /// does not count for these entries before [`Self::count_own_log`]. A follower's answer waits for the sync anyway,
+    /// and so does its own vote, without which it cannot come to lead.
+    pub fn allow_applying_unsynced(&mut self) {
+        self.0.raft.raft_log.persisted = self.raft_log.last_index();
+    }
+
+    /// The log of this leader is durable up to `index`, as raft-rs's `on_persist_entries` would note it. The entries must
+    /// have been written in the present term, so that no other leader has replaced them. Whether that commits some.
+    pub fn count_own_log(&mut self, index: u64) -> bool {
+        assert!(self.is_leader() && index <= self.raft_log.last_index());
+        let (id, raft) = (self.id, &mut self.0.raft);
+        let has_risen = raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
+        let commits = has_risen && raft.maybe_commit();
+        if commits && raft.should_bcast_commit() {
+            raft.bcast_append();
+        }
+        commits
+    }
+
+    /// Takes a read index of the leader `from` as the commit index, as raft-rs does for `MsgReadIndexResp`. It counts only
+    /// if this log has that entry from the present term, since then both logs match up to it.
+    pub fn commit_by_read_index(&mut self, from: u64, index: u64) {
+        assert_eq!(from, self.leader_id);
+        let term = self.term;
+        self.0.raft.raft_log.maybe_commit(index, term);
+    }
+
+    /// Takes the whole log for committed. **This is not safe in Raft**: it may commit an entry that another replica has
+    /// replaced. It is only for the recovery that an administrator orders after a majority is lost for good, since only
+    /// the lost voters knew how much was committed. The replica goes on in a new group.
+    pub fn force_commit_all(&mut self) {
+        let last = self.raft_log.last_index();
+        self.0.raft.raft_log.commit_to(last);
+    }
+}

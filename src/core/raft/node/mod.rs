@@ -1,0 +1,144 @@
+//! The only owner of raft-rs's state. Other modules read that state through `Deref`, and change it only by the methods of
+//! [`Node`].
+//!
+//! The methods in this file pass on raft-rs's own interface. [`deviations`] has each change that goes beyond it.
+
+mod deviations;
+
+use std::ops::Deref;
+
+use raft::{
+    GetEntriesContext, LightReady, Raft, RawNode, Ready, SnapshotStatus, StateRole,
+    eraftpb::{ConfChange, ConfState, Message},
+};
+
+use super::{GroupConfig, GroupRow, log::Log};
+use crate::threshold::{Threshold, threshold};
+
+/// Bytes of committed entries that one turn applies, about.
+pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
+/// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
+const UNCOMMITTED: u64 = 4;
+
+/// One replica in raft-rs.
+pub(super) struct Node(RawNode<Log>);
+
+/// There is no `DerefMut`, so the compiler keeps the list of deviations complete.
+impl Deref for Node {
+    type Target = Raft<Log>;
+
+    #[inline]
+    fn deref(&self) -> &Raft<Log> {
+        &self.0.raft
+    }
+}
+
+impl Node {
+    pub fn open(config: &GroupConfig, row: &GroupRow, log: Log) -> raft::Result<Node> {
+        let config = raft::Config {
+            id: row.replica.0,
+            election_tick: config.election_ticks,
+            heartbeat_tick: config.heartbeat_ticks,
+            applied: row.applied,
+            max_size_per_msg: config.max_size_per_msg,
+            max_inflight_msgs: config.max_inflight_msgs,
+            check_quorum: true,
+            skip_bcast_commit: !config.sends_commits,
+            pre_vote: true,
+            max_uncommitted_size: UNCOMMITTED * config.compact_bytes.max(config.max_entry_bytes),
+            max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
+            ..Default::default()
+        };
+        RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).map(Node)
+    }
+
+    #[inline]
+    pub fn is_leader(&self) -> bool {
+        self.state == StateRole::Leader
+    }
+
+    /// Whether it is a follower that knows its leader.
+    #[inline]
+    pub fn has_leader(&self) -> bool {
+        self.state == StateRole::Follower && self.leader_id != raft::INVALID_ID
+    }
+
+    /// The storage, which raft-rs only reads.
+    #[inline]
+    pub fn mut_store(&mut self) -> &mut Log {
+        self.0.mut_store()
+    }
+
+    /// raft-rs returns an error for the messages that it ignores, such as those of replicas that were removed.
+    #[inline]
+    pub fn step(&mut self, message: Message) {
+        let _ = self.0.step(message);
+    }
+
+    /// raft-rs refuses only while a membership change is unapplied, and the next election timeout tries again.
+    pub fn campaign(&mut self) {
+        let _ = self.0.campaign();
+    }
+
+    #[inline]
+    pub fn propose(&mut self, data: Vec<u8>) -> raft::Result<()> {
+        self.0.propose(Vec::new(), data)
+    }
+
+    pub fn propose_conf_change(&mut self, context: Vec<u8>, change: ConfChange) -> raft::Result<()> {
+        self.0.propose_conf_change(context, change)
+    }
+
+    pub fn apply_conf_change(&mut self, change: &ConfChange) -> raft::Result<ConfState> {
+        let conf = self.0.apply_conf_change(change)?;
+        self.mut_store().set_conf(conf.clone());
+        Ok(conf)
+    }
+
+    #[inline]
+    pub fn read_index(&mut self, context: Vec<u8>) {
+        self.0.read_index(context);
+    }
+
+    pub fn transfer_leader(&mut self, to: u64) {
+        self.0.transfer_leader(to);
+    }
+
+    /// A leader sends heartbeats now.
+    pub fn ping(&mut self) {
+        self.0.ping();
+    }
+
+    pub fn report_unreachable(&mut self, id: u64) {
+        self.0.report_unreachable(id);
+    }
+
+    pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
+        self.0.report_snapshot(id, status);
+    }
+
+    pub fn on_entries_fetched(&mut self, context: GetEntriesContext) {
+        self.0.on_entries_fetched(context);
+    }
+
+    #[inline]
+    pub fn has_ready(&self) -> bool {
+        self.0.has_ready()
+    }
+
+    #[inline]
+    pub fn ready(&mut self) -> Ready {
+        self.0.ready()
+    }
+
+    /// The batch of `ready` is committed, and the entries up to `applied` are applied.
+    #[inline]
+    pub fn advance(&mut self, ready: Ready, applied: u64) -> LightReady {
+        let light = self.0.advance_append(ready);
+        if let Some(commit) = light.commit_index() {
+            self.mut_store().set_commit(commit);
+        }
+        self.0.advance_apply_to(applied);
+        light
+    }
+}
