@@ -47,7 +47,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         if known > earlier && earlier > 0 {
-            self.quorum.rounds.extend(followers().map(|(id, _)| (*id, now.since(began))));
+            for (id, _) in followers() {
+                self.peers.set_round(*id, now.since(began));
+            }
             self.quorum.round_at = self.quorum.round_at.max(began);
         }
         probe!(Raft, !raft.msgs.is_empty(), "appends stand for the heartbeats of a leader");

@@ -83,7 +83,7 @@ impl<M: Machine> Group<M> {
     /// follower has them: otherwise the next append would be another snapshot.
     fn held_for_snapshots(&mut self) -> Option<u64> {
         if !self.leads() {
-            self.snapshots.recovering.clear();
+            self.peers.forget_recoveries();
             return None;
         }
         let until = self.ticks + CATCH_UP_TIMEOUTS * self.config.election_ticks as u64;
@@ -92,10 +92,10 @@ impl<M: Machine> Group<M> {
         let mut held = None;
         for (id, progress) in self.raft.prs().iter() {
             let from = if progress.state == raft::ProgressState::Snapshot {
-                self.snapshots.recovering.insert(*id, until);
+                self.peers.recover_until(*id, until);
                 Some(progress.pending_snapshot)
             } else {
-                let is_recovering = self.snapshots.recovering.get(id).is_some_and(|until| self.ticks < *until);
+                let is_recovering = self.peers.is_recovering(*id, self.ticks);
                 let is_there = progress.matched >= truncated && !self.is_silent(*id);
                 (is_recovering && is_there).then_some(progress.matched)
             };

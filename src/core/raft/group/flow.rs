@@ -23,7 +23,7 @@ const GAINING_TIMEOUTS: u64 = 3;
 const GAINING_WINDOWS: u64 = 16;
 
 /// A leader's appends to one follower.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub(super) struct Flow {
     /// Zero until the store has given one.
     share: u64,
@@ -40,7 +40,7 @@ pub(super) struct Flow {
 impl<M: Machine> Group<M> {
     /// The bytes that may follow the entry `sent` to a follower that streams; `None` if they must wait.
     fn credit(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
-        let share = self.flows.get(&id).map(|flow| flow.share).filter(|share| *share > 0);
+        let share = self.peers.flow(id).map(|flow| flow.share).filter(|share| *share > 0);
         let (log, share) = (self.raft.store(), share.unwrap_or(WINDOW_MIN.get()));
         let under_way = log.offset(sent).saturating_sub(log.offset(progress.matched));
         // Two messages fill it, so that one travels while the other is acknowledged.
@@ -74,7 +74,7 @@ impl<M: Machine> Group<M> {
                 probe!(Raft, "a probe leaves without its long entries");
                 append.entries.clear();
             }
-            self.flows.entry(append.to).or_default().bulk_until = 0;
+            self.peers.flow_mut(append.to).bulk_until = 0;
             return Some(false);
         }
         if append.index >= progress.next_idx {
@@ -89,9 +89,9 @@ impl<M: Machine> Group<M> {
         let last = append.index + append.entries.len() as u64;
         // A follower that catches up must not delay the heartbeats of all shards.
         let is_long = bytes > BULK_BYTES.get() as u64 || bytes > PROBE_BYTES_MAX.get() && last <= self.row.applied;
-        let is_bulk = is_long || self.flows.get(&append.to).is_some_and(|flow| flow.bulk_until > matched);
+        let is_bulk = is_long || self.peers.flow(append.to).is_some_and(|flow| flow.bulk_until > matched);
         if is_bulk {
-            let flow = self.flows.entry(append.to).or_default();
+            let flow = self.peers.flow_mut(append.to);
             flow.bulk_until = flow.bulk_until.max(last);
         }
         Some(is_bulk)
@@ -103,7 +103,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         // A follower that drops its entries would have them sent again and again.
-        if self.flows.entry(id).or_default().resumed_at.replace(self.ticks) != Some(self.ticks) {
+        if self.peers.flow_mut(id).resumed_at.replace(self.ticks) != Some(self.ticks) {
             self.raft.end_probe(id, index);
         }
     }
@@ -114,7 +114,7 @@ impl<M: Machine> Group<M> {
         let (raft, log) = (&self.raft, self.raft.store());
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
-            let (flow, offset) = (self.flows.entry(*id).or_default(), log.offset(progress.matched));
+            let (flow, offset) = (self.peers.flow_mut(*id), log.offset(progress.matched));
             let has_gained = flow.matched.0 > 0 && progress.matched > flow.matched.0;
             let acknowledged = if has_gained { offset.saturating_sub(flow.matched.1) } else { 0 };
             flow.gained_at = has_gained.then_some(self.ticks).or(flow.gained_at);
@@ -126,7 +126,7 @@ impl<M: Machine> Group<M> {
     /// Whether the log is kept for a follower, since it catches up.
     pub(super) fn is_gaining(&self, id: u64, progress: &Progress) -> bool {
         let (log, patience) = (self.raft.store(), GAINING_TIMEOUTS * self.config.election_ticks as u64);
-        let gained_at = self.flows.get(&id).and_then(|flow| flow.gained_at);
+        let gained_at = self.peers.flow(id).and_then(|flow| flow.gained_at);
         gained_at.is_some_and(|tick| self.ticks < tick + patience)
             && progress.matched >= log.truncated()
             && log.bytes() <= GAINING_WINDOWS * self.config.compact_bytes

@@ -98,7 +98,7 @@ impl<M: Machine> Group<M> {
 
     /// Transfers the leadership to `replica`, if it is a voter that can be reached.
     pub fn transfer(&mut self, replica: ReplicaId) {
-        let may_lead = self.row.voters.contains(&replica.0) && !self.quorum.unreachable.contains(&replica.0);
+        let may_lead = self.row.voters.contains(&replica.0) && !self.peers.is_unreachable(replica.0);
         if self.leads() && may_lead && !self.is_silent(replica.0) {
             self.begin_transfer(replica);
         }
@@ -152,16 +152,13 @@ impl<M: Machine> Group<M> {
             return;
         }
         let own = self.raft.id;
-        let others = self
-            .row
-            .voters
-            .iter()
-            .filter(|id| **id != own && !self.is_slow(**id) && !self.quorum.unreachable.contains(id));
+        let others =
+            self.row.voters.iter().filter(|id| **id != own && !self.is_slow(**id) && !self.peers.is_unreachable(**id));
         let progress = |id: &u64| {
             let raft::Progress { recent_active, matched, .. } = *self.raft.prs().get(*id)?;
             // raft-rs clears the flags of all followers once in an election time-out.
             (recent_active || matched > 0 && !self.is_silent(*id))
-                .then(|| (recent_active, matched, self.quorum.heard_at.get(id).filter(|_| !recent_active)))
+                .then(|| (recent_active, matched, self.peers.heard_at(*id).filter(|_| !recent_active)))
         };
         if let Some((_, best)) = others.filter_map(|id| Some((progress(id)?, *id))).max() {
             self.begin_transfer(ReplicaId(best));
@@ -202,8 +199,7 @@ impl<M: Machine> Group<M> {
         self.seen = seen;
         self.changed_at = self.ticks;
         self.election_ticks = draw(&mut self.rng, self.config.election_ticks);
-        self.quorum.rounds.clear();
-        self.flows.clear();
+        self.peers.change_role();
         (self.fence, self.growth) = Default::default();
         probe!(Raft, self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.give_up(&mut self.next_ready.outcomes);

@@ -90,13 +90,11 @@ impl<M: Machine> Group<M> {
 
     /// Remembers the store of a sender that the descriptor does not have: a new leader may have joined since.
     fn remember_sender(&mut self, from: Peer) {
-        self.has_newcomer |= self.quorum.unreachable.remove(&from.replica.0);
+        self.has_newcomer |= self.peers.mark_reachable(from.replica.0);
         if self.raft.prs().get(from.replica.0).is_some() {
-            if self.leads() && self.is_silent(from.replica.0) {
-                self.quorum.returned_at.insert(from.replica.0, self.ticks);
-                self.has_newcomer = true;
-            }
-            self.quorum.heard_at.insert(from.replica.0, self.ticks);
+            let was_silent = self.leads() && self.is_silent(from.replica.0);
+            self.has_newcomer |= was_silent;
+            self.peers.hear(from.replica.0, self.ticks, was_silent);
         }
         let is_known = self.machine.as_ref().is_some_and(|machine| machine.peer(from.replica).is_some());
         if !is_known {
@@ -139,7 +137,7 @@ impl<M: Machine> Group<M> {
     /// until it is heard again.
     pub fn unreachable(&mut self, replica: ReplicaId) {
         self.raft.report_unreachable(replica.0);
-        self.quorum.unreachable.insert(replica.0);
+        self.peers.mark_unreachable(replica.0);
         self.end_transfer_to(replica);
     }
 
@@ -163,7 +161,7 @@ impl<M: Machine> Group<M> {
                     message = answer;
                 }
                 MessageType::MsgSnapshot => {
-                    self.snapshots.unfilled.push(message);
+                    self.unfilled_snapshots.push(message);
                     continue;
                 }
                 _ => {}

@@ -13,6 +13,7 @@ mod leadership;
 mod loss;
 mod majority;
 mod messages;
+mod peers;
 mod quiet;
 mod rounds;
 mod snapshot;
@@ -24,7 +25,7 @@ pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
 use self::{
-    arrivals::Arrival, fence::Fence, hashes::RecentHashes, quiet::Quiescence, rounds::QuorumCheck, snapshot::Snapshots,
+    arrivals::Arrival, fence::Fence, hashes::RecentHashes, peers::Peers, quiet::Quiescence, rounds::QuorumCheck,
     stall::Stall,
 };
 
@@ -210,10 +211,10 @@ pub struct Group<M: Machine> {
     /// Epoch, leader and term at the last call of [`Self::take_has_news`].
     reported: Option<(Epoch, ReplicaId, u64)>,
     growth: busy::Growth,
-    /// On a leader, by follower.
-    flows: BTreeMap<u64, flow::Flow>,
+    peers: Peers,
     fence: Fence,
-    snapshots: Snapshots,
+    /// Snapshot messages whose content the next turn reads from its view.
+    unfilled_snapshots: Vec<Message>,
     quorum: QuorumCheck,
     quiescence: Quiescence,
 }
@@ -356,9 +357,9 @@ impl<M: Machine> Group<M> {
             arrivals: Default::default(),
             reported: None,
             growth: busy::Growth::default(),
-            flows: BTreeMap::new(),
+            peers: Peers::default(),
             fence: Fence::default(),
-            snapshots: Snapshots::default(),
+            unfilled_snapshots: Vec::new(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),
             has_left: false,
@@ -452,7 +453,7 @@ impl<M: Machine> Group<M> {
                 let progress = raft.prs().get(id).expect("listed just now");
                 let (silent, is_silent) = (self.silence(id), self.is_silent(id));
                 let is_near = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
-                let answers = !is_silent && !self.is_slow(id) && !self.quorum.unreachable.contains(&id);
+                let answers = !is_silent && !self.is_slow(id) && !self.peers.is_unreachable(id);
                 if id == raft.id || is_near && answers {
                     status.caught_up.push(ReplicaId(id));
                 } else if is_silent {

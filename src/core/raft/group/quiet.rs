@@ -21,8 +21,6 @@ pub(super) struct Quiescence {
     pub is_quiet: bool,
     /// Whether the heartbeats that announce quiet are still in raft-rs.
     pub is_announcing: bool,
-    /// Replicas whose stores were lost when the group went quiet: their silence goes on.
-    pub absent: BTreeSet<u64>,
     /// The tick since which there has been nothing to do.
     pub idle_since: u64,
 }
@@ -53,9 +51,7 @@ impl<M: Machine> Group<M> {
         if !self.quiescence.is_quiet {
             return;
         }
-        // A replica that was there when the group went quiet has not been silent since.
-        let (ticks, absent) = (self.ticks, &self.quiescence.absent);
-        self.quorum.heard_at.iter_mut().filter(|(id, _)| !absent.contains(id)).for_each(|(_, at)| *at = ticks);
+        self.peers.wake(self.ticks);
         self.quiescence.is_quiet = false;
         self.reads.count_anew(self.now());
         self.growth.count_anew(self.now());
@@ -92,9 +88,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         let absent = self.replicas_on(lost);
-        let absent = if planted(Bug::StayAbsent) { &absent | &self.quiescence.absent } else { absent };
-        self.quiescence.absent = absent;
-        probe!(Raft, !self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
+        let absent = if planted(Bug::StayAbsent) { &absent | &self.peers.absent() } else { absent };
+        self.peers.go_quiet(&absent);
+        probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);
         self.next_ready.facts.push(Fact::WentQuiet { shard: self.shard, replica: self.row.replica });
         self.raft.ping();
@@ -110,7 +106,7 @@ impl<M: Machine> Group<M> {
         let has_no_reads = self.reads.len() == self.reads.len_direct() && self.reads.oldest().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.row.replica).is_some());
-        if !is_done || !is_idle || !is_member || !self.snapshots.unfilled.is_empty() {
+        if !is_done || !is_idle || !is_member || !self.unfilled_snapshots.is_empty() {
             return false;
         }
         let absent = self.replicas_on(lost);
@@ -120,7 +116,7 @@ impl<M: Machine> Group<M> {
             voters += usize::from(is_voter);
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
             // A broken connection would lose the last heartbeat, and the followers would elect another leader.
-            let is_reached = !self.is_silent(*id) && !self.quorum.unreachable.contains(id);
+            let is_reached = !self.is_silent(*id) && !self.peers.is_unreachable(*id);
             let has_all = progress.matched == last && progress.state != raft::ProgressState::Snapshot;
             let is_complete = has_all && !is_absent && is_reached && !self.is_slow(*id);
             if !is_complete && !is_absent {
@@ -139,21 +135,8 @@ impl<M: Machine> Group<M> {
 
     /// For how many ticks the leader has not heard `id`. In a quiet group no replica is expected to send anything.
     pub(super) fn silence(&self, id: u64) -> u64 {
-        let heard = self.quorum.heard_at.get(&id).copied().unwrap_or(0).max(self.changed_at);
-        if self.quiescence.is_quiet && !self.quiescence.absent.contains(&id) { 0 } else { self.ticks - heard }
-    }
-
-    /// After a membership change: new members start without silence, and removed ones are forgotten.
-    pub(super) fn count_silence_anew(&mut self) {
-        let members: BTreeSet<u64> = self.raft.prs().iter().map(|(id, _)| *id).collect();
-        self.quorum.heard_at.retain(|id, _| members.contains(id));
-        self.quorum.returned_at.retain(|id, _| members.contains(id));
-        self.quorum.rounds.retain(|id, _| members.contains(id));
-        self.flows.retain(|id, _| members.contains(id));
-        self.snapshots.recovering.retain(|id, _| members.contains(id));
-        for id in members {
-            self.quorum.heard_at.entry(id).or_insert(self.ticks);
-        }
+        let heard = self.peers.heard_at(id).unwrap_or(0).max(self.changed_at);
+        if self.quiescence.is_quiet && !self.peers.is_absent(id) { 0 } else { self.ticks - heard }
     }
 
     pub(super) fn is_silent(&self, id: u64) -> bool {

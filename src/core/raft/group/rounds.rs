@@ -26,17 +26,9 @@ const FOLLOWER_READS: u32 = 4;
 /// A replica that was silent gets a leadership after it has answered for so many election time-outs.
 const STEADY_TIMEOUTS: u64 = 3;
 
-/// The answers of the followers, on a leader.
+/// The rounds of a leader.
 #[derive(Default)]
 pub(super) struct QuorumCheck {
-    /// On a leader: the tick at which each replica was heard last.
-    pub heard_at: BTreeMap<u64, u64>,
-    /// On a leader: the tick at which a replica that had been silent was heard again.
-    pub returned_at: BTreeMap<u64, u64>,
-    /// Replicas whose store could not be reached, until they are heard again.
-    pub unreachable: BTreeSet<u64>,
-    /// On a leader: how long each replica took to answer the last round of heartbeats.
-    pub rounds: BTreeMap<u64, Duration>,
     /// The time of the last round.
     pub round_at: Instant,
     /// Whether this replica gave up its leadership since [`Group::take_gave_up`] was called.
@@ -55,7 +47,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether a replica answers, but too late to lead.
     pub(super) fn is_slow(&self, id: u64) -> bool {
-        self.quorum.rounds.get(&id).is_some_and(|took| *took > self.time_out())
+        self.peers.round(id).is_some_and(|took| took > self.time_out())
     }
 
     /// As [`Self::transfer`], unless `to` was silent a moment ago. Its links may come and go, and as a leader it would
@@ -64,8 +56,7 @@ impl<M: Machine> Group<M> {
         // A quiet group counts no ticks.
         self.wake();
         let steady_ticks = STEADY_TIMEOUTS * self.config.election_ticks as u64;
-        self.quorum.returned_at.retain(|_, at| self.ticks < *at + steady_ticks);
-        if !self.quorum.returned_at.contains_key(&to.0) {
+        if self.peers.returned_at(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
             self.transfer(to);
         }
     }
@@ -161,7 +152,7 @@ impl<M: Machine> Group<M> {
         if self.row.voters == [self.row.replica.0] {
             // The only voter sends no heartbeat for it. A learner that was slow once would be slow for ever, and never
             // vote.
-            self.quorum.rounds.clear();
+            self.peers.forget_rounds();
         }
         let context = self.reads.ask(self.row.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
@@ -173,7 +164,7 @@ impl<M: Machine> Group<M> {
         let is_current = is_answer && message.term == self.raft.term;
         let asked = Reads::asked_at(self.row.replica.0, self.incarnation.0, &message.context).filter(|_| is_current);
         if let Some(asked) = asked {
-            self.quorum.rounds.insert(message.from, self.now().since(asked));
+            self.peers.set_round(message.from, self.now().since(asked));
             if self.is_slow(message.from) {
                 // A majority ends a round, so the group may be quiet by now. Only a new round can clear the sender.
                 self.tick_again();

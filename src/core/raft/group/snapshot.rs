@@ -16,18 +16,6 @@ pub enum SnapshotUse {
     Outdated,
 }
 
-/// Snapshots for followers, on a leader.
-#[derive(Default)]
-pub(super) struct Snapshots {
-    /// Snapshot messages whose content the next turn reads from its view.
-    pub unfilled: Vec<Message>,
-    /// By follower that needs a snapshot: ticks since more of it arrived there.
-    pub silent_ticks: BTreeMap<u64, usize>,
-    /// On a leader: followers that get a snapshot, or got one lately, and the tick until which the log keeps the
-    /// entries after it for them.
-    pub recovering: BTreeMap<u64, u64>,
-}
-
 /// The metadata of the snapshot in this message.
 fn metadata(message: &Message) -> &SnapshotMetadata {
     message.get_snapshot().get_metadata()
@@ -80,9 +68,7 @@ impl<M: Machine> Group<M> {
 
     /// More of a snapshot has arrived at that replica.
     pub fn snapshot_moves(&mut self, replica: ReplicaId) {
-        if let Some(ticks) = self.snapshots.silent_ticks.get_mut(&replica.0) {
-            *ticks = 0;
-        }
+        self.peers.advance_snapshot(replica.0);
     }
 
     /// A snapshot has arrived, or never will.
@@ -91,20 +77,17 @@ impl<M: Machine> Group<M> {
             let status = if has_arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
             self.raft.report_snapshot(replica.0, status);
         }
-        self.snapshots.silent_ticks.remove(&replica.0);
+        self.peers.end_snapshot(replica.0);
         self.has_newcomer |= has_arrived;
     }
 
     /// A snapshot may be lost; raft-rs would wait for it for ever.
     pub(super) fn retry_snapshots(&mut self) {
-        let patience = SNAPSHOT_ELECTIONS * self.config.election_ticks;
-        self.snapshots.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
-        let lost: Vec<_> =
-            self.snapshots.silent_ticks.iter().filter(|(_, ticks)| **ticks > patience).map(|(id, _)| *id).collect();
+        let lost = self.peers.tick_snapshots(SNAPSHOT_ELECTIONS * self.config.election_ticks);
         probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
         lost.into_iter().for_each(|id| self.snapshot_ended(ReplicaId(id), false));
         if !self.leads() {
-            self.snapshots.silent_ticks.clear();
+            self.peers.forget_snapshots();
         }
     }
 
@@ -114,7 +97,7 @@ impl<M: Machine> Group<M> {
         view: &View,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let promised = std::mem::take(&mut self.snapshots.unfilled);
+        let promised = std::mem::take(&mut self.unfilled_snapshots);
         if promised.is_empty() || !self.leads() {
             return Ok(());
         }
@@ -123,7 +106,7 @@ impl<M: Machine> Group<M> {
         let snapshot = snapshot(&row, encode(&(row.rolling, M::snapshot(&row.machine, view)?)));
         for mut message in promised.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
-            self.snapshots.silent_ticks.insert(message.to, 0);
+            self.peers.begin_snapshot(message.to);
             out.send_before_commit.extend(self.to_outgoing(&message));
         }
         Ok(())

@@ -91,7 +91,7 @@ impl<M: Machine> Group<M> {
             || !self.proposals.queued.is_empty()
             || self.may_ask()
             || self.raft.store().is_waited_for()
-            || !self.snapshots.unfilled.is_empty()
+            || !self.unfilled_snapshots.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
             || !self.next_ready.reads.is_empty()
@@ -422,7 +422,7 @@ impl<M: Machine> Group<M> {
         });
         if is_change {
             self.has_newcomer = true;
-            self.count_silence_anew();
+            self.peers.change_members(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
         }
         Ok(())
     }
