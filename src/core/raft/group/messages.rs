@@ -39,7 +39,7 @@ impl<M: Machine> Group<M> {
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
-            if self.drops_entries() {
+            if self.unapplied.is_closed() {
                 inner.entries.clear();
             }
         }

@@ -1,6 +1,8 @@
 //! One replica of one raft group, as a value: `step` and `tick` take input, `ready` gives output, `advance` confirms
 //! it.
 
+mod apply;
+mod apply_queue;
 mod arrivals;
 mod busy;
 mod compact;
@@ -25,8 +27,8 @@ pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
 use self::{
-    arrivals::Arrival, fence::Fence, hashes::RecentHashes, peers::Peers, quiet::Quiescence, rounds::QuorumCheck,
-    stall::Stall,
+    apply_queue::ApplyQueue, arrivals::Arrival, fence::Fence, hashes::RecentHashes, peers::Peers, quiet::Quiescence,
+    rounds::QuorumCheck,
 };
 
 use std::{
@@ -152,18 +154,7 @@ pub struct Group<M: Machine> {
     seen: (u64, StateRole),
     proposals: Proposals,
     reads: Reads,
-    /// Entries that raft-rs reported as committed in the last advance, after those that the last turn has put off. The
-    /// next turn applies them.
-    committed: Vec<Entry>,
-    /// Bytes of old rows that the entries of this turn may still read, beyond their own length.
-    row_bytes_left: u64,
-    /// Whether the last turn has put off so many entries that a follower takes no more.
-    has_backlog: bool,
-    /// The shard whose keys the next entry needs, see [`Machine::claim`].
-    claim: Option<Box<Shard>>,
-    /// Whether the next turn may apply that entry.
-    is_granted: bool,
-    stall: Option<Box<Stall>>,
+    unapplied: ApplyQueue,
     hashes: RecentHashes,
     /// The bytes of entries that the store's budget leaves to this log.
     log_bytes_max: u64,
@@ -258,12 +249,12 @@ impl<M: Machine> Group<M> {
 
     /// Limits the old rows that the next turn reads to apply entries. The last entry may exceed the limit.
     pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
-        self.row_bytes_left = bytes;
+        self.unapplied.limit_row_reads(bytes);
     }
 
     /// The part of [`Self::limit_row_reads`] that the turn has not used.
     pub(crate) fn row_bytes_left(&self) -> u64 {
-        self.row_bytes_left
+        self.unapplied.row_bytes_left()
     }
 
     /// The `conf_ver` of the membership that first counted on this replica.
@@ -330,12 +321,7 @@ impl<M: Machine> Group<M> {
             seen,
             proposals: Proposals::default(),
             reads: Reads::default(),
-            committed: Vec::new(),
-            row_bytes_left: u64::MAX,
-            has_backlog: false,
-            claim: None,
-            is_granted: false,
-            stall: None,
+            unapplied: ApplyQueue::new(),
             hashes: RecentHashes::default(),
             log_bytes_max: u64::MAX,
             outstanding: None,
@@ -395,12 +381,12 @@ impl<M: Machine> Group<M> {
     /// The shard whose keys the next committed entry needs. The replica applies nothing meanwhile.
     pub(crate) fn claim(&self) -> Option<&Shard> {
         // A snapshot that raft has just taken covers that entry, and its rows lie at those keys already.
-        self.claim.as_deref().filter(|_| self.raft.snap().is_none())
+        self.unapplied.claim().filter(|_| self.raft.snap().is_none())
     }
 
     /// Those keys are free during the next turn.
     pub(crate) fn grant_claim(&mut self) {
-        self.is_granted = self.claim.take().is_some();
+        self.unapplied.grant_claim();
     }
 
     /// Whether it applies its log for a recovery.

@@ -102,7 +102,7 @@ impl<M: Machine> Group<M> {
     fn is_settled(&self, lost: &BTreeSet<StoreId>) -> bool {
         let raft = &self.raft;
         let last = raft.raft_log.last_index();
-        let is_done = raft.raft_log.committed == last && self.row.applied == last && self.committed.is_empty();
+        let is_done = raft.raft_log.committed == last && self.row.applied == last && self.unapplied.len() == 0;
         let has_no_reads = self.reads.len() == self.reads.len_direct() && self.reads.oldest().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.row.replica).is_some());

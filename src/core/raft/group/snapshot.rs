@@ -50,7 +50,7 @@ impl<M: Machine> Group<M> {
         // An installation reads the old rows to remove them, and each start would resume it at the damaged page.
         let needed =
             if self.is_witness && self.machine.is_some() { SnapshotUse::Outdated } else { SnapshotUse::Needed };
-        if self.stall.as_ref().is_some_and(|stall| stall.needs_snapshot) && self.is_covered_by(metadata.index) {
+        if self.unapplied.needs_snapshot() && self.is_covered_by(metadata.index) {
             return needed;
         }
         let log = &raft.raft_log;

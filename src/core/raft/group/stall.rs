@@ -8,57 +8,28 @@
 //! Invariant: a snapshot that the log does not need is installed only if it covers the whole log. So the replica
 //! forgets no entry that it has acknowledged.
 
-use super::*;
+use super::{apply_queue::Stall, *};
 use crate::probe::probe;
-
-/// The next committed entry needs a damaged value.
-pub(super) struct Stall {
-    key: Bytes,
-    /// Whether the next turn tries again.
-    pub may_retry: bool,
-    /// Whether it waits for a snapshot instead of the value. Its log must not grow, or no snapshot would cover it.
-    pub needs_snapshot: bool,
-    /// Whether it appends despite a backlog, since the deletion of a lost value is behind that in the leader's log.
-    pub awaits_deletion: bool,
-    /// Whether the next try removes the row first.
-    pub must_discard: bool,
-}
 
 impl<M: Machine> Group<M> {
     /// The key whose damaged value keeps this replica from applying its log.
     pub(crate) fn stalled_at(&self) -> Option<&Bytes> {
         // A snapshot that raft has just taken covers that entry.
-        self.stall.as_ref().filter(|_| self.raft.snap().is_none()).map(|stall| &stall.key)
-    }
-
-    pub(super) fn is_stalled(&self) -> bool {
-        self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
-    }
-
-    /// The entry under way has met the damaged value of `key`.
-    #[cold]
-    pub(super) fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
-        probe!(Damage, "a replica stalls at an entry that needs a damaged value");
-        let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
-        self.stall = Some(Box::new(Stall {
-            key,
-            may_retry: false,
-            needs_snapshot,
-            awaits_deletion: false,
-            must_discard: false,
-        }));
+        self.unapplied.stalled_at().filter(|_| self.raft.snap().is_none())
     }
 
     /// The value may be repaired by now.
     pub(crate) fn retry_stalled(&mut self) {
-        self.stall.iter_mut().for_each(|stall| stall.may_retry = true);
+        self.unapplied.retry();
     }
 
     /// Other replicas have applied the entry, and have replaced the value. A follower asks for their state. A leader
     /// hands over first.
     pub(crate) fn catch_up_by_snapshot(&mut self) {
-        let Some(stall) = &mut self.stall else { return };
-        stall.needs_snapshot = true;
+        if self.unapplied.stalled_at().is_none() {
+            return;
+        }
+        self.unapplied.set_needs_snapshot(true);
         if self.leads() {
             // A transfer would wait for these, and they for the value.
             self.proposals.give_up(&mut self.next_ready.outcomes);
@@ -71,36 +42,26 @@ impl<M: Machine> Group<M> {
     /// The shard has a lost value, so its leader can send no snapshot.
     pub(crate) fn forgo_snapshot(&mut self) {
         probe!(Damage, "a stalled replica waits for the removal of another lost value");
-        self.stall.iter_mut().for_each(|stall| stall.needs_snapshot = false);
+        self.unapplied.set_needs_snapshot(false);
     }
 
     /// Whether an administrator has given up a value of the shard that is not deleted yet.
     pub(crate) fn set_awaits_deletion(&mut self, awaits_deletion: bool) {
-        self.stall.iter_mut().for_each(|stall| stall.awaits_deletion = awaits_deletion);
-    }
-
-    /// Whether a follower drops the entries of its leader, which sends them again.
-    pub(super) fn drops_entries(&self) -> bool {
-        // Entries stay in memory until they are applied.
-        match &self.stall {
-            Some(stall) => stall.needs_snapshot || self.has_backlog && !stall.awaits_deletion,
-            None => self.has_backlog,
-        }
+        self.unapplied.set_awaits_deletion(awaits_deletion);
     }
 
     /// No replica has the value, and an administrator has given it up. The leader goes on as if the key were missing.
     /// All others stall at the same entry, and so get its state in a snapshot.
     pub(crate) fn discard(&mut self) {
-        let leads = self.leads() && self.raft.commit_to_current_term();
-        if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
-            (stall.may_retry, stall.must_discard) = (true, true);
+        if self.leads() && self.raft.commit_to_current_term() {
+            self.unapplied.retry_without_row();
         }
     }
 
     /// Carries out [`Self::discard`], before the entry at which the replica has stalled.
     #[inline]
     pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(Stall { key, must_discard: true, .. }) = stall else { return Ok(()) };
+        let Some(key) = stall.and_then(Stall::key_to_discard) else { return Ok(()) };
         self.machine.as_mut().expect("only a machine applies").discard(key, batch)
     }
 

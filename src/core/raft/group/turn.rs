@@ -5,7 +5,7 @@
 //! Entries, votes and applied data go into that batch, and the messages that depend on it wait for the commit.
 
 use super::*;
-use crate::{probe::probe, wire::Sharing};
+use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Queues a command for the next turn's log entry. A membership change is appended at once. A later turn reports
@@ -86,7 +86,7 @@ impl<M: Machine> Group<M> {
 
     fn has_more_than_reads(&self) -> bool {
         self.raft.has_ready()
-            || !self.committed.is_empty() && self.claim.is_none() && !self.is_stalled() && !self.withholds_entries()
+            || self.unapplied.has_work() && !self.withholds_entries()
             || self.must_cut_log()
             || !self.proposals.queued.is_empty()
             || self.may_ask()
@@ -147,10 +147,9 @@ impl<M: Machine> Group<M> {
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
-            let covered = self.committed.len();
+            let covered = self.unapplied.len();
             let covered = if planted(Bug::ApplyBehindSnapshot) { 0 } else { covered };
-            self.committed.drain(..covered);
-            (self.claim, self.stall) = (None, None);
+            self.unapplied.skip(covered);
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
         }
@@ -168,10 +167,10 @@ impl<M: Machine> Group<M> {
                 out.facts.push(Fact::Voted { shard: self.shard, replica: self.row.replica, term, vote });
             }
         }
-        self.add_committed(ready.take_committed_entries());
+        self.unapplied.push(ready.take_committed_entries());
         let is_withheld = self.withholds_entries();
-        probe!(Raft, is_withheld && !self.committed.is_empty(), "a witness leaves committed entries unapplied");
-        let entries = if is_withheld { Vec::new() } else { std::mem::take(&mut self.committed) };
+        probe!(Raft, is_withheld && self.unapplied.len() > 0, "a witness leaves committed entries unapplied");
+        let entries = if is_withheld { Vec::new() } else { self.unapplied.take_entries() };
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().forget_applied(applied_in_view);
@@ -217,10 +216,6 @@ impl<M: Machine> Group<M> {
         }
         self.outstanding = Some(Box::new(ready));
         Ok(out)
-    }
-
-    fn add_committed(&mut self, entries: Vec<Entry>) {
-        if self.committed.is_empty() { self.committed = entries } else { self.committed.extend(entries) }
     }
 
     /// The commit index of this leader, if it has risen. Only applied entries change the voters, so at the start of a
@@ -280,153 +275,6 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Says whether the group's row has to be written.
-    fn apply(
-        &mut self,
-        entries: Vec<Entry>,
-        batch: &mut Batch,
-        out: &mut GroupReady<M::Reply, M::Event>,
-    ) -> Result<bool, EngineError> {
-        self.has_backlog = false;
-        let mut is_granted = std::mem::take(&mut self.is_granted);
-        if entries.is_empty() {
-            return Ok(false);
-        }
-        let mut entries = entries.into_iter();
-        if self.row_bytes_left == 0 || self.claim.is_some() || self.is_stalled() {
-            self.put_off(entries.collect());
-            return Ok(false);
-        }
-        let mut stall = self.stall.take();
-        while let Some(entry) = entries.next() {
-            assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
-            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
-            let discarded = self.discard_row(stall.as_deref(), batch);
-            match discarded.and_then(|()| self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)) {
-                Ok(()) => stall = None,
-                // An entry is applied as a whole, so its earlier commands are taken back.
-                Err(EngineError::DamagedValue(key)) => {
-                    batch.roll_back(savepoint);
-                    out.outcomes.truncate(outcomes);
-                    out.facts.truncate(facts);
-                    self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine)?;
-                    self.stall_at(key, stall.take());
-                }
-                Err(error) => return Err(error),
-            }
-            if self.claim.is_some() || self.stall.is_some() {
-                self.put_off(std::iter::once(entry).chain(entries).collect());
-                break;
-            }
-            if self.row_bytes_left == 0 {
-                self.put_off(entries.collect());
-                break;
-            }
-        }
-        Ok(true)
-    }
-
-    /// Leaves committed entries to the next turn.
-    #[cold]
-    fn put_off(&mut self, entries: Vec<Entry>) {
-        probe!(
-            Raft,
-            !entries.is_empty() && self.claim.is_none() && self.stall.is_none(),
-            "a turn has read its share of rows, and leaves committed entries to the next one"
-        );
-        let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
-        self.has_backlog = bytes as u64 > self.config.compact_bytes.min(APPLY_BYTES_MAX.get());
-        self.committed = entries;
-    }
-
-    /// Applies the entry, unless it claims keys that are not granted.
-    fn apply_entry(
-        &mut self,
-        entry: &Entry,
-        is_granted: bool,
-        batch: &mut Batch,
-        out: &mut GroupReady<M::Reply, M::Event>,
-    ) -> Result<(), EngineError> {
-        let machine = self.machine.as_mut().expect("only a machine applies");
-        let is_change = entry.get_entry_type() != EntryType::EntryNormal;
-        let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
-            empty if empty.is_empty() => Vec::new(),
-            bytes => format6::decode(bytes)?,
-        };
-        if let [command] = commands[..]
-            && let Some(claim) = machine.claim(command).filter(|_| !is_granted)
-        {
-            self.claim = Some(Box::new(claim));
-            return Ok(());
-        }
-        // They stay with the group until the whole entry is applied, since it may stall.
-        let mut tokens = self.proposals.of(entry.index, entry.term).iter().copied();
-        let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
-        let _sharing = Sharing::of(&entry.data);
-        for (command, bytes) in (0..).zip(commands) {
-            if !is_change {
-                batch.applies(
-                    entry_key(shard, index),
-                    entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
-                );
-            }
-            let reply = match format6::wrote(bytes) {
-                false => machine.apply(decode(bytes)?, batch)?,
-                true => machine.apply_format6(bytes, batch)?,
-            };
-            if let Some(range) = machine.take_deleted_range() {
-                out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
-            }
-            out.facts.extend(machine.take_changes().filter(|_| self.has_observer).map(|change| Fact::Wrote {
-                shard,
-                replica,
-                index,
-                command,
-                change,
-            }));
-            if is_change && M::accepted(&reply) {
-                let conf = change_membership(&mut self.raft, entry)?;
-                self.row.set_conf_state(&conf);
-                if self.raft.state == StateRole::Leader {
-                    // The first heartbeat creates a new replica on its store.
-                    self.raft.ping();
-                }
-            }
-            out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
-        }
-        self.proposals.end(entry.index, entry.term, &mut out.outcomes);
-        // The entry's own bytes are free: a follower must apply plain writes as fast as it takes them.
-        let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
-        self.row_bytes_left = self.row_bytes_left.saturating_sub(beyond);
-        if machine.take_is_timed() {
-            out.timed = Some((entry.index, entry.term));
-        }
-        let events = machine.take_events();
-        if !events.is_empty() && self.raft.state == StateRole::Leader {
-            // Followers split at once, rather than with the next write.
-            self.raft.broadcast_commit();
-        }
-        out.events.extend(events);
-        self.row.applied = entry.index;
-        self.row.applied_term = entry.term;
-        self.row.rolling = roll(self.row.rolling, entry);
-        self.row.machine = machine.row().into();
-        self.hashes.note(entry.index, || machine.data_hash());
-        out.facts.push(Fact::Applied {
-            shard: self.shard,
-            replica: self.row.replica,
-            index: entry.index,
-            term: entry.term,
-            rolling: self.row.rolling,
-            data: if self.has_observer { machine.data_hash() } else { 0 },
-        });
-        if is_change {
-            self.has_newcomer = true;
-            self.peers.change_members(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
-        }
-        Ok(())
-    }
-
     /// Before [`Self::advance`]: the entries of this turn are in the journal, and not durable yet. They may be applied
     /// once others have committed them, since their rows follow them in the journal. A leader counts itself only after
     /// [`Self::synced`], so it gives term and index of its last entry for that.
@@ -457,7 +305,7 @@ impl<M: Machine> Group<M> {
         let Some(ready) = self.outstanding.take() else { return Vec::new() };
         let farewell = self.step_down_if_removed();
         let mut light = self.raft.advance(*ready, self.row.applied);
-        self.add_committed(light.take_committed_entries());
+        self.unapplied.push(light.take_committed_entries());
         let (mut messages, mut after) = (Vec::new(), Vec::new());
         self.collect_messages(farewell, &mut messages);
         self.collect_messages(
@@ -484,16 +332,4 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         self.leads() && (self.row.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
     }
-}
-
-fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
-    let damaged = |error: String| EngineError::Damaged(format!("membership entry {}: {error}", entry.index));
-    let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| damaged(error.to_string()))?;
-    raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
-}
-
-/// The hash over all entries up to this one.
-fn roll(before: u64, entry: &Entry) -> u64 {
-    let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes);
-    xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(stamp.as_flattened())))
 }

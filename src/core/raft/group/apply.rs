@@ -1,0 +1,157 @@
+//! Applies committed entries to the machine, each as a whole or not at all.
+
+use super::*;
+use crate::wire::Sharing;
+
+impl<M: Machine> Group<M> {
+    /// Says whether the group's row has to be written.
+    pub(super) fn apply(
+        &mut self,
+        entries: Vec<Entry>,
+        batch: &mut Batch,
+        out: &mut GroupReady<M::Reply, M::Event>,
+    ) -> Result<bool, EngineError> {
+        let mut is_granted = self.unapplied.begin_turn();
+        if entries.is_empty() {
+            return Ok(false);
+        }
+        let mut entries = entries.into_iter();
+        if self.unapplied.is_blocked() {
+            self.put_off(entries.collect());
+            return Ok(false);
+        }
+        let mut stall = self.unapplied.take_stall();
+        while let Some(entry) = entries.next() {
+            assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
+            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
+            let discarded = self.discard_row(stall.as_deref(), batch);
+            match discarded.and_then(|()| self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)) {
+                Ok(()) => stall = None,
+                // An entry is applied as a whole, so its earlier commands are taken back.
+                Err(EngineError::DamagedValue(key)) => {
+                    batch.roll_back(savepoint);
+                    out.outcomes.truncate(outcomes);
+                    out.facts.truncate(facts);
+                    self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine)?;
+                    self.unapplied.stall_at(key, stall.take());
+                }
+                Err(error) => return Err(error),
+            }
+            if self.unapplied.has_refused_entry() {
+                self.put_off(std::iter::once(entry).chain(entries).collect());
+                break;
+            }
+            if self.unapplied.is_blocked() {
+                self.put_off(entries.collect());
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Leaves committed entries to the next turn.
+    #[cold]
+    fn put_off(&mut self, entries: Vec<Entry>) {
+        self.unapplied.put_off(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
+    }
+
+    /// Applies the entry, unless it claims keys that are not granted.
+    fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        is_granted: bool,
+        batch: &mut Batch,
+        out: &mut GroupReady<M::Reply, M::Event>,
+    ) -> Result<(), EngineError> {
+        let machine = self.machine.as_mut().expect("only a machine applies");
+        let is_change = entry.get_entry_type() != EntryType::EntryNormal;
+        let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
+            empty if empty.is_empty() => Vec::new(),
+            bytes => format6::decode(bytes)?,
+        };
+        if let [command] = commands[..]
+            && let Some(claim) = machine.claim(command).filter(|_| !is_granted)
+        {
+            self.unapplied.wait_for(claim);
+            return Ok(());
+        }
+        // They stay with the group until the whole entry is applied, since it may stall.
+        let mut tokens = self.proposals.of(entry.index, entry.term).iter().copied();
+        let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
+        let _sharing = Sharing::of(&entry.data);
+        for (command, bytes) in (0..).zip(commands) {
+            if !is_change {
+                batch.applies(
+                    entry_key(shard, index),
+                    entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
+                );
+            }
+            let reply = match format6::wrote(bytes) {
+                false => machine.apply(decode(bytes)?, batch)?,
+                true => machine.apply_format6(bytes, batch)?,
+            };
+            if let Some(range) = machine.take_deleted_range() {
+                out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
+            }
+            out.facts.extend(machine.take_changes().filter(|_| self.has_observer).map(|change| Fact::Wrote {
+                shard,
+                replica,
+                index,
+                command,
+                change,
+            }));
+            if is_change && M::accepted(&reply) {
+                let conf = change_membership(&mut self.raft, entry)?;
+                self.row.set_conf_state(&conf);
+                if self.raft.state == StateRole::Leader {
+                    // The first heartbeat creates a new replica on its store.
+                    self.raft.ping();
+                }
+            }
+            out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
+        }
+        self.proposals.end(entry.index, entry.term, &mut out.outcomes);
+        // The entry's own bytes are free: a follower must apply plain writes as fast as it takes them.
+        let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
+        self.unapplied.count_row_reads(beyond);
+        if machine.take_is_timed() {
+            out.timed = Some((entry.index, entry.term));
+        }
+        let events = machine.take_events();
+        if !events.is_empty() && self.raft.state == StateRole::Leader {
+            // Followers split at once, rather than with the next write.
+            self.raft.broadcast_commit();
+        }
+        out.events.extend(events);
+        self.row.applied = entry.index;
+        self.row.applied_term = entry.term;
+        self.row.rolling = roll(self.row.rolling, entry);
+        self.row.machine = machine.row().into();
+        self.hashes.note(entry.index, || machine.data_hash());
+        out.facts.push(Fact::Applied {
+            shard: self.shard,
+            replica: self.row.replica,
+            index: entry.index,
+            term: entry.term,
+            rolling: self.row.rolling,
+            data: if self.has_observer { machine.data_hash() } else { 0 },
+        });
+        if is_change {
+            self.has_newcomer = true;
+            self.peers.change_members(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
+        }
+        Ok(())
+    }
+}
+
+fn change_membership(raft: &mut Node, entry: &Entry) -> Result<ConfState, EngineError> {
+    let damaged = |error: String| EngineError::Damaged(format!("membership entry {}: {error}", entry.index));
+    let change = ConfChange::parse_from_bytes(&entry.data).map_err(|error| damaged(error.to_string()))?;
+    raft.apply_conf_change(&change).map_err(|error| damaged(error.to_string()))
+}
+
+/// The hash over all entries up to this one.
+fn roll(before: u64, entry: &Entry) -> u64 {
+    let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes);
+    xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(stamp.as_flattened())))
+}
