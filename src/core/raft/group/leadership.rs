@@ -1,7 +1,7 @@
 //! Leadership: elections, the first term of a new group, transfers, and the results that waiting requests get when the
 //! role changes.
 
-use super::*;
+use super::{hand_over::PendingTransfer, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
@@ -43,7 +43,7 @@ impl<M: Machine> Group<M> {
         if self.is_witness {
             return false;
         }
-        self.leader_gone_at = Some(self.ticks);
+        self.hand_over.begin_elections(self.ticks);
         self.campaign();
         true
     }
@@ -52,21 +52,23 @@ impl<M: Machine> Group<M> {
     /// has just started and the others have no connection to it yet. Then it asks again.
     pub(super) fn take_over(&mut self, message: Message) {
         // It could exit as a candidate, after it has deposed the leader. The leader ends the transfer at the exit.
-        if self.is_stopping || self.is_witness {
+        if self.hand_over.is_stopping() || self.is_witness {
             return;
         }
         self.raft.step(message);
-        let is_voter = self.row.voters.contains(&self.row.replica.0);
-        self.leader_gone_at = is_voter.then_some(self.ticks);
+        if self.row.voters.contains(&self.row.replica.0) {
+            self.hand_over.begin_elections(self.ticks);
+        } else {
+            self.hand_over.end_elections();
+        }
     }
 
     /// After [`Self::leader_is_gone`] the voters ask in turns, a tick apart, until one leads. The first may have been
     /// too early for the others, may lack an entry, or may have split the votes with another one.
     pub(super) fn ask_for_votes_in_turn(&mut self) {
-        let Some(since) = self.leader_gone_at else { return };
-        let waited = self.ticks - since;
+        let Some(waited) = self.hand_over.election_ticks(self.ticks) else { return };
         if self.leads() || self.raft.leader_id != 0 || waited > self.config.election_ticks as u64 {
-            self.leader_gone_at = None;
+            self.hand_over.end_elections();
             return;
         }
         let voters = self.voters();
@@ -106,29 +108,28 @@ impl<M: Machine> Group<M> {
 
     /// Takes proposals again, if the leadership was on its way to `replica`.
     pub(super) fn end_transfer_to(&mut self, replica: ReplicaId) {
-        self.successor = self.successor.filter(|(to, _)| *to != replica);
+        self.hand_over.abort_to(replica);
         self.raft.abort_transfer_to(replica.0);
     }
 
     fn begin_transfer(&mut self, to: ReplicaId) {
         self.wake();
-        let give_up_at = self.ticks + self.config.election_ticks as u64;
-        self.successor.get_or_insert((to, give_up_at)).0 = to;
+        self.hand_over.begin(to, self.ticks + self.config.election_ticks as u64);
         self.transfer_when_decided();
     }
 
     /// Sends the transfer to raft-rs once no proposal is undecided.
     pub(super) fn transfer_when_decided(&mut self) {
-        let Some((to, give_up_at)) = self.successor else { return };
-        if !self.leads() || self.ticks >= give_up_at {
-            self.successor = None;
+        let Some(PendingTransfer { to, deadline }) = self.hand_over.pending() else { return };
+        if !self.leads() || self.ticks >= deadline {
+            self.hand_over.end();
             return;
         }
         if self.proposals.len() > 0 {
             probe!(Raft, "a transfer of leadership waits for undecided proposals");
             return;
         }
-        self.successor = None;
+        self.hand_over.end();
         let is_under_way = self.raft.lead_transferee == Some(to.0);
         self.raft.transfer_leader(to.0);
         if !is_under_way && self.raft.lead_transferee == Some(to.0) {
@@ -168,18 +169,20 @@ impl<M: Machine> Group<M> {
     /// As [`Self::hand_over`], for the repeated order of a node that stops. Says whether a transfer began. From now on
     /// no leadership is transferred to this replica.
     pub fn keep_handing_over(&mut self) -> bool {
-        self.is_stopping = true;
+        let may_transfer = self.hand_over.stop();
         // A second successor would split the votes with the first.
-        if self.has_successor() || self.hand_overs >= HAND_OVERS_MAX {
+        if self.has_successor() || !may_transfer {
             return false;
         }
         self.hand_over();
-        self.hand_overs += u8::from(self.has_successor());
+        if self.has_successor() {
+            self.hand_over.count_transfer_at_stop();
+        }
         self.has_successor()
     }
 
     pub(super) fn has_successor(&self) -> bool {
-        self.successor.is_some() || self.raft.lead_transferee.is_some()
+        self.hand_over.pending().is_some() || self.raft.lead_transferee.is_some()
     }
 
     /// A leader may find its own removal in the log, proposed by an earlier leader. Gives its last messages then.

@@ -62,7 +62,7 @@ impl<M: Machine> Group<M> {
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
                 probe!(Raft, "the order to take over waits until committed entries are applied");
-                self.delayed_timeout_now = Some(inner);
+                self.hand_over.delay(inner);
                 return;
             }
             MessageType::MsgTimeoutNow => self.take_over(inner),

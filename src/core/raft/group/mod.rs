@@ -9,6 +9,7 @@ mod compact;
 mod direct;
 mod fence;
 mod flow;
+mod hand_over;
 mod hashes;
 mod invariants;
 mod leadership;
@@ -27,8 +28,8 @@ pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
 use self::{
-    apply_queue::ApplyQueue, arrivals::Arrival, fence::Fence, hashes::RecentHashes, peers::Peers, quiet::Quiescence,
-    rounds::QuorumCheck,
+    apply_queue::ApplyQueue, arrivals::Arrival, fence::Fence, hand_over::HandOver, hashes::RecentHashes, peers::Peers,
+    quiet::Quiescence, rounds::QuorumCheck,
 };
 
 use std::{
@@ -64,8 +65,6 @@ use crate::{
 const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// An entry ends with so many commands that may read a row without replacing it.
 const ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
-/// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
-const HAND_OVERS_MAX: u8 = 2;
 /// Senders outside of the descriptor whose stores are remembered.
 const STRANGERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// A snapshot without progress for this many election time-outs is lost, and is sent again.
@@ -170,21 +169,9 @@ pub struct Group<M: Machine> {
     now: Option<Instant>,
     /// The tick at which role or term changed last.
     changed_at: u64,
-    /// MsgTimeoutNow from a leader that hands over to this replica. raft-rs drops it while a membership change is
-    /// unapplied, and the group would have no leader for an election time-out. So it waits until the committed entries
-    /// are applied.
-    delayed_timeout_now: Option<Message>,
-    /// On a leader: the next leader, and the tick at which the transfer is given up. The leader takes no more proposals
-    /// and transfers once those that it has are decided. Otherwise their clients would hear of an unknown outcome.
-    successor: Option<(ReplicaId, u64)>,
+    hand_over: HandOver,
     /// Bytes of entries that a turn reads for one follower that lags.
     read_bytes_max: u64,
-    /// The tick at which the leader's process was found to be gone, or handed over to this replica, until there is
-    /// another leader.
-    leader_gone_at: Option<u64>,
-    /// The transfers that this replica has begun because its node stops.
-    hand_overs: u8,
-    is_stopping: bool,
     /// See [`witness`].
     is_witness: bool,
     /// On a follower: the last index that every replica has, by its leader.
@@ -330,12 +317,8 @@ impl<M: Machine> Group<M> {
             ticks,
             now: None,
             changed_at: ticks,
-            delayed_timeout_now: None,
-            successor: None,
+            hand_over: HandOver::default(),
             read_bytes_max: u64::MAX,
-            leader_gone_at: None,
-            hand_overs: 0,
-            is_stopping: false,
             is_witness: false,
             heard_replicated: 0,
             reported_commit: 0,

@@ -16,7 +16,7 @@ impl<M: Machine> Group<M> {
         if !self.leads() {
             return Err(Refused::NotLeader);
         }
-        if self.successor.is_some() || self.raft.lead_transferee.is_some() {
+        if self.has_successor() {
             probe!(Raft, "a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
@@ -313,8 +313,8 @@ impl<M: Machine> Group<M> {
             if self.has_unapplied_conf_change() { &mut after } else { &mut messages },
         );
         self.next_ready.send_after_commit.extend(after);
-        if let Some(message) = self.delayed_timeout_now.take() {
-            self.take_over(message);
+        if let Some(message) = self.hand_over.take_delayed() {
+            self.take_over(*message);
         }
         self.transfer_when_decided();
         self.notice_role_change();
