@@ -37,6 +37,8 @@ use crate::{
 const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
 /// Shards that get a transaction of their own from that many rows. Those run one after the other.
 const SHARDS_MAX: usize = 20;
+/// Rows of the first removal. A scan for keys does not show that a row has megabytes, which a transaction may have to read.
+const FIRST_REMOVAL_ROWS: usize = 8;
 /// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
 const GATHER: Duration = Duration::from_millis(100);
 /// The pause after a failure.
@@ -178,11 +180,14 @@ pub(crate) struct Applier<'a> {
     trim_next: Option<(i64, Instant)>,
     /// The space that the present pass over the log may take.
     space: Space,
+    /// Rows of the next removal. It doubles after a quick one, and falls back after a slow or failed one.
+    removal_rows: usize,
 }
 
 impl<'a> Applier<'a> {
     pub fn new(keyspace: &'a Keyspace, head: &Head, progress: &'a Progress) -> Applier<'a> {
-        Applier { keyspace, progress, name: head.sequencer, step: 0, trimmed: 1, trim_next: None, space: Space::Free }
+        let (name, space, removal_rows) = (head.sequencer, Space::Free, FIRST_REMOVAL_ROWS.min(KEYS.get()));
+        Applier { keyspace, progress, name, step: 0, trimmed: 1, trim_next: None, space, removal_rows }
     }
 
     /// Works until its sequencer ends.
@@ -254,8 +259,12 @@ impl<'a> Applier<'a> {
             if old_lease != lease && lease != 0 {
                 writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()));
             }
-            writes.insert(rows.current(key), after.map_or(Edit::Remove, |kv| Edit::Put(current_value(kv))));
-            if writes.rows.len() >= KEYS.get() || writes.bytes >= self.progress.part_bytes {
+            let (row, old_bytes) = (rows.current(key), event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
+            if !writes.rows.contains_key(&row) {
+                writes.old_bytes += old_bytes;
+            }
+            writes.insert(row, after.map_or(Edit::Remove, |kv| Edit::Put(current_value(kv))));
+            if writes.rows.len() >= KEYS.get() || writes.bytes.max(writes.old_bytes) >= self.progress.part_bytes {
                 self.flush(writes).await?;
             }
         }
@@ -293,7 +302,7 @@ impl<'a> Applier<'a> {
         if ran.is_then { Ok(()) } else { Err(deposed()) }
     }
 
-    async fn remove_abandoned(&self) -> Result<bool, Status> {
+    async fn remove_abandoned(&mut self) -> Result<bool, Status> {
         let rows = &self.keyspace.rows;
         let of_parts =
             |parts: &Attempts| (rows.part(parts.revision, 0, 0), rows.part(parts.revision, parts.commits, 0));
@@ -327,16 +336,20 @@ impl<'a> Applier<'a> {
         Ok(true)
     }
 
-    /// Removes the first rows of a range. Whether there may be more.
-    async fn remove_page(&self, start: Bytes, end: Bytes) -> Result<bool, Status> {
-        let range = KeyRange { start: start.into(), end: end.into() };
-        let page = self.keyspace.host().scan(range, ScanDetail::Keys, KEYS.get(), self.progress.part_bytes);
-        let (rows, next) = page.await?;
-        if !rows.is_empty() {
-            probe!(Etcd, "an etcd applier removes history");
-            self.keyspace.write_as(self.name, rows.into_iter().map(|(key, _)| (key, Edit::Remove)).collect()).await?;
-        }
-        Ok(next.is_some())
+    /// Removes the first rows of a range, all in one shard. Whether there may be more.
+    async fn remove_page(&mut self, start: Bytes, end: Bytes) -> Result<bool, Status> {
+        let (host, range) = (self.keyspace.host(), KeyRange { start: start.into(), end: end.into() });
+        let (rows, next) = host.scan(range, ScanDetail::Keys, self.removal_rows, self.progress.part_bytes).await?;
+        let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
+        let Some(first_shard) = host.by_shard(&removals).first().cloned() else { return Ok(next.is_some()) };
+        let has_more = next.is_some() || first_shard.end < removals.len();
+        removals.truncate(first_shard.end);
+        probe!(Etcd, "an etcd applier removes history");
+        let (began, rows) = (host.now(), removals.len());
+        let removed = self.keyspace.write_as(self.name, removals).await;
+        let is_quick = removed.is_ok() && host.now().since(began) < self.keyspace.limits().deadline / 4;
+        self.removal_rows = if is_quick { self.removal_rows.max(2 * rows).min(KEYS.get()) } else { rows.div_ceil(4) };
+        removed.map(|()| has_more)
     }
 }
 
@@ -345,6 +358,8 @@ impl<'a> Applier<'a> {
 struct Writes {
     rows: BTreeMap<Bytes, Edit>,
     bytes: usize,
+    /// Of the values that they replace or remove, which a shard reads to lock a row.
+    old_bytes: usize,
 }
 
 impl Writes {

@@ -151,3 +151,29 @@ fn a_write_that_changes_nothing_is_not_answered_from_a_replaced_keyspace() {
         done(&node, &["etcd", "delete", "default", "--yes"]);
     }
 }
+
+/// One transaction over all of it would lock and so read each row, and with a large history never end in time.
+#[test]
+#[cfg(target_os = "linux")]
+fn history_in_several_shards_is_removed_without_reading_it_again_and_again() {
+    const HISTORY: usize = 40 * MB;
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    let client = Client::connect(&node, None);
+    for revision in [0, 10, 20, 30, 40] {
+        let boundary = BASE64_STANDARD.encode(matrixkv::etcd_layer::rows::Rows::of("").log(revision));
+        let body = json!({ "key-base64": boundary }).to_string();
+        assert_eq!(node.request("POST", "/presplit", body.as_bytes()).status, 200);
+    }
+    // An event has two values.
+    for _ in 0..HISTORY / MB {
+        client.put("one", vec![1; MB / 2]).unwrap();
+    }
+    let (revision, before) = (client.put("last", "").unwrap(), bytes_of(&node, "rchar:"));
+    client.call::<HeaderResponse>("KV/Compact", &CompactionRequest { revision, physical: true }).unwrap();
+    within("the history is gone", || {
+        asked(&node, "/keyspaces")["keyspaces"][0]["history-bytes"].as_u64() < Some(MB as u64)
+    });
+    let read = bytes_of(&node, "rchar:") - before;
+    assert!(read < 3 * HISTORY / 2, "the removal has read {} MB", read / MB);
+}

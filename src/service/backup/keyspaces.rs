@@ -122,7 +122,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
         }
         let mut start = Some(Bytes::from(rows::keyspaces().start));
         while let Some(from) = start {
-            let Page { rows, next } = self.keys(&from, 1).await?;
+            let Page { rows, next } = self.scan(&from, "keys-only=true&limit=1").await?;
             start = next;
             if let Some(name) = rows.first().and_then(|(key, _)| Rows::name_in(key)) {
                 found.push(self.read(name).await?);
@@ -242,11 +242,11 @@ impl<'a, E: Env> Keyspaces<'a, E> {
         Ok(result.ok_or_else(not_understood)?.value)
     }
 
-    /// A page of the keys from `start` on.
-    async fn keys(&self, start: &[u8], limit: usize) -> Result<Page, Failure> {
+    /// A page of the rows from `start` on.
+    async fn scan(&self, start: &[u8], options: &str) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
         let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
-        let path = format!("/scan?keys-only=true&limit={limit}&start-base64={start}");
+        let path = format!("/scan?{options}&start-base64={start}");
         let answer = self.tool.read(Request { headers: &[ETCD_ROWS], ..Request::get(&path) }).await?;
         page(&accepted(answer)?).ok_or_else(not_understood)
     }
@@ -321,7 +321,9 @@ impl<E: Env> Closed<'_, E> {
         let (all, head) = (self.rows.all(), self.rows.head());
         let mut start = Bytes::from(all.start.clone());
         loop {
-            let Page { rows, next } = self.keyspaces.keys(&start, BATCH_ROWS).await?;
+            // With values, since those end a page. A transaction reads the rows that it removes, and a thousand long ones
+            // would outlast its deadline.
+            let Page { rows, next } = self.keyspaces.scan(&start, &format!("limit={BATCH_ROWS}")).await?;
             let own = rows.into_iter().map(|(key, _)| key).filter(|key| all.contains(key) && *key != head);
             self.write(&Vec::from_iter(own.map(|key| (key, None)))).await?;
             let Some(next) = next.filter(|next| all.contains(next)) else { return Ok(()) };
