@@ -302,7 +302,7 @@ mod tests {
             file.plan = file.plan.must_serve(Duration::from_secs(1), Duration::from_secs(2));
             if seed % 2 == 0 {
                 let step = "rest 5ms, node1: set 0 to 24 bytes".parse().unwrap();
-                file.plan.scripts = Some(vec![Script { client: 1, asks: vec![step; 3] }]);
+                file.plan.scripts = Some(vec![Script { client: 0, asks: vec![step; 3] }]);
                 file.bug = Some(Bug::ForgetVote);
                 file.breaks = Some(Invariant::Election);
             }

@@ -89,7 +89,8 @@ fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
     let folder = Folder::new();
     let node = single(&folder, "[limits]\njournal-bytes-max = \"512KB\"\n");
     fill(&node, 0);
-    let (count, value) = (3000, |number| format!("<short {number}>{}", ".".repeat(150)));
+    // Enough rows to fill the journal once, so that a flush defers some of them.
+    let (count, value) = (4500, |number| format!("<short {number}>{}", ".".repeat(150)));
     // One load sends its rows side by side, so chance would decide which of them the flush gets.
     for first in (0..count).step_by(50) {
         let rows: String = (first..first + 50).map(|number| format!("{}\t{}\n", key(number), value(number))).collect();

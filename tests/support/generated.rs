@@ -8,10 +8,11 @@ use std::{env, fs, path::Path};
 pub(crate) fn keep_current(path: &str, text: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|folder| folder.join("Cargo.lock").exists());
     let file = root.expect("tests run in a checkout").join(path);
-    if env::var_os("BLESS").is_some() {
+    let present = fs::read_to_string(&file).unwrap_or_default();
+    // Programs include some of these files, and would be built again after a write that changes nothing.
+    if env::var_os("BLESS").is_some() && present != text {
         return fs::write(file, text).unwrap();
     }
-    let present = fs::read_to_string(file).unwrap_or_default();
     let lacking = text.lines().zip(present.lines()).find(|(wanted, present)| wanted != present);
     assert!(present == text, "{path} is outdated; `BLESS=1 cargo test --lib reference` rewrites it: {lacking:#?}");
 }
