@@ -58,10 +58,10 @@ impl Prophet {
                 self.decide(format!("an administrator sets {} to {}", self.name_of(store), state.name()));
                 if state == StoreState::Removed {
                     // Their learners may be there already, and must not become voters before the removal is applied.
-                    let shards: Vec<_> = self.view.operators.on(store).map(|(shard, _)| shard).collect();
+                    let shards: Vec<_> = self.leader.view().operators.on(store).map(|(shard, _)| shard).collect();
                     let shards = if planted(Bug::PromoteOnRemovedStore) { Vec::new() } else { shards };
                     for shard in shards {
-                        self.view.operators.end(shard, "cancelled: its store is being removed", self.now);
+                        self.leader.view_mut().operators.end(shard, "cancelled: its store is being removed", self.now);
                     }
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
@@ -91,25 +91,26 @@ impl Prophet {
 
     /// Notes that a split may create `shard`.
     pub(super) fn expect_shard(&mut self, shard: ShardId) {
-        self.view.split_ids.insert(shard, self.now);
-        if self.view.split_ids.len() > SPLIT_IDS_MAX {
-            self.view.split_ids.pop_first();
+        self.leader.view_mut().split_ids.insert(shard, self.now);
+        if self.leader.view().split_ids.len() > SPLIT_IDS_MAX {
+            self.leader.view_mut().split_ids.pop_first();
         }
     }
 
     /// The reason to ask about `shard` later, if it exists or is being split off, and has not reported to this leader.
     pub(super) fn unreported(&self, shard: ShardId) -> Option<String> {
         let meta = self.meta()?;
-        if self.view.shards.contains_key(&shard) || meta.dropped(shard).is_some() {
+        if self.leader.view().shards.contains_key(&shard) || meta.dropped(shard).is_some() {
             return None;
         }
-        let is_new = self.view.split_ids.get(&shard).is_some_and(|given| self.now.since(*given) < self.patience());
+        let is_new =
+            self.leader.view().split_ids.get(&shard).is_some_and(|given| self.now.since(*given) < self.patience());
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
     }
 
     /// Whether an operator promotes the shard's learner on `store`, or an administrator has just asked for one there.
     fn is_being_added(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(operator) = self.view.operators.get(shard) else { return false };
+        let Some(operator) = self.leader.view().operators.get(shard) else { return false };
         let peer = operator.puts().filter(|peer| peer.store == store);
         peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == Kind::Admin)
     }
@@ -142,7 +143,7 @@ impl Prophet {
 
     fn last_heartbeat(&self, shard: ShardId) -> Result<&ShardHeartbeat, String> {
         let known = self.meta().is_some_and(|meta| meta.shards().contains_key(&shard));
-        match self.view.shards.get(&shard) {
+        match self.leader.view().shards.get(&shard) {
             Some(heartbeat) => Ok(heartbeat),
             None if known => Err(format!("{shard} has no leader that Prophet knows of")),
             None => Err(format!("there is no {shard}")),
@@ -156,7 +157,7 @@ impl Prophet {
 
     /// Whether the shard has a voter on `store` that Prophet or the shard's leader misses.
     fn is_out_of_touch(&self, shard: ShardId, store: StoreId) -> bool {
-        self.view.shards.get(&shard).is_some_and(|heartbeat| {
+        self.leader.view().shards.get(&shard).is_some_and(|heartbeat| {
             let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
             heartbeat
                 .route
@@ -256,7 +257,7 @@ impl Prophet {
 
     /// A new leader of Prophet waits for the first heartbeat of a store.
     fn may_live(&self, store: StoreId) -> Option<String> {
-        let is_new = !self.view.stores.contains_key(&store) && self.may_run(store);
+        let is_new = !self.leader.view().stores.contains_key(&store) && self.may_run(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.name_of(store)))
     }
 
@@ -271,7 +272,7 @@ impl Prophet {
         if !self.may_run(store) {
             return Ok(());
         }
-        let (name, silence) = (self.name_of(store), self.view.silence(store, self.now));
+        let (name, silence) = (self.name_of(store), self.leader.view().silence(store, self.now));
         Err(format!(
             "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
         ))
@@ -298,18 +299,18 @@ impl Prophet {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
             Err(why) => {
-                let blocked = self.view.blocked.get(&shard).ok_or(why)?;
+                let blocked = self.leader.view().blocked.get(&shard).ok_or(why)?;
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
         let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.name_of(leader.store));
         let mut lines = vec![format!("{shard} has {}, and is led by {leader}", indicatif::HumanBytes(heartbeat.size))];
-        if let Some(operator) = self.view.operators.get(shard) {
+        if let Some(operator) = self.leader.view().operators.get(shard) {
             let info = operator.describe(shard, "", 0);
             let next = &info.steps[operator.done.min(info.steps.len() - 1)];
             lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
-        if let Some(why) = self.view.blocked.get(&shard) {
+        if let Some(why) = self.leader.view().blocked.get(&shard) {
             lines.push(format!("nothing can be done: {why}"));
         }
         for (replica, silent) in &heartbeat.down {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{
-    Command, HEARTBEATS_PER_SAVE, Prophet, SCHEDULE_EVERY, Waiting,
+    Command, Prophet, SCHEDULE_EVERY, Waiting,
     checker::{OperatorDraft, Verdict, location, replicas},
     cluster::Cluster,
     guard::Liveness,
@@ -37,7 +37,7 @@ impl Prophet {
     pub(super) fn look(&self) -> Option<Cluster<'_>> {
         let meta = self.meta()?;
         let (settings, stores, places) = (meta.settings(), meta.stores(), meta.places());
-        Some(Cluster { settings, stores, places, view: &self.view, now: self.now })
+        Some(Cluster { settings, stores, places, view: self.leader.view(), now: self.now })
     }
 
     /// Whether this leader has most heartbeats. It waits for them only for a limited time.
@@ -47,14 +47,16 @@ impl Prophet {
         let stores = || meta.stores().values().filter(is_expected).count();
         let most = |heard: usize, all: usize| heard as f64 >= all as f64 * HEARD_ENOUGH;
         // Each heartbeat of a shard asks, so the stores are counted last.
-        self.now.since(self.view.since) > self.patience()
-            || most(self.view.shards.len(), meta.shards().len()) && most(self.view.stores.len(), stores())
+        self.now.since(self.leader.view().since) > self.patience()
+            || most(self.leader.view().shards.len(), meta.shards().len())
+                && most(self.leader.view().stores.len(), stores())
     }
 
     /// Advances the shard's operator, or lets the checkers find a new one. Gives the order for the shard's leader.
     pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
-        let heartbeat = self.view.shards.get(&shard)?;
-        if let Some(outcome) = self.view.operators.observe(heartbeat, self.now) {
+        let view = self.leader.view_mut();
+        let heartbeat = view.shards.get(&shard)?;
+        if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(format!("{shard}: operator {outcome}"));
         }
         if self.has_heard_enough() {
@@ -66,17 +68,14 @@ impl Prophet {
     /// The order to send now. A withheld one stays unsent, since it may pass long before the shard's next heartbeat.
     fn take_order(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let order = self.order(shard);
-        if order.is_none() && self.view.operators.get(shard).is_some() {
-            self.unsent.insert(shard);
-        } else {
-            self.unsent.remove(&shard);
-        }
+        let is_withheld = order.is_none() && self.leader.view().operators.get(shard).is_some();
+        self.leader.get_mut().set_unsent(shard, is_withheld);
         order
     }
 
     /// The next order of the shard's operator, unless the guard withholds it.
     fn order(&self, shard: ShardId) -> Option<ShardOrder> {
-        let operator = self.view.operators.get(shard)?;
+        let operator = self.leader.view().operators.get(shard)?;
         let order = operator.order(shard);
         (self.may_order(&order) && !self.weakens(shard, operator)).then_some(order)
     }
@@ -84,7 +83,9 @@ impl Prophet {
     /// Whether the next step of Prophet's own operator removes a voter that lives, and keeps one whose store is down.
     fn weakens(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.order(shard).step else { return false };
-        let (Some(cluster), Some(heartbeat)) = (self.look(), self.view.shards.get(&shard)) else { return false };
+        let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else {
+            return false;
+        };
         let is_down = |peer: &Peer| cluster.state(peer.store) == StoreState::Down || self.is_gone(peer.store);
         let is_own = operator.kind != Kind::Admin;
         let is_own = if planted(Bug::RemoveNeededVoter) { false } else { is_own };
@@ -97,11 +98,11 @@ impl Prophet {
 
     /// Lets the checkers look at a shard without an operator.
     fn check(&mut self, shard: ShardId) {
-        if self.view.operators.get(shard).is_some() {
+        if self.leader.view().operators.get(shard).is_some() {
             return;
         }
-        let (Some(cluster), Some(heartbeat)) = (self.look(), self.view.shards.get(&shard)) else { return };
-        if self.search.is_some() && !self.keeps_majority(&heartbeat.route.shard) {
+        let (Some(cluster), Some(heartbeat)) = (self.look(), self.leader.view().shards.get(&shard)) else { return };
+        if self.leader.get().search().is_some() && !self.keeps_majority(&heartbeat.route.shard) {
             // It has no leader that could follow an operator.
             return;
         }
@@ -118,32 +119,28 @@ impl Prophet {
             },
         };
         match blocked {
-            Some(why) => drop(self.view.blocked.insert(shard, why)),
-            None => drop(self.view.blocked.remove(&shard)),
+            Some(why) => drop(self.leader.view_mut().blocked.insert(shard, why)),
+            None => drop(self.leader.view_mut().blocked.remove(&shard)),
         }
     }
 
     /// Checks every shard, in several calls if there are many. A store may have been lost or have come back, which no
     /// heartbeat of the shard shows. (PD's patrol.)
     fn patrol(&mut self) {
-        let from = match self.patrolled.take() {
-            Some(shard) => shard,
-            None if self.now < self.next_patrol => return,
-            None => {
-                self.next_patrol = self.now + self.shard_heartbeat_interval();
-                ShardId(0)
+        if !self.leader.get().is_patrolling() {
+            if self.now < self.next_patrol {
+                return;
             }
-        };
-        let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
-        let part: Vec<_> = shards.by_ref().take(PATROLLED_AT_ONCE.get()).collect();
-        self.patrolled = shards.next();
+            self.next_patrol = self.now + self.shard_heartbeat_interval();
+        }
+        let part = self.leader.get_mut().next_of_patrol(PATROLLED_AT_ONCE.get());
         part.into_iter().for_each(|shard| self.check(shard));
     }
 
     /// An operator has advanced, so a shard that has waited for its snapshot need not wait for the next patrol too.
     pub(super) fn check_blocked(&mut self) {
         if self.has_heard_enough() {
-            let blocked: Vec<_> = self.view.blocked.keys().copied().take(RECHECKED_AT_ONCE).collect();
+            let blocked: Vec<_> = self.leader.view().blocked.keys().copied().take(RECHECKED_AT_ONCE).collect();
             blocked.into_iter().for_each(|shard| self.check(shard));
         }
     }
@@ -155,12 +152,13 @@ impl Prophet {
 
     /// Starts an operator, if the shard is known and there are ids for its replicas.
     pub(super) fn start(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
-        let heartbeat = self.view.shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
+        let heartbeat =
+            self.leader.view().shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
         let known = heartbeat.route.shard.clone();
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
-                let replica = ReplicaId(self.ids.next().ok_or("Prophet is allocating ids")?);
+                let replica = ReplicaId(self.leader.get_mut().take_ids(1).ok_or("Prophet is allocating ids")?);
                 Some(Peer { replica, store, role: PeerRole::Learner })
             }
             None => None,
@@ -179,17 +177,17 @@ impl Prophet {
         let (conf_ver, since) = (known.epoch.conf_ver, self.now);
         self.log_decision(format!("{shard}: {}: {reason}", draft.kind));
         let operator = Operator { kind: draft.kind, steps, done: 0, reason, since, step_since: since, conf_ver };
-        self.view.blocked.remove(&shard);
-        self.view.operators.start(shard, operator, self.now);
-        self.unsent.insert(shard);
+        self.leader.view_mut().blocked.remove(&shard);
+        self.leader.view_mut().operators.start(shard, operator, self.now);
+        self.leader.get_mut().set_unsent(shard, true);
         Ok(())
     }
 
     /// Logs a decision about a store, and remembers it for administrators.
     pub(super) fn decide(&mut self, decision: String) {
         log::info!("Prophet: {decision}");
-        self.view.decisions.push_front((self.now, decision.clone()));
-        self.view.decisions.truncate(DECISIONS_MAX);
+        self.leader.view_mut().decisions.push_front((self.now, decision.clone()));
+        self.leader.view_mut().decisions.truncate(DECISIONS_MAX);
         self.log_decision(decision);
     }
 
@@ -207,41 +205,44 @@ impl Prophet {
     /// New orders for shards that `store` leads.
     pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<ShardOrder> {
         let leads = |shard: &ShardId| {
-            let leader = self.view.shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
+            let leader = self.leader.view().shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
             leader.is_some_and(|leader| leader.store == store)
         };
-        let fetched: Vec<_> = self.unsent.iter().copied().filter(leads).collect();
+        let fetched: Vec<_> = self.leader.get().unsent().filter(leads).collect();
         fetched.into_iter().filter_map(|shard| self.take_order(shard)).collect()
     }
 
     /// Ends operators that take too long, and starts those that balance the cluster.
     pub(super) fn schedule(&mut self) {
-        let weakening = self.view.operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
+        let weakening =
+            self.leader.view().operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
         for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // The shard has a voter too many then, and a checker removes the one that is down.
-            self.view.operators.end(shard, "cancelled: the store of another voter is down", self.now);
+            self.leader.view_mut().operators.end(shard, "cancelled: the store of another voter is down", self.now);
         }
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
-        let mut operators = std::mem::take(&mut self.view.operators);
-        let catch_up = CATCH_UP_DEADLINE.max(self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE);
+        let mut operators = std::mem::take(&mut self.leader.view_mut().operators);
+        let catch_up = CATCH_UP_DEADLINE.max(self.save_interval());
         let is_heard = |store| {
             if planted(Bug::WaitForSilentStore) {
                 return true;
             }
-            self.view.is_alive(store, self.now)
+            self.leader.view().is_alive(store, self.now)
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("cancelled: the target store is not in use any more"),
             // The store cannot tell the quarantined replica from the new one until the old one is gone.
-            peer if self.view.is_quarantined_known(shard, peer) => Some("cancelled: its new replica is quarantined"),
+            peer if self.leader.view().is_quarantined_known(shard, peer) => {
+                Some("cancelled: its new replica is quarantined")
+            }
             // The new replica carries nothing yet. Another store is quicker than waiting for this one.
             peer if !is_heard(peer.store) => Some("cancelled: the target store is silent"),
             // A checker may remove it then, and the shard is free for another operator.
             peer if self.is_silent(shard, peer.replica) => Some("cancelled: its new replica is silent"),
             _ => None,
         });
-        self.view.operators = operators;
+        self.leader.view_mut().operators = operators;
         if !self.has_heard_enough() {
             return;
         }
@@ -252,7 +253,7 @@ impl Prophet {
 
     /// Starts operators of `kind` as long as the scheduler finds one.
     fn balance(&mut self, kind: Kind, schedule: Scheduler) {
-        let mut search = self.searches.remove(&kind).unwrap_or_default();
+        let mut search = std::mem::take(self.leader.get_mut().scheduler_search(kind));
         search.begin();
         for _ in 0..STARTED_AT_ONCE.get() {
             let cluster = self.look().filter(|cluster| cluster.limit_reached(kind).is_none());
@@ -261,7 +262,7 @@ impl Prophet {
                 break;
             }
         }
-        self.searches.insert(kind, search);
+        *self.leader.get_mut().scheduler_search(kind) = search;
     }
 
     /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.
@@ -269,7 +270,7 @@ impl Prophet {
         if planted(Bug::WaitForSilentReplica) {
             return false;
         }
-        let silent = self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
+        let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
         let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)
     }
@@ -280,16 +281,16 @@ impl Prophet {
         successors.iter().for_each(|(old, new)| self.retire(*old, *new));
         let Some(meta) = self.meta() else { return };
         let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
-            let silence = self.view.silence(store.id, self.now);
+            let silence = self.leader.view().silence(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
             let is_down = if planted(Bug::DownFromSaved) {
-                is_down || !self.view.stores.contains_key(&store.id)
+                is_down || !self.leader.view().stores.contains_key(&store.id)
             } else {
                 is_down
             };
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
-                StoreState::Down if self.view.stores.contains_key(&store.id) && !is_down => {
+                StoreState::Down if self.leader.view().stores.contains_key(&store.id) && !is_down => {
                     Some((store.id, StoreState::Up, silence))
                 }
                 _ => None,
@@ -301,7 +302,7 @@ impl Prophet {
                 if state == StoreState::Down {
                     probe!(Prophet, "Prophet holds a store for down");
                     self.patrol_soon();
-                    let led_for = self.now.since(self.view.since);
+                    let led_for = self.now.since(self.leader.view().since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });
                 }
                 let why = if state == StoreState::Up {

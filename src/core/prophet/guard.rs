@@ -65,7 +65,7 @@ impl Prophet {
         let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return false };
         match order.step {
             ShardStep::Remove(peer) => {
-                let heartbeat = self.view.shards.get(&order.shard);
+                let heartbeat = self.leader.view().shards.get(&order.shard);
                 heartbeat.is_some_and(|heartbeat| cluster.may_remove(heartbeat, &peer))
             }
             ShardStep::Put(peer) => {
@@ -85,7 +85,7 @@ impl Prophet {
     pub(super) fn check_store_removal(&self, store: StoreId) -> Result<(), String> {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
-        let held = known.max(self.view.load(store).replicas);
+        let held = known.max(self.leader.view().load(store).replicas);
         if held > 0 {
             return Err(format!("{store} holds {held} replicas; drain it first"));
         }
@@ -113,7 +113,7 @@ impl Prophet {
 
     /// Whether the shard has reported, from a store that still does.
     fn has_live_leader(&self, shard: &Shard) -> bool {
-        let leader = self.view.shards.get(&shard.id).and_then(|heartbeat| heartbeat.route.leader);
-        leader.is_some_and(|leader| self.view.is_alive(leader.store, self.now))
+        let leader = self.leader.view().shards.get(&shard.id).and_then(|heartbeat| heartbeat.route.leader);
+        leader.is_some_and(|leader| self.leader.view().is_alive(leader.store, self.now))
     }
 }

@@ -20,7 +20,7 @@ const LEADER_SILENCE: Duration = Duration::from_secs(60);
 impl Prophet {
     /// The health of the cluster, if this member leads.
     pub fn survey(&self) -> Option<Health> {
-        (self.group.leads() && self.meta().is_some()).then(|| self.health())
+        (self.leader.0.is_some() && self.meta().is_some()).then(|| self.health())
     }
 
     pub(super) fn oversight(&self) -> Oversight {
@@ -31,7 +31,7 @@ impl Prophet {
             members: meta.members(),
             silent_members: self.group.status().silent,
             settings: meta.settings().clone(),
-            repairs: self.has_heard_enough().then(|| self.view.operators.count(Kind::Repair)),
+            repairs: self.has_heard_enough().then(|| self.leader.view().operators.count(Kind::Repair)),
             blocked: self.beyond_repair(),
         }
     }
@@ -44,18 +44,21 @@ impl Prophet {
             store.state == StoreState::Up && self.contact(store.id) == Contact::Answers && !cluster.is_full(store.id)
         };
         let takers: Vec<StoreId> = cluster.stores.values().filter(takes_replicas).map(|store| store.id).collect();
-        self.view.blocked.keys().filter_map(|shard| self.view.shards.get(shard)).find_map(|heartbeat| {
-            let shard = &heartbeat.route.shard;
-            let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
-            // A surplus voter goes when the others have caught up, and needs no place either.
-            let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
-            let has_place = has_learner || has_surplus || takers.iter().any(|store| shard.peer_on(*store).is_none());
-            if has_place && cluster.settings.repair_limit > 0 {
-                return None;
-            }
-            let Verdict::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
-            Some((shard.id, why))
-        })
+        self.leader.view().blocked.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
+            |heartbeat| {
+                let shard = &heartbeat.route.shard;
+                let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
+                // A surplus voter goes when the others have caught up, and needs no place either.
+                let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
+                let has_place =
+                    has_learner || has_surplus || takers.iter().any(|store| shard.peer_on(*store).is_none());
+                if has_place && cluster.settings.repair_limit > 0 {
+                    return None;
+                }
+                let Verdict::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
+                Some((shard.id, why))
+            },
+        )
     }
 
     fn health(&self) -> Health {
@@ -66,7 +69,7 @@ impl Prophet {
             (member.name, silence.map_or(Contact::Answers, |(_, silence)| Contact::Silent(Some(*silence))))
         });
         let leader = if self.has_heard_enough() {
-            Leader::Acts { repairs: self.view.operators.count(Kind::Repair), blocked: self.beyond_repair() }
+            Leader::Acts { repairs: self.leader.view().operators.count(Kind::Repair), blocked: self.beyond_repair() }
         } else {
             Leader::Waits
         };
@@ -78,34 +81,34 @@ impl Prophet {
     }
 
     fn observe(&self, info: StoreInfo) -> ObservedStore {
-        let quarantined = self.view.stores.get(&info.id).map_or(0, |heard| heard.quarantined.len());
-        let (contact, replicas) = (self.contact(info.id), self.view.load(info.id).replicas);
+        let quarantined = self.leader.view().stores.get(&info.id).map_or(0, |heard| heard.quarantined.len());
+        let (contact, replicas) = (self.contact(info.id), self.leader.view().load(info.id).replicas);
         ObservedStore { info, contact, replicas, quarantined }
     }
 
     fn count(&self, known: &Shard, shards: &mut ShardCounts) {
-        let heartbeat = self.view.shards.get(&known.id);
+        let heartbeat = self.leader.view().shards.get(&known.id);
         let shard = heartbeat.map_or(known, |heartbeat| &heartbeat.route.shard);
         let answers = |peer: &Peer| self.contact(peer.store) == Contact::Answers;
         let has_leader = match heartbeat {
             Some(heartbeat) => {
                 // Only a leader sends heartbeats, and that of a quiet shard sends few.
-                let heard = self.view.shards_heard.get(&known.id).copied().unwrap_or_default();
+                let heard = self.leader.view().shards_heard.get(&known.id).copied().unwrap_or_default();
                 let is_overdue = self.now.since(heard) > LEADER_SILENCE.max(self.shard_heartbeat_interval() * 24);
                 heartbeat.route.leader.as_ref().is_some_and(answers) && !is_overdue
             }
             // A new leader of Prophet lacks the heartbeats of some shards.
-            None => self.now.since(self.view.since) <= self.patience(),
+            None => self.now.since(self.leader.view().since) <= self.patience(),
         };
         let follows =
             |peer: &Peer| !has_leader || heartbeat.is_none_or(|heard| heard.caught_up.contains(&peer.replica));
-        let serves = |peer: &Peer| answers(peer) && !self.view.is_quarantined(known.id, peer);
+        let serves = |peer: &Peer| answers(peer) && !self.leader.view().is_quarantined(known.id, peer);
         shards.add_with_laggards(shard, has_leader, serves, follows);
     }
 
     /// A new leader of Prophet waits for a store as if it had just been heard.
     pub(super) fn contact(&self, store: StoreId) -> Contact {
-        let silence = self.view.silence(store, self.now);
+        let silence = self.leader.view().silence(store, self.now);
         let known = self.meta().and_then(|meta| meta.stores().get(&store));
         let is_silent = known.is_none_or(|known| silence > known.silence_max());
         if is_silent { Contact::Silent(Some(silence)) } else { Contact::Answers }

@@ -6,15 +6,15 @@ use crate::types::Role;
 impl Prophet {
     pub(super) fn assert_invariants(&self) {
         let Some(meta) = self.meta() else { return };
-        let ids = &self.ids;
-        assert!(ids.is_empty() || self.group.leads(), "ids {ids:?} are left from an earlier leadership");
+        let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
+        assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
+        let Some(leader) = &self.leader.0 else { return };
+        assert!(self.group.leads(), "the state of a leader is left from an earlier leadership");
+        let ids = leader.ids();
         assert!(ids.end <= meta.next_id(), "ids {ids:?} do not come from the counter at {}", meta.next_id());
         let shard = meta.shards().last_key_value().map_or(0, |(shard, _)| shard.0);
         let store = meta.stores().last_key_value().map_or(0, |(store, _)| store.0);
         assert!(ids.is_empty() || ids.start > shard.max(store), "the ids {ids:?} were given before: {shard}, {store}");
-        assert!(self.led || self.view.stores.is_empty(), "a member that does not lead has heartbeats");
-        let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
-        assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
-        self.view.assert_invariants();
+        self.leader.view().assert_invariants();
     }
 }

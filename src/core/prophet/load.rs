@@ -43,21 +43,22 @@ impl Prophet {
     pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BorderOrder> {
         let store = activity.store;
         let is_known = self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES);
-        if !is_known || !self.view.stores.contains_key(&store) {
+        if !is_known || !self.leader.view().stores.contains_key(&store) {
             return Vec::new();
         }
         let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle));
         match activity.samples.is_empty() {
-            true => drop(self.view.traffic.reports.remove(&store)),
-            false => drop(self.view.traffic.reports.insert(store, (activity, self.now))),
+            true => drop(self.leader.view_mut().traffic.reports.remove(&store)),
+            false => drop(self.leader.view_mut().traffic.reports.insert(store, (activity, self.now))),
         }
-        let leader = |shard| self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
+        let view = self.leader.view_mut();
+        let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
         let is_led = |order: &mut BorderOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
-        for order in self.view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
+        for order in view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
-            let rate = self.view.traffic.busy.get(&order.shard).copied().unwrap_or_default();
+            let rate = self.leader.view().traffic.busy.get(&order.shard).copied().unwrap_or_default();
             self.decide(format!("{} is split: it takes {rate:.0} requests a second, which is most", order.shard));
-            self.view.traffic.hot.remove(&order.shard);
+            self.leader.view_mut().traffic.hot.remove(&order.shard);
             orders.push(order);
         }
         orders
@@ -65,10 +66,11 @@ impl Prophet {
 
     /// Judges the reports, once for each heartbeat of a shard.
     pub(super) fn follow_load(&mut self) {
-        let Some(cluster) = self.look().filter(|_| self.now >= self.view.traffic.next_round) else { return };
+        let Some(cluster) = self.look().filter(|_| self.now >= self.leader.view().traffic.next_round) else { return };
         let (split_load, merge_after) = (cluster.settings.split_load as f64, cluster.settings.merge_after);
         let (now, interval, stores) = (self.now, self.shard_heartbeat_interval(), cluster.usable().count() as f64);
-        let traffic = &mut self.view.traffic;
+        let view = self.leader.view_mut();
+        let traffic = &mut view.traffic;
         traffic.next_round = now + interval;
         traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
         traffic.busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
@@ -77,7 +79,7 @@ impl Prophet {
         (traffic.busy, traffic.hot_keys, traffic.splits) = Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
-            let Some(heartbeat) = self.view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_PART) else {
+            let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_PART) else {
                 continue;
             };
             traffic.busy.insert(shard, rate);
@@ -109,8 +111,9 @@ impl Prophet {
         let cluster = self.look().filter(|cluster| cluster.limit_reached(Kind::BalanceLeaders).is_none())?;
         let mut busy = Vec::new();
         let mut led: BTreeMap<StoreId, f64> = cluster.usable().map(|store| (store, 0.0)).collect();
-        for (shard, rate) in &self.view.traffic.busy {
-            let heartbeat = self.view.shards.get(shard).filter(|_| self.view.operators.get(*shard).is_none())?;
+        for (shard, rate) in &self.leader.view().traffic.busy {
+            let heartbeat =
+                self.leader.view().shards.get(shard).filter(|_| self.leader.view().operators.get(*shard).is_none())?;
             let leader = heartbeat.route.leader?.store;
             *led.get_mut(&leader)? += rate;
             busy.push((heartbeat, leader, *rate));

@@ -72,16 +72,16 @@ impl Prophet {
     }
 
     fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), String> {
-        if self.ids.is_empty() {
+        if self.leader.get().ids().is_empty() {
             self.refill_ids();
             return Err("Prophet is allocating ids".into());
         }
-        let member = MemberInfo { id: ReplicaId(self.ids.start), voter: false, ..member };
+        let member = MemberInfo { id: ReplicaId(self.leader.get().ids().start), voter: false, ..member };
         self.next_token += 1;
         self.group
             .propose(self.next_token, &Command::PutMember(member.clone()))
             .map_err(|refused| refused.to_string())?;
-        self.ids.start += 1;
+        self.leader.get_mut().take_ids(1);
         self.waiting.insert(self.next_token, Waiting::Join(ticket, member));
         Ok(())
     }

@@ -55,8 +55,8 @@ impl Prophet {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return false };
         if meta.dropped(shard.id).is_some() {
             let (now, kept) = (self.now, self.patience() * 10);
-            self.view.merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
-            self.view.merges.offered.insert(shard.id, (shard.range.clone(), now));
+            self.leader.view_mut().merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
+            self.leader.view_mut().merges.offered.insert(shard.id, (shard.range.clone(), now));
             return true;
         }
         let is_new = !meta.shards().contains_key(&shard.id);
@@ -93,7 +93,7 @@ impl Prophet {
 
     pub(super) fn drop_shards(&mut self, ended: Vec<Ended>) {
         if !ended.is_empty() {
-            self.view.merges.dropping.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
+            self.leader.view_mut().merges.dropping.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
             self.propose(Waiting::NoRequest, &Command::DropShards(ended));
         }
     }
@@ -101,23 +101,23 @@ impl Prophet {
     /// After a turn: forgets the heartbeats of dropped shards. An earlier leader may have proposed to drop them.
     pub(super) fn forget_dropped(&mut self) {
         let Some(meta) = self.group.machine() else { return };
-        let is_outdated = self.view.shards.len() > meta.shards().len();
-        let heard = is_outdated.then(|| self.view.shards.keys()).into_iter().flatten();
-        let candidates = self.view.merges.dropping.keys().chain(heard).copied();
+        let is_outdated = self.leader.view().shards.len() > meta.shards().len();
+        let heard = is_outdated.then(|| self.leader.view().shards.keys()).into_iter().flatten();
+        let candidates = self.leader.view().merges.dropping.keys().chain(heard).copied();
         for shard in candidates.filter(|shard| meta.dropped(*shard).is_some()).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet drops a shard that was merged");
-            self.view.forget_shard(shard, self.now);
-            self.view.merges.dropping.remove(&shard);
-            self.view.merges.ordered.retain(|_, (right, _)| *right != shard);
+            self.leader.view_mut().forget_shard(shard, self.now);
+            self.leader.view_mut().merges.dropping.remove(&shard);
+            self.leader.view_mut().merges.ordered.retain(|_, (right, _)| *right != shard);
         }
     }
 
     /// Whether a shard with a living leader has this key. Until then a replica of a dropped shard may be its last copy.
     pub(super) fn is_served(&self, key: &[u8]) -> bool {
         let owner = self.meta().and_then(|meta| meta.shard_of(key)).filter(|owner| !self.is_being_recovered(owner.id));
-        let route = owner.and_then(|owner| self.view.shards.get(&owner.id)).map(|heartbeat| &heartbeat.route);
+        let route = owner.and_then(|owner| self.leader.view().shards.get(&owner.id)).map(|heartbeat| &heartbeat.route);
         let leader = route.filter(|route| route.shard.range.contains(key)).and_then(|route| route.leader);
-        leader.is_some_and(|leader| self.view.is_alive(leader.store, self.now))
+        leader.is_some_and(|leader| self.leader.view().is_alive(leader.store, self.now))
     }
 
     /// The heartbeats of the shard before `right` and of `right`, or the reason why these cannot be merged now.
@@ -129,7 +129,8 @@ impl Prophet {
         let left = meta.before(&right.range.start).filter(|left| left.range.end == right.range.start);
         let left = left.ok_or_else(|| format!("the shard before {} has not reported yet", right.id))?;
         let [left, right] = [left, right].map(|known| {
-            let heartbeat = self.view.shards.get(&known.id).filter(|heard| heard.route.shard.epoch == known.epoch);
+            let heartbeat =
+                self.leader.view().shards.get(&known.id).filter(|heard| heard.route.shard.epoch == known.epoch);
             let heartbeat = heartbeat.ok_or_else(|| format!("{} has not reported yet", known.id))?;
             trouble(&cluster, heartbeat).map_or(Ok(heartbeat), |why| Err(format!("{}: {why}", known.id)))
         });
@@ -160,16 +161,16 @@ impl Prophet {
     pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BorderOrder> {
         let (now, interval) = (self.now, self.shard_heartbeat_interval());
         let patience = interval * HEARTBEATS_OF_PATIENCE;
-        self.view.merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
-        self.view.merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
+        self.leader.view_mut().merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
+        self.leader.view_mut().merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
         // A new leader does not know yet which shards are busy.
-        if !self.has_heard_enough() || now.since(self.view.since) < patience {
+        if !self.has_heard_enough() || now.since(self.leader.view().since) < patience {
             return Vec::new();
         }
         let mut orders = Vec::new();
         for &(shard, version) in idle {
             let Some(left) = self.partner(store, shard, version, patience) else { continue };
-            self.view.merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
+            self.leader.view_mut().merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
             orders.push(BorderOrder { shard, version, split_key: None });
             self.log_decision(format!("{shard} is merged into {left}"));
         }
@@ -181,7 +182,7 @@ impl Prophet {
 
     /// The shard into which an idle one is to be merged now.
     fn partner(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
-        let (meta, ordered) = (self.meta()?, &self.view.merges.ordered);
+        let (meta, ordered) = (self.meta()?, &self.leader.view().merges.ordered);
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Shards that an older build has created do not know that their border is to stay.
@@ -192,7 +193,7 @@ impl Prophet {
         }
         let (left, right) = self.pair(known).ok()?;
         let is_free = |shard: ShardId| {
-            let calm = self.view.traffic.calm_for(shard, self.now);
+            let calm = self.leader.view().traffic.calm_for(shard, self.now);
             let calm = if planted(Bug::MergeBusy) { Duration::MAX } else { calm };
             !ordered.contains_key(&shard) && calm >= settings.merge_after.max(patience)
         };

@@ -25,6 +25,7 @@ mod guard;
 mod health;
 mod invariants;
 mod io;
+mod leader;
 mod load;
 mod members;
 mod merges;
@@ -46,7 +47,6 @@ mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
     time::Duration,
 };
 
@@ -56,6 +56,7 @@ pub use meta::{Command, MetaMachine, Reply};
 pub use removal::ESTABLISHED_STORES;
 pub use view::{ClusterView, HeardStore, Load};
 
+use self::leader::{Leader, Leadership};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, View},
@@ -96,25 +97,13 @@ pub struct Prophet {
     config: ProphetConfig,
     rng: Rng,
     heard: addresses::Heard,
-    view: ClusterView,
-    /// Operators with an order that no heartbeat has fetched yet.
-    unsent: BTreeSet<ShardId>,
-    ids: Range<u64>,
-    asked_ids: bool,
+    leader: Leadership,
     waiting: BTreeMap<u64, Waiting>,
     next_token: u64,
     now: Instant,
     ticks: u64,
-    next_save: Instant,
     next_schedule: Instant,
     next_patrol: Instant,
-    /// The search for shards without a majority, while some stores are lost.
-    search: Option<recovery::Search>,
-    /// The shard at which the patrol goes on.
-    patrolled: Option<ShardId>,
-    /// How far the schedulers have come.
-    searches: BTreeMap<operator::Kind, scheduler::Search>,
-    led: bool,
     /// Whether this member is to go on without the others.
     survivor: Option<survivor::Survivor>,
     callers: survivor::Callers,
@@ -158,21 +147,13 @@ impl Prophet {
             config,
             rng,
             heard: addresses::Heard::default(),
-            view: ClusterView::default(),
-            unsent: BTreeSet::new(),
-            ids: 0..0,
-            asked_ids: false,
+            leader: Leadership::default(),
             waiting: BTreeMap::new(),
             next_token: 1,
             now,
             ticks: 0,
-            next_save: Instant::default(),
             next_schedule: Instant::default(),
             next_patrol: Instant::default(),
-            search: None,
-            patrolled: None,
-            searches: BTreeMap::new(),
-            led: false,
             survivor: None,
             callers: survivor::Callers::new(now),
             ended: None,
@@ -184,6 +165,8 @@ impl Prophet {
     /// Takes an input. It never blocks and never reads the disk.
     pub fn step(&mut self, now: Instant, input: Input) {
         self.now = self.now.max(now);
+        // The only voter leads from the moment at which it is opened.
+        self.notice_leadership();
         match input {
             Input::Tick => self.tick(),
             Input::Raft { cluster, from, message } => self.step_raft(cluster, from, message),
@@ -219,6 +202,7 @@ impl Prophet {
     fn tick(&mut self) {
         self.ticks += 1;
         self.group.tick(self.now, self.ticks, &BTreeSet::new());
+        self.notice_leadership();
         self.call_members();
         if self.group.leads() {
             self.promote_members();
@@ -238,48 +222,49 @@ impl Prophet {
         }
     }
 
-    /// The view starts empty when this member begins to lead, and is dropped when it stops.
+    /// Makes a [`Leader`] when this member begins to lead, and drops it when the member steps down.
     fn notice_leadership(&mut self) {
-        if self.led == self.group.leads() {
+        let leads = self.group.leads();
+        if self.leader.0.is_some() == leads {
             return;
         }
-        self.led = self.group.leads();
-        log::info!("this node {} Prophet", if self.led { "leads" } else { "no longer leads" });
-        probe!(
-            Prophet,
-            self.view.operators.running().next().is_some(),
-            "Prophet's leader steps down while operators run"
-        );
-        self.view = ClusterView::new(self.now);
-        self.unsent.clear();
-        self.patrolled = None;
-        self.search = None;
-        self.searches.clear();
-        // Ids of an earlier leader are never used.
-        self.ids = 0..0;
-        if planted(Bug::GiveIdTwice) {
-            let next = self.meta().filter(|_| self.group.leads()).map(|meta| meta.next_id());
-            self.ids = next.map_or(0..0, |next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next);
+        log::info!("this node {} Prophet", if leads { "leads" } else { "no longer leads" });
+        if !leads {
+            probe!(
+                Prophet,
+                self.leader.view().operators.running().next().is_some(),
+                "Prophet's leader steps down while operators run"
+            );
+            self.leader.0 = None;
+            return;
         }
-        self.asked_ids = false;
-        self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
+        self.leader.0 = Some(Leader::new(self.now, self.now + self.save_interval()));
+        if planted(Bug::GiveIdTwice) {
+            let next = self.meta().map(MetaMachine::next_id);
+            self.leader.get_mut().receive_ids(next.map(|next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next));
+        }
         self.refill_ids();
     }
 
     fn refill_ids(&mut self) {
-        let left = self.ids.end - self.ids.start;
-        if self.group.leads() && left < IDS_AT_ONCE.get() / 2 && !self.asked_ids {
-            self.asked_ids = self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE.get() });
+        let is_short = self.leader.0.as_ref().is_some_and(|leader| leader.needs_ids(IDS_AT_ONCE.get() / 2));
+        if self.group.leads() && is_short && self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE.get() })
+        {
+            self.leader.get_mut().await_ids();
         }
+    }
+
+    fn save_interval(&self) -> Duration {
+        self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE
     }
 
     /// Writes the last heartbeats of the stores from time to time.
     fn save_heartbeats(&mut self) {
-        if self.now < self.next_save {
+        let interval = self.save_interval();
+        if !self.leader.get_mut().take_due_save(self.now, interval) {
             return;
         }
-        self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
-        let heard = self.view.heard_since_save();
+        let heard = self.leader.view_mut().heard_since_save();
         if !heard.is_empty() {
             self.propose(Waiting::NoRequest, &Command::PutStores(heard));
         }
@@ -331,10 +316,14 @@ impl Prophet {
         }
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
-        self.forget_dropped();
+        if self.leader.0.is_some() {
+            self.forget_dropped();
+        }
         out.facts.extend(ready.facts);
         out.facts.append(&mut self.next_ready.facts);
-        out.facts.extend(self.view.operators.take_ended());
+        if self.leader.0.is_some() {
+            out.facts.extend(self.leader.view_mut().operators.take_ended());
+        }
         self.notice_leadership();
         Ok(out)
     }
@@ -376,19 +365,19 @@ impl Prophet {
                 Some(Send::Reply { ticket, reply })
             }
             Waiting::Ids => {
-                self.asked_ids = false;
-                if let Outcome::Applied(Reply::Ids(ids)) = outcome {
-                    self.ids = ids;
-                }
+                let ids = if let Outcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
+                self.leader.0.as_mut()?.receive_ids(ids);
                 None
             }
             Waiting::Register(ticket) => {
-                // The registration took ids after those that are left here. Later ids must be greater, because stores
-                // recognise a late replica by its id.
-                self.ids = 0..0;
-                self.refill_ids();
-                if let Outcome::Applied(Reply::Store(store)) = outcome {
-                    self.view.registered.insert(store, self.now);
+                if let Some(leader) = &mut self.leader.0 {
+                    // The registration took ids after those that are left here. Later ids must be greater, because
+                    // stores recognise a late replica by its id.
+                    leader.discard_ids();
+                    self.refill_ids();
+                    if let Outcome::Applied(Reply::Store(store)) = outcome {
+                        self.leader.view_mut().registered.insert(store, self.now);
+                    }
                 }
                 Some(Send::Reply { ticket, reply: self.registered(outcome) })
             }
@@ -403,6 +392,9 @@ impl Prophet {
     /// A majority confirmed this leader, so the request that waited for it is answered.
     fn confirmed(&mut self, token: u64) -> Option<Send> {
         let (ticket, reply) = match self.waiting.remove(&token)? {
+            Waiting::Unknown(ticket, ..) if self.leader.0.is_none() => {
+                (ticket, ProphetReply::NotLeader(self.leader_rpc()))
+            }
             Waiting::Unknown(ticket, node, heartbeat) => (ticket, self.judge_unknown(node, heartbeat)),
             Waiting::Question(ticket, question) => (ticket, self.answer_question(question)),
             _ => return None,

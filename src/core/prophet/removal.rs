@@ -32,7 +32,7 @@ impl Prophet {
         if !self.group.may_remove(id) {
             let why =
                 format!("without {}, too few members of Prophet are in touch: it would lose its quorum", member.name);
-            let is_acquainted = self.now.since(self.view.since) > self.election_timeout() * ACQUAINTED_AFTER;
+            let is_acquainted = self.now.since(self.leader.view().since) > self.election_timeout() * ACQUAINTED_AFTER;
             return Some(if is_acquainted { ProphetReply::Refused(why) } else { ProphetReply::Later(why) });
         }
         if id == self.group.replica() {

@@ -46,11 +46,14 @@ impl Prophet {
             }
             ProphetRequest::ShardHeartbeats { store, heartbeats } => {
                 let orders = self.shard_heartbeats(store, heartbeats);
-                ProphetReply::Shards { orders, report_all: !self.has_heard_enough() || self.search.is_some() }
+                ProphetReply::Shards {
+                    orders,
+                    report_all: !self.has_heard_enough() || self.leader.get().search().is_some(),
+                }
             }
             ProphetRequest::Activity(activity) => ProphetReply::Borders(self.hear_activity(*activity)),
             ProphetRequest::MayMerge(key) => self.may_merge(&key),
-            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.view.traffic.hot_keys()),
+            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader.view().traffic.hot_keys()),
             ProphetRequest::SlowStores(condition) => self.hear_condition(condition),
             ProphetRequest::Cluster => self.cluster(),
             ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
@@ -59,11 +62,11 @@ impl Prophet {
                 return self.ask_for_policy(ticket, node, &request);
             }
             ProphetRequest::Operators => {
-                let (running, recent) = self.view.operators.describe(self.now);
-                let decisions = self.view.decisions.iter();
+                let (running, recent) = self.leader.view().operators.describe(self.now);
+                let decisions = self.leader.view().decisions.iter();
                 let decisions = decisions
                     .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
-                let (decisions, total) = (decisions.collect(), self.view.operators.begun());
+                let (decisions, total) = (decisions.collect(), self.leader.view().operators.begun());
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
@@ -167,7 +170,8 @@ impl Prophet {
     fn hear(&mut self, known: StoreInfo, heartbeat: StoreHeartbeat) -> ProphetReply {
         let info = heartbeat.info.clone();
         let heard = self
-            .view
+            .leader
+            .view()
             .stores
             .get(&info.id)
             .map_or(known.incarnation, |heard| heard.info.incarnation.max(known.incarnation));
@@ -197,7 +201,7 @@ impl Prophet {
             || (known.build, known.folder) != (info.build, info.folder);
         let (id, build) = (info.id, info.build);
         self.hear_leaderless(&heartbeat.leaderless);
-        if self.view.hear_store(self.now, heartbeat) {
+        if self.leader.view_mut().hear_store(self.now, heartbeat) {
             // Quarantined replicas are replaced at once.
             self.next_patrol = self.now;
         }
@@ -214,13 +218,14 @@ impl Prophet {
     /// Shards whose only replica belongs on `store`, and that no store has reported yet.
     fn to_create(&self, store: StoreId) -> Vec<Shard> {
         let new = self.meta().into_iter().flat_map(|meta| meta.new_shards(store));
-        new.filter(|shard| !self.view.shards.contains_key(&shard.id)).cloned().collect()
+        new.filter(|shard| !self.leader.view().shards.contains_key(&shard.id)).cloned().collect()
     }
 
     fn shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
         let mut news = Vec::new();
         let (mut orders, mut ended) = (Vec::new(), Vec::new());
-        let is_of_operator = |heartbeat: &ShardHeartbeat| self.view.operators.get(heartbeat.route.shard.id).is_some();
+        let is_of_operator =
+            |heartbeat: &ShardHeartbeat| self.leader.view().operators.get(heartbeat.route.shard.id).is_some();
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
@@ -231,15 +236,15 @@ impl Prophet {
             // An unknown shard comes from a split, for which Prophet gave the id. A new leader may not know of that
             // yet; then it hears of the shard again.
             let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
-            if is_wrong || !self.view.hear_shard(heartbeat) {
+            if is_wrong || !self.leader.view_mut().hear_shard(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
-            self.view.shards_heard.insert(id, self.now);
+            self.leader.view_mut().shards_heard.insert(id, self.now);
             if known != Some(epoch) {
-                news.push(self.view.shards[&id].route.shard.clone());
+                news.push(self.leader.view().shards[&id].route.shard.clone());
             }
-            ended.extend(self.ended_by(&self.view.shards[&id].route.shard));
+            ended.extend(self.ended_by(&self.leader.view().shards[&id].route.shard));
             orders.extend(self.consider(id));
         }
         if !news.is_empty() {
@@ -256,7 +261,8 @@ impl Prophet {
     /// Whether `id` was given: the counter is beyond it, and this leader does not keep it for later.
     pub(super) fn was_given(&self, id: u64) -> bool {
         let next = self.meta().map_or(0, |meta| meta.next_id());
-        id < if self.ids.is_empty() { next } else { self.ids.start }
+        let ids = self.leader.get().ids();
+        id < if ids.is_empty() { next } else { ids.start }
     }
 
     fn split_ids(&mut self, shard: ShardId, replicas: u32) -> ProphetReply {
@@ -266,12 +272,10 @@ impl Prophet {
                 "{shard} has {replicas} replicas; 1 to {SPLIT_REPLICAS_MAX} are valid"
             ));
         }
-        if self.ids.end - self.ids.start < wanted {
+        let Some(first) = self.leader.get_mut().take_ids(wanted) else {
             self.refill_ids();
             return ProphetReply::Later("Prophet is allocating ids".into());
-        }
-        let first = self.ids.start;
-        self.ids.start += wanted;
+        };
         self.expect_shard(ShardId(first));
         self.refill_ids();
         let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
@@ -282,7 +286,7 @@ impl Prophet {
     fn removed(&self, node: NodeToken, asks: &[MembershipAsk]) -> Vec<Removal> {
         let judge = |ask: &MembershipAsk| {
             let MembershipAsk { shard, replica, conf_ver } = *ask;
-            let heard = self.view.shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
+            let heard = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
             if self.is_being_recovered(shard) {
                 // The replica may have the data.
                 return None;
@@ -291,7 +295,8 @@ impl Prophet {
             let dropped = if planted(Bug::ForgetDropped) { None } else { dropped };
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
-                let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
+                let replica =
+                    if replica.is_none() { ReplicaId(self.leader.get().ids().start.checked_sub(1)?) } else { replica };
                 return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
             }
             if replica.is_none() {
@@ -316,7 +321,7 @@ impl Prophet {
     /// that was just added there, nothing is lost either: it can never serve, and will be replaced.
     fn removed_all(&self, node: NodeToken, known: &Shard) -> Option<Removal> {
         let store = self.meta()?.store_of(node)?.id;
-        let last = ReplicaId(self.ids.start.checked_sub(1)?);
+        let last = ReplicaId(self.leader.get().ids().start.checked_sub(1)?);
         let epoch = known.epoch;
         known.peer_on(store).is_none().then_some(Removal { shard: known.id, replica: last, epoch })
     }
@@ -332,7 +337,7 @@ impl Prophet {
     pub(super) fn stores(&self) -> Vec<StoreInfo> {
         let known = self.meta().into_iter().flat_map(|meta| meta.stores().values());
         known
-            .map(|store| match self.view.stores.get(&store.id) {
+            .map(|store| match self.leader.view().stores.get(&store.id) {
                 Some(heard) => {
                     let ago = self.now.since(heard.at).as_millis() as u64;
                     StoreInfo { heard_ms_ago: Some(ago), state: store.state, ..heard.info.clone() }
@@ -345,8 +350,8 @@ impl Prophet {
     pub(super) fn routes(&self) -> Vec<ShardRoute> {
         let meta = self.meta().expect("checked by request");
         // A dead store cannot report that it lost its leaderships.
-        let is_alive = |leader: &Peer| self.view.is_alive(leader.store, self.now);
-        let routes = meta.shards().values().map(|shard| match self.view.shards.get(&shard.id) {
+        let is_alive = |leader: &Peer| self.leader.view().is_alive(leader.store, self.now);
+        let routes = meta.shards().values().map(|shard| match self.leader.view().shards.get(&shard.id) {
             Some(heartbeat) => {
                 ShardRoute { leader: heartbeat.route.leader.filter(is_alive), ..heartbeat.route.clone() }
             }
@@ -369,11 +374,15 @@ impl Prophet {
 
     /// Quarantined replicas that are still members.
     fn quarantined(&self) -> Vec<ReplicaId> {
-        let reasons =
-            self.view.stores.iter().flat_map(|(store, heard)| heard.quarantined.iter().map(|(id, _)| (*store, *id)));
+        let reasons = self
+            .leader
+            .view()
+            .stores
+            .iter()
+            .flat_map(|(store, heard)| heard.quarantined.iter().map(|(id, _)| (*store, *id)));
         let peers = reasons.filter_map(|(store, id)| {
-            let peer = self.view.shards.get(&id)?.route.shard.peer_on(store)?;
-            self.view.is_quarantined(id, peer).then_some(peer.replica)
+            let peer = self.leader.view().shards.get(&id)?.route.shard.peer_on(store)?;
+            self.leader.view().is_quarantined(id, peer).then_some(peer.replica)
         });
         peers.collect()
     }

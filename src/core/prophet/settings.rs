@@ -53,14 +53,15 @@ impl Prophet {
 
     /// A store that may be alive although this leader has not heard from it yet.
     fn unheard_store(&self) -> Option<StoreId> {
-        let meta = self.meta().filter(|_| self.now.since(self.view.since) <= self.patience())?;
+        let meta = self.meta().filter(|_| self.now.since(self.leader.view().since) <= self.patience())?;
         let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());
-        used.find(|store| !self.view.stores.contains_key(&store.id)).map(|store| store.id)
+        used.find(|store| !self.leader.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 
     /// The silence after which the store is Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
-        let promised = self.view.stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
+        let promised =
+            self.leader.view().stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
         let promised = if planted(Bug::IgnorePromise) { self.store_heartbeat_interval() } else { promised };
         meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }

@@ -19,9 +19,9 @@ impl Prophet {
         let is_known = |own: &Condition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
         let condition = if planted(Bug::IgnoreSlowStores) { None } else { condition };
         if let Some(condition) = condition.filter(is_known) {
-            self.view.conditions.hear(condition, self.now);
+            self.leader.view_mut().conditions.hear(condition, self.now);
         }
-        ProphetReply::SlowStores(self.view.conditions.verdicts(self.now))
+        ProphetReply::SlowStores(self.leader.view().conditions.verdicts(self.now))
     }
 
     /// Follows the reports with verdicts, and leaves a node that should not lead.
@@ -44,7 +44,7 @@ impl Prophet {
             };
             stores.push((info.id, placement));
         }
-        for (store, verdict) in self.view.conditions.judge(&stores, self.now) {
+        for (store, verdict) in self.leader.view_mut().conditions.judge(&stores, self.now) {
             probe!(Prophet, verdict.is_some(), "Prophet finds a slow store");
             let name = self.name_of(store);
             self.decide(match verdict {
@@ -63,14 +63,14 @@ impl Prophet {
         };
         let own = handicap(self.group.replica()).filter(|(own, ..)| matches!(own, Handicap::Slow | Handicap::Avoided));
         // The last leader may have handed over in order to be removed, and must not get the leadership back before.
-        let due = self.view.conditions.next_hand_over.max(self.view.since + HAND_OVER_EVERY / 2);
-        let due = if planted(Bug::HandBackAtOnce) { self.view.conditions.next_hand_over } else { due };
+        let due = self.leader.view().conditions.next_hand_over.max(self.leader.view().since + HAND_OVER_EVERY / 2);
+        let due = if planted(Bug::HandBackAtOnce) { self.leader.view().conditions.next_hand_over } else { due };
         let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };
         let (voters, fit) = (self.group.voters(), self.group.status().caught_up);
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();
         if let Some((_, _, successor)) = best.filter(|(other, ..)| *other < own && cluster.settings.leader_limit > 0) {
             probe!(Prophet, "Prophet's leader leaves a node that should not lead");
-            self.view.conditions.next_hand_over = self.now + HAND_OVER_EVERY;
+            self.leader.view_mut().conditions.next_hand_over = self.now + HAND_OVER_EVERY;
             self.group.transfer(successor);
         }
     }

@@ -21,16 +21,17 @@ impl Prophet {
     pub(super) fn successors(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
         let mut latest: BTreeMap<_, &HeardStore> = BTreeMap::new();
-        for heard in in_use().filter_map(|store| self.view.stores.get(&store.id)) {
+        for heard in in_use().filter_map(|store| self.leader.view().stores.get(&store.id)) {
             let known = latest.entry(heard.info.seat()).or_insert(heard);
             *known = if known.at < heard.at { heard } else { known };
         }
         let successor = |old: &StoreInfo| {
             let new = latest.get(&old.seat()).filter(|new| new.info.id != old.id)?;
             // Two nodes that run with the same configuration both go on sending heartbeats.
-            let has_ended = self.view.stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
+            let has_ended = self.leader.view().stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
             // An earlier folder may return, but its last heartbeat may also be all that is left of it.
-            let is_missed = self.contact(old.id) != Contact::Answers && self.view.is_alive(new.info.id, self.now);
+            let is_missed =
+                self.contact(old.id) != Contact::Answers && self.leader.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
@@ -57,8 +58,11 @@ impl Prophet {
     /// Declares `old` Down, and removes it once it is empty.
     pub(super) fn retire(&mut self, old: StoreId, new: StoreId) {
         let Some(meta) = self.meta() else { return };
-        let may_go =
-            || self.contact(old) != Contact::Answers && self.search.is_none() && self.check_store_removal(old).is_ok();
+        let may_go = || {
+            self.contact(old) != Contact::Answers
+                && self.leader.get().search().is_none()
+                && self.check_store_removal(old).is_ok()
+        };
         let state = match meta.stores()[&old].state {
             StoreState::Up => StoreState::Down,
             _ if may_go() => StoreState::Removed,

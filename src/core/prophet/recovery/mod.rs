@@ -43,18 +43,21 @@ impl Prophet {
         let lost: Vec<StoreId> =
             meta.stores().values().filter(|store| store.state == StoreState::Lost).map(|store| store.id).collect();
         if lost.is_empty() {
-            self.search = None;
+            self.leader.get_mut().replace_search(None);
             return;
         }
-        let search = self.search.get_or_insert(Search { since: self.now, ..Search::default() });
-        let since = search.since;
+        let leader = self.leader.get_mut();
+        let since = leader.search().map_or(self.now, |search| search.since);
+        if leader.search().is_none() {
+            leader.replace_search(Some(Search { since, ..Search::default() }));
+        }
         // By then the stores have reported which shards they lead, and which of their replicas know no leader.
-        let promised = self.view.stores.values().map(|heard| heard.info.silence_max()).max();
+        let promised = self.leader.view().stores.values().map(|heard| heard.info.silence_max()).max();
         if self.now.since(since) < self.patience().max(promised.unwrap_or_default()) {
             return;
         }
         let is_confirmed = self.open_recoveries().next().is_none();
-        let last = self.search.take().expect("it was made above");
+        let last = self.leader.get_mut().replace_search(None).expect("it was made above");
         self.report_overdue(&last);
         let Plan { recoveries, blocked, outvoted, gaps, is_done } = self.plan(&last);
         // A store takes no vote for a sought shard that it lacks, so no leader is elected before the order arrives.
@@ -64,8 +67,9 @@ impl Prophet {
         let mut sought = outvoted;
         sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(ordered.iter().map(|shard| shard.id)));
         let sought = sought.into_iter().collect();
-        self.search = Some(Search { since: self.now, sought, gaps, ordered, withheld: self.withheld() });
-        self.view.blocked.extend(blocked);
+        let next = Search { since: self.now, sought, gaps, ordered, withheld: self.withheld() };
+        self.leader.get_mut().replace_search(Some(next));
+        self.leader.view_mut().blocked.extend(blocked);
         for recovery in recoveries {
             let (shard, store) = (recovery.into[0].id, recovery.into[0].peers[0].store);
             let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
@@ -101,7 +105,7 @@ impl Prophet {
     /// has reported to this one.
     fn is_unconfirmed(&self, shard: ShardId) -> bool {
         let may_have_forgotten = self.meta().is_some_and(|meta| meta.may_have_forgotten());
-        may_have_forgotten && !self.view.shards.contains_key(&shard) && !self.is_being_recovered(shard)
+        may_have_forgotten && !self.leader.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
     /// Whether so many stores of the shard's voters lack its replica that the others are no majority. A merge that no
@@ -109,7 +113,7 @@ impl Prophet {
     fn is_evicted(&self, shard: &Shard) -> bool {
         let lacks = |peer: &&Peer| {
             self.is_gone(peer.store)
-                || self.view.stores.get(&peer.store).is_some_and(|heard| heard.without.contains(&shard.id))
+                || self.leader.view().stores.get(&peer.store).is_some_and(|heard| heard.without.contains(&shard.id))
         };
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
@@ -117,7 +121,7 @@ impl Prophet {
     /// Whether the store has reported that it lacks a replica of an unconfirmed descriptor.
     fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.is_unconfirmed(shard)
-            && self.view.stores.get(&peer.store).is_some_and(|heard| {
+            && self.leader.view().stores.get(&peer.store).is_some_and(|heard| {
                 let mut replicas = heard.leaderless.iter();
                 heard.without.contains(&shard)
                     || replicas.any(|own| own.shard.id == shard && own.replica != peer.replica)
@@ -132,7 +136,7 @@ impl Prophet {
 
     /// Whether the replica that the shard was to go on with is quarantined.
     fn has_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(heard) = self.view.stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
+        let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
             return false;
         };
         let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
@@ -143,7 +147,7 @@ impl Prophet {
     }
 
     fn had_leader(&self, shard: ShardId, since: Instant) -> bool {
-        self.view.shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
+        self.leader.view().shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
     }
 
     /// The recoveries of which some shard has not been reported yet.
@@ -154,7 +158,7 @@ impl Prophet {
 
     /// The shards whose data are sought.
     pub(super) fn sought(&self) -> Vec<ShardId> {
-        self.search.as_ref().map_or_else(Vec::new, |search| {
+        self.leader.get().search().map_or_else(Vec::new, |search| {
             let is_open = |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader(*shard, search.since);
             search.sought.iter().copied().filter(is_open).collect()
         })
@@ -168,7 +172,7 @@ impl Prophet {
 
     /// Whether the leader of the recovered shard has reported it.
     fn is_recovered(&self, target: &Shard) -> bool {
-        let heard = self.view.shards.get(&target.id);
+        let heard = self.leader.view().shards.get(&target.id);
         heard.is_some_and(|heard| heard.route.shard.epoch.losses() >= target.epoch.losses())
     }
 
@@ -177,7 +181,7 @@ impl Prophet {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
         let is_due =
             |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
-        let withheld = || self.search.iter().flat_map(|search| &search.withheld);
+        let withheld = || self.leader.get().search().into_iter().flat_map(|search| &search.withheld);
         let due = all.filter(|recovery| recovery.into.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
     }

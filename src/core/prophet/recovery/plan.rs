@@ -51,13 +51,15 @@ impl Prophet {
     pub(super) fn plan(&mut self, search: &Search) -> Plan {
         let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return Plan::default() };
         let emptiest = cluster.usable().min_by(|a, b| cluster.score(*a).total_cmp(&cluster.score(*b)));
-        let has_reported = |store: &StoreId| self.view.stores.get(store).is_some_and(|heard| heard.at >= search.since);
+        let has_reported =
+            |store: &StoreId| self.leader.view().stores.get(store).is_some_and(|heard| heard.at >= search.since);
         let in_use = || meta.stores().values().filter(|store| !store.state.is_gone());
         let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
-        let heard: Vec<_> = in_use().filter_map(|store| Some((store.id, self.view.stores.get(&store.id)?))).collect();
+        let heard: Vec<_> =
+            in_use().filter_map(|store| Some((store.id, self.leader.view().stores.get(&store.id)?))).collect();
         let reports: Vec<_> =
             heard.iter().flat_map(|(store, heard)| heard.leaderless.iter().map(|replica| (*store, replica))).collect();
-        let led = self.view.shards.values().map(|heartbeat| &heartbeat.route.shard);
+        let led = self.leader.view().shards.values().map(|heartbeat| &heartbeat.route.shard);
         let refused = self.to_plan_again(search);
         let is_refused = |shard: &Shard| refused.iter().any(|target| target.id == shard.id);
         let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
@@ -119,7 +121,10 @@ impl Prophet {
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
             // A shard that has just been split off is reported within a round.
-            match is_complete && search.gaps.contains(&range) && !self.view.merges.is_offered(&range, search.since) {
+            match is_complete
+                && search.gaps.contains(&range)
+                && !self.leader.view().merges.is_offered(&range, search.since)
+            {
                 true => without_data.push(unnamed(range, &shards)),
                 false => open.push(range),
             }
@@ -194,8 +199,8 @@ impl Prophet {
             next.filter(|next| meta.version() >= ClusterVersion::RANGES && next.epoch.losses() > old.epoch.losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch).after_loss();
         let is_new = old.peers.is_empty() || meta.dropped(old.id).is_some();
-        let id = if is_new { ShardId(self.ids.next()?) } else { old.id };
-        let peer = Peer { replica: ReplicaId(self.ids.next()?), store, role: PeerRole::Voter };
+        let id = if is_new { ShardId(self.leader.get_mut().take_ids(1)?) } else { old.id };
+        let peer = Peer { replica: ReplicaId(self.leader.get_mut().take_ids(1)?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })
     }
 }

@@ -15,7 +15,8 @@ use crate::{
 impl Prophet {
     /// The open orders that no store may get.
     pub(super) fn withheld(&self) -> Vec<Withheld> {
-        let starts: BTreeSet<_> = self.view.shards.values().map(|heard| &heard.route.shard.range.start).collect();
+        let starts: BTreeSet<_> =
+            self.leader.view().shards.values().map(|heard| &heard.route.shard.range.start).collect();
         let cut = |target: &Shard| {
             let KeyRange { start, end } = &target.range;
             let next = starts.range::<&Vec<u8>, _>(start..).copied().find(|next| *next != start);
@@ -37,7 +38,7 @@ impl Prophet {
     /// Whether the store has reported that it has not carried out the order. Only the second half of the round counts,
     /// since the order may have been on its way when the round began.
     fn is_undone(&self, order: &Recovery, search: &Search) -> bool {
-        let heard = self.view.stores.get(&order.into[0].peers[0].store);
+        let heard = self.leader.view().stores.get(&order.into[0].peers[0].store);
         heard.filter(|heard| self.now.since(heard.at) < self.now.since(search.since) / 2).is_some_and(|heard| {
             let has_source = heard.leaderless.iter().any(|own| own.replica == order.replica);
             has_source || order.replica.is_none() && heard.without.contains(&order.shard)
@@ -61,7 +62,7 @@ impl Prophet {
                 "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
                 self.name_of(store)
             );
-            if self.view.blocked.insert(shard, why.clone()).as_ref() != Some(&why) {
+            if self.leader.view_mut().blocked.insert(shard, why.clone()).as_ref() != Some(&why) {
                 self.decide(format!("{shard} waits: {why}"));
             }
         }
