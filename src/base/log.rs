@@ -49,9 +49,9 @@ macro_rules! log_debug {
 
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
-/// The part of a module's path behind the name of its crate, such as `::store`.
-const fn within_crate(module: &str) -> &[u8] {
-    let mut rest = module.as_bytes();
+/// The part of a path behind its first name, such as `::store`.
+const fn from_separator(path: &[u8]) -> &[u8] {
+    let mut rest = path;
     while let [first, others @ ..] = rest
         && *first != b':'
     {
@@ -60,9 +60,22 @@ const fn within_crate(module: &str) -> &[u8] {
     rest
 }
 
+/// The two parts of a target behind the name of the crate. The files of `node` lie in a folder for each job, and
+/// releases have given them targets without it, such as `matrixkv::node::scrub`. So that folder is left out.
+const fn without_job(path: &[u8]) -> (&[u8], &[u8]) {
+    if let [b':', b':', b'n', b'o', b'd', b'e', b':', b':', below @ ..] = path {
+        let file = from_separator(below);
+        if !file.is_empty() {
+            return (b"::node", file);
+        }
+    }
+    (&[], path)
+}
+
 #[doc(hidden)]
 pub const fn target_len(module: &str) -> usize {
-    PUBLIC_CRATE.len() + within_crate(module).len()
+    let (parent, rest) = without_job(from_separator(module.as_bytes()));
+    PUBLIC_CRATE.len() + parent.len() + rest.len()
 }
 
 #[doc(hidden)]
@@ -70,7 +83,10 @@ pub const fn target<const LEN: usize>(module: &str) -> [u8; LEN] {
     let mut target = [0; LEN];
     let (head, tail) = target.split_at_mut(PUBLIC_CRATE.len());
     head.copy_from_slice(PUBLIC_CRATE);
-    tail.copy_from_slice(within_crate(module));
+    let (parent, rest) = without_job(from_separator(module.as_bytes()));
+    let (middle, tail) = tail.split_at_mut(parent.len());
+    middle.copy_from_slice(parent);
+    tail.copy_from_slice(rest);
     target
 }
 
@@ -79,5 +95,23 @@ pub const fn as_str(target: &[u8]) -> &str {
     match str::from_utf8(target) {
         Ok(target) => target,
         Err(_) => panic!("the path of a module is text"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    macro_rules! target_of {
+        ($module:literal) => {
+            as_str(&target::<{ target_len($module) }>($module))
+        };
+    }
+
+    #[test]
+    fn targets_are_those_of_the_releases() {
+        assert_eq!(target_of!("matrixkv_core::store::snapshot::send"), "matrixkv::store::snapshot::send");
+        assert_eq!(target_of!("matrixkv_service::node::start"), "matrixkv::node::start");
+        assert_eq!(target_of!("matrixkv_service::node::damage::scrub"), "matrixkv::node::scrub");
     }
 }

@@ -32,8 +32,8 @@ const UNGUARDED: [&str; 27] = [
     "store/change/last_copies.rs",
     "store/inspect/rehearse.rs",
     "store/scrub.rs",
-    "node/disk_requests.rs",
-    "node/repair.rs",
+    "damage/disk_requests.rs",
+    "damage/repair.rs",
     // They read a stopped store.
     "store/inspect/gaps.rs",
     "store/inspect/mod.rs",

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Stop, parts::Parts};
+use super::{Stop, context::Context};
 use crate::env::Env;
 
 /// After this time a node that is not ready accepts its clients, so that they hear the reason.
@@ -11,8 +11,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Resolves when the node is to accept connections: at once, unless it is alone and listens for no old cluster.
-pub(super) async fn wait<E: Env>(parts: Arc<Parts<E>>, stop: Stop) {
-    let Parts { env, config, router, .. } = &*parts;
+pub(super) async fn wait<E: Env>(context: Arc<Context<E>>, stop: Stop) {
+    let Context { env, config, router, .. } = &*context;
     if !config.is_alone() || !config.prophet.founding_wait.is_zero() {
         return;
     }

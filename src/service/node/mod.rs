@@ -2,74 +2,27 @@
 //!
 //! Invariants:
 //! - the new incarnation is durable before the node sends the first byte;
-//! - a message of another node reaches the store, Prophet or a waiting call only through [`admission`];
+//! - a message of another node reaches the store, Prophet or a waiting call only through [`inbound::admission`];
 //! - a node that was called by a running cluster never founds another one;
-//! - a disk that fails or hangs ends the node. Damage does not: see [`repair`] and [`refill`].
+//! - a disk that fails or hangs ends the node. Damage does not: see [`damage`].
 
-mod addresses;
-mod admission;
-mod aside;
-mod aside_values;
-mod ballast;
-mod checkup;
-mod cold;
-mod condition;
-mod contacts;
-mod copies;
-mod damaged_files;
-mod dedup;
-mod discovery;
-mod disk_requests;
-mod disk_state;
-mod dispatch;
-mod drive;
-mod elections;
+mod context;
+mod damage;
+mod data;
+mod driver;
 mod first_clients;
-mod flusher;
-mod folder;
-mod forming;
-mod forward;
-mod founding;
-mod heartbeat;
-mod inboxes;
-mod isolation;
-mod mark;
-mod mistakes;
-mod moves;
-mod opening;
-mod outages;
-mod outbox;
-mod outside;
-mod pace;
-mod parts;
-mod peer_list;
-mod peers;
-mod prophet;
-mod ranges;
-mod recheck;
-mod refill;
-mod refusal;
-mod rejoin;
-mod repair;
-mod sampler;
-mod scans;
-mod scrub;
+mod inbound;
+mod join;
+mod monitor;
 mod start;
-mod store;
-mod syncs;
-mod take_back;
-mod tickets;
-mod transactions;
-mod users;
-mod versions;
-mod watchdog;
+mod store_tasks;
 
 #[doc(hidden)]
-pub use folder::doubt_of_folder;
-pub use folder::{check_folder, is_own_file};
-pub use start::run;
+pub use damage::take_back::{TakenBack, take_back};
 #[doc(hidden)]
-pub use take_back::{TakenBack, take_back};
+pub use data::folder::doubt_of_folder;
+pub use data::folder::{check_folder, is_own_file};
+pub use start::run;
 
 use crate::{config::Config, engine::EngineError, env::ReadFault, types::ClusterVersion, wire::StoreState};
 

@@ -1,4 +1,4 @@
-//! Starts the parts of a node in order, and stops them.
+//! Starts the tasks of a node in order, and stops them.
 
 use std::{
     sync::{Arc, Mutex},
@@ -11,34 +11,33 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
     NodeError, NodeOptions, Stop,
-    admission::Admission,
-    checkup,
-    cold::Cold,
-    copies,
-    damaged_files::DamagedFiles,
-    dedup::Dedup,
-    disk_state::DiskState,
-    dispatch::Dispatcher,
-    folder::{Folder, Membership},
-    forming,
-    forward::Forwarder,
-    inboxes::Inboxes,
-    isolation, mistakes, moves, opening,
-    parts::Parts,
-    peer_list,
-    peers::Peers,
-    prophet::ProphetTask,
-    refill, refusal, rejoin, sampler,
-    store::run_store,
-    tickets::Tickets,
-    versions::LastVersions,
+    context::Context,
+    damage::{disk_requests::DiskRequests, disk_state::DiskState, opening, refill},
+    data::{
+        damaged_files::DamagedFiles,
+        folder::{Folder, Membership, SharedFolder},
+        refusal,
+        versions::LastVersions,
+    },
+    driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
+    first_clients,
+    inbound::{admission::Admission, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder},
+    join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask},
+    monitor::{
+        checkup::{self, Checkups},
+        isolation, rejoin, sampler,
+    },
+    store_tasks::{
+        cold::Cold,
+        heartbeat::HeartbeatClient,
+        store::{StoreTask, run_store},
+        users::Users,
+    },
 };
 use crate::{
     access::Access,
     config::Config,
-    env::{
-        Channel, Env, Identity, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within,
-    },
+    env::{Channel, Env, Listen, Network, NetworkLimits, NetworkSetup, Raise, Restricted, SharedIdentity, within},
     etcd,
     front::{Front, Services},
     http, log,
@@ -81,19 +80,19 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
-            copies::save_refusal(&node.parts, &error).await;
+            copies::save_refusal(&node.context, &node.versions, &error).await;
             tokio::select! {
                 biased;
-                error = refill::judge(&node.parts, error) => Err(error),
+                error = refill::judge(&node.context, &node.disk_state, error) => Err(error),
                 () = stop.raised() => Ok(()),
             }
         }
         () = stop.raised() => {
-            node.parts.status.begin_shutdown();
+            node.context.status().begin_shutdown();
             if !delay.is_zero() {
                 log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
                 // A node that has failed serves no client.
-                within(&node.parts.env, delay, failed.recv()).await;
+                within(&node.context.env, delay, failed.recv()).await;
                 delayed.raise();
             }
             node.wind_down().await;
@@ -103,7 +102,11 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
 }
 
 struct Node<E: Env> {
-    parts: Arc<Parts<E>>,
+    context: Arc<Context<E>>,
+    store: StoreMailbox<E>,
+    prophet: ProphetMailbox<E>,
+    versions: LastVersions,
+    disk_state: Arc<DiskState>,
     /// Gets a message when the API has answered its last request.
     served: mpsc::Receiver<()>,
     /// Prophet's members and their leader, if this node is one of them.
@@ -160,86 +163,106 @@ impl<E: Env> Node<E> {
         let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
         issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
-        let disk_state = DiskState::new(folder.prophet.clone());
-        let parts = Arc::new(Parts {
-            access,
-            status: router.node().clone(),
-            cursors: Arc::default(),
-            policy: Mutex::new(folder.policy.clone()),
-            policy_question: AsyncMutex::new(()),
-            versions: LastVersions::new(folder.address_book.versions.clone(), issuers),
-            may_start: asked.signal(),
-            engine: folder.engine.clone(),
-            folder: AsyncMutex::new(folder),
-            disk_state,
-            inboxes: Inboxes::default(),
-            peers: Peers::default(),
-            metrics,
-            store_tickets: Tickets::default(),
-            prophet_tickets: Tickets::default(),
-            transactions: services.transactions.clone(),
-            watches: services.watches.clone(),
-            env,
-            config,
-            build,
-            identity,
-            network,
-            rpc,
-            prophet,
-            router,
-            address_book,
-            fatal,
-        });
-        if let Some(users) = parts.access.users() {
-            parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
+        let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
+        let versions = LastVersions::new(folder.address_book.versions.clone(), issuers);
+        let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
+        let folder = Arc::new(AsyncMutex::new(folder));
+        let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
+            (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
+        let context = Arc::new(Context { env, config, build, identity, engine, network, router, metrics, fatal });
+        if let Some(users) = access.users() {
+            context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
-        let moved = moves::begin(&parts)?;
-        sampler::start(&parts);
+        let users = Users::new(context.clone(), access, policy);
+        let moved = moves::begin(&context)?;
+        sampler::start(&context);
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());
-        let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
+        let (env, limits) = (context.env.clone(), context.config.limits.clone());
+        let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
         let front = Front::over(env, services, &limits);
-        let layer = etcd::layer(&front, &parts.router, &parts.config);
-        let forwarder = Forwarder::new(parts.clone());
-        let disowned = parts.config.disown_incarnation;
-        let (own, last, allowed) = (parts.identity.get(), parts.versions.clone(), parts.network.allowed().clone());
-        let saved = parts.address_book.lock().expect("no holder panics").clone();
-        let admission = Admission::new(own, own_versions, disowned, last, &saved, allowed);
+        let layer = etcd::layer(&front, &context.router, &context.config);
+        let (peers, cursors, may_start) = (Peers::default(), Arc::<redis::Cursors>::default(), asked.signal());
+        let disk_requests =
+            DiskRequests { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
+        let checkups = Checkups { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
+        let disowned = context.config.disown_incarnation;
+        let (own, allowed) = (context.identity.get(), context.network.allowed().clone());
+        let saved = context.address_book().clone();
         let dispatcher = Dispatcher {
-            parts: parts.clone(),
+            context: context.clone(),
+            store: store.clone(),
+            prophet: prophet.clone(),
+            peers: peers.clone(),
+            disk_requests: disk_requests.clone(),
+            checkups: checkups.clone(),
+            users: users.clone(),
+            transactions: transactions.clone(),
+            watches,
+            cursors: cursors.clone(),
             contact,
-            admission,
+            admission: Admission::new(own, own_versions, disowned, versions.clone(), &saved, allowed),
             dedup: Dedup::default(),
-            forwarder,
+            forwarder: Forwarder::new(context.clone()),
             layer: layer.clone(),
-            cold: Cold::new(&parts),
+            cold: Cold::new(context.clone(), store.clone(), disk_state.clone()),
             discovered: discovered.clone(),
         };
-        parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
-        let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
-        parts.env.spawn("judge peers", watch);
-        let ask = clear_start(parts.clone(), moved, discovered.clone(), asked);
-        parts.spawn("ask whether this is an old copy", ask);
-        if parts.config.prophet.prophet_node {
-            start_prophet(&parts, contacted, discovery, stop.clone()).await?;
+        context.env.spawn("dispatch", dispatcher.run(events, local_calls));
+        let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
+        context.env.spawn("judge peers", watch);
+        let ask =
+            clear_start(context.clone(), folder.clone(), versions.clone(), peers, moved, discovered.clone(), asked);
+        context.spawn("ask whether this is an old copy", ask);
+        if context.config.prophet.prophet_node {
+            serve_discovery(&context, &discovered, stop.clone()).await?;
+            let inbox = prophet.open(&context.config);
+            let task = ProphetTask {
+                context: context.clone(),
+                prophet: prophet.clone(),
+                folder: folder.clone(),
+                may_start: may_start.clone(),
+                contact: contacted,
+                discovery,
+                watch: context.watched("Prophet's disk"),
+            };
+            context.spawn("prophet", task.run(inbox));
         }
-        parts.spawn("store", run_store(parts.clone()));
+        let task = StoreTask {
+            client: HeartbeatClient {
+                context: context.clone(),
+                store: store.clone(),
+                folder,
+                users,
+                versions: versions.clone(),
+            },
+            disk_requests,
+            checkups,
+            transactions,
+            disk_state: disk_state.clone(),
+            may_start: may_start.clone(),
+        };
+        context.spawn("store", run_store(task));
         if is_forming {
-            parts.spawn("wait for replicas", forming::wait(parts.clone()));
+            context.spawn("wait for replicas", forming::wait(context.clone()));
         }
-        mistakes::doubt(&parts, "addresses", parts.config.address_doubt.as_deref());
-        if !parts.config.peers.is_empty() {
-            parts.env.spawn("watch the peers", mistakes::watch_peers(parts.clone()));
+        mistakes::doubt(&context, "addresses", context.config.address_doubt.as_deref());
+        if !context.config.peers.is_empty() {
+            context.env.spawn("watch the peers", mistakes::watch_peers(context.clone(), prophet.clone(), may_start));
         }
-        parts.env.spawn("rejoin", rejoin::watch(parts.clone()));
-        parts.env.spawn("isolation", isolation::watch(parts.router.clone()));
-        let owner =
-            PortOwner { limits, status: parts.status.clone(), metrics: parts.metrics.clone(), stop: stop.clone() };
+        context.env.spawn("rejoin", rejoin::watch(context.clone()));
+        context.env.spawn("isolation", isolation::watch(context.router.clone()));
+        let owner = PortOwner {
+            limits,
+            status: context.status().clone(),
+            metrics: context.metrics.clone(),
+            stop: stop.clone(),
+        };
         let (done, served) = mpsc::channel(1);
-        let (config, cursors) = (parts.config.clone(), parts.cursors.clone());
+        let config = context.config.clone();
         let served_layer = layer.clone();
-        let started = super::first_clients::wait(parts.clone(), stop.clone());
-        parts.env.spawn("clients", async move {
+        let started = first_clients::wait(context.clone(), stop.clone());
+        context.env.spawn("clients", async move {
             started.await;
             let redis = async {
                 if let Some(port) = redis_port {
@@ -255,85 +278,83 @@ impl<E: Env> Node<E> {
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });
-        parts.env.spawn("first ready", log_when_ready(parts.env.clone(), parts.router.clone(), http_address));
-        Ok(Node { parts, served, discovered, layer })
+        context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), http_address));
+        Ok(Node { context, store, prophet, versions, disk_state, served, discovered, layer })
     }
 
     /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
     async fn wind_down(&mut self) {
         log::info!("stopping");
-        probe!(Upgrades, self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
+        probe!(Upgrades, self.store.waiting() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
             // A node that leads nothing gets the order too, so that it accepts no leadership. The order is repeated: a
             // leader may find no follower that has answered lately, and a transfer may fail.
             loop {
-                self.parts.inboxes.to_prophet(prophet::Input::KeepHandingOver);
-                self.parts.inboxes.to_store(store::Input::KeepHandingOver);
-                if !self.leads_prophet_with_others() && !self.parts.router.leads_with_others().await {
+                self.prophet.send(prophet::Input::KeepHandingOver);
+                self.store.send(store::Input::KeepHandingOver);
+                if !self.leads_prophet_with_others() && !self.context.router.leads_with_others().await {
                     break;
                 }
-                self.parts.env.sleep(POLL).await;
+                self.context.env.sleep(POLL).await;
             }
         };
-        within(&self.parts.env, HAND_OVER, handed_over).await;
+        within(&self.context.env, HAND_OVER, handed_over).await;
         // The sequencers of etcd's keyspaces follow the leaderships, so those move first.
-        within(&self.parts.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
+        within(&self.context.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
         if planted(Bug::LeaveWithoutGoodbye) {
             return;
         }
         // Other nodes may not know yet that the leaderships have moved.
-        within(&self.parts.env, GOODBYE, self.parts.network.leave()).await;
+        within(&self.context.env, GOODBYE, self.context.network.leave()).await;
     }
 
     /// Whether this node leads Prophet, and another member could.
     fn leads_prophet_with_others(&self) -> bool {
         let known = self.discovered.borrow();
         let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
-        has_successor && known.is_led_by(self.parts.identity.get().node)
+        has_successor && known.is_led_by(self.context.identity.get().node)
     }
 }
 
 /// Raises `may_start` when the node knows which nodes it calls, and none of them takes its folder for an old copy.
 async fn clear_start<E: Env>(
-    parts: Arc<Parts<E>>,
+    context: Arc<Context<E>>,
+    folder: SharedFolder,
+    versions: LastVersions,
+    peers: Peers,
     moved: Option<moves::Move>,
     discovered: watch::Receiver<Discovery>,
     may_start: Raise,
 ) -> Result<(), NodeError> {
     if let Some(moved) = moved
-        && let Err(error) = moved.decide(&parts).await
+        && let Err(error) = moved.decide(&context, &folder).await
     {
         // Dropping it would let the store start before the node has ended.
         std::mem::forget(may_start);
         return Err(error);
     }
-    if parts.network.allowed().is_set() {
-        parts.spawn("keep the allow-list", moves::keep(parts.clone(), discovered));
+    if context.network.allowed().is_set() {
+        context.spawn("keep the allow-list", moves::keep(context.clone(), discovered));
     }
-    copies::ask(parts, may_start).await;
+    copies::ask(context, versions, peers, may_start).await;
     Ok(())
 }
 
-/// Starts Prophet's client URL, and this node's part in Prophet.
-async fn start_prophet<E: Env>(
-    parts: &Arc<Parts<E>>,
-    contact: watch::Receiver<Option<Identity>>,
-    discovery: watch::Sender<Discovery>,
+/// Starts Prophet's client URL, and the survey that its leader makes.
+async fn serve_discovery<E: Env>(
+    context: &Arc<Context<E>>,
+    discovered: &watch::Receiver<Discovery>,
     stop: Stop,
 ) -> Result<(), NodeError> {
-    let discovered = discovery.subscribe();
-    parts.env.spawn("survey", checkup::survey(parts.clone(), discovery.subscribe()));
-    let (own, had_cluster) = (parts.clone(), DamagedFiles::new(&parts.env, &parts.config).has_files_aside()?);
-    let node = parts.clone();
+    let discovered = discovered.clone();
+    context.env.spawn("survey", checkup::survey(context.clone(), discovered.clone()));
+    let (own, had_cluster) = (context.clone(), DamagedFiles::new(&context.env, &context.config).has_files_aside()?);
+    let node = context.clone();
     let members = move || moves::without_old_addresses(&node, discovered.borrow().clone());
     let app = http::discovery(members, move || peer_list::standing(&own, had_cluster));
-    let (address, limits) = (parts.config.client_url_bind_address(), parts.config.limits.clone());
-    let served = port::serve_tool(&parts.env, &address, app, limits, stop).await;
-    parts.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
-    let (sender, inbox) = parts.new_inbox();
-    assert!(parts.inboxes.prophet.set(sender).is_ok(), "Prophet is started once");
-    let task = ProphetTask { parts: parts.clone(), contact, discovery, watch: parts.watched("Prophet's disk") };
-    parts.spawn("prophet", task.run(inbox));
+    let (address, limits) = (context.config.client_url_bind_address(), context.config.limits.clone());
+    let served = port::serve_tool(&context.env, &address, app, limits, stop).await;
+    context.env.spawn("discovery", served.map_err(|error| NodeError::Start(error.to_string()))?);
     Ok(())
 }
 

@@ -1,0 +1,69 @@
+//! What a node is, and how it reaches the world. All its tasks have this. State that tasks change belongs to one job,
+//! and a task gets a handle of it only if it needs one.
+
+use std::{
+    future::Future,
+    sync::{Arc, MutexGuard},
+};
+
+use tokio::sync::mpsc;
+
+use super::{NodeError, driver::watchdog::Watch};
+use crate::{
+    config::Config,
+    engine::Engine,
+    env::{Env, Restricted, SharedIdentity},
+    metrics::Metrics,
+    router::{AddressBook, Router},
+    status::NodeStatus,
+    types::ClusterVersion,
+};
+
+pub(super) struct Context<E: Env> {
+    pub env: E,
+    pub config: Config,
+    /// The newest version that this build knows.
+    pub build: ClusterVersion,
+    pub identity: SharedIdentity,
+    /// The engine of the store, which has the node's own rows too.
+    pub engine: Engine,
+    pub network: Restricted<E::Network>,
+    pub router: Router<E>,
+    pub metrics: Arc<Metrics>,
+    /// An error ends the node.
+    pub fatal: mpsc::Sender<NodeError>,
+}
+
+impl<E: Env> Context<E> {
+    pub fn status(&self) -> &Arc<NodeStatus> {
+        self.router.node()
+    }
+
+    pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        self.router.address_book()
+    }
+
+    /// Runs `task`. Its error ends the node.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = Result<(), NodeError>> + Send + 'static) {
+        self.env.spawn(name, self.or_end(task));
+    }
+
+    /// `task`, whose error ends the node.
+    fn or_end<F: Future<Output = Result<(), NodeError>>>(&self, task: F) -> impl Future<Output = ()> + use<E, F> {
+        let fatal = self.fatal.clone();
+        async move {
+            if let Err(error) = task.await {
+                // A full queue means that the node is ending already.
+                let _ = fatal.try_send(error);
+            }
+        }
+    }
+
+    /// A watch over the turns of one driver.
+    pub fn watched(&self, name: &'static str) -> Watch {
+        let watch = Watch::default();
+        let task = watch.clone().watch(self.env.clone(), self.config.limits.disk_stall_max);
+        self.env.spawn_apart(name, self.or_end(task));
+        watch
+    }
+}

@@ -1,0 +1,55 @@
+//! Keeps `store.peers` up to date. The file exists while the cluster is built to survive the loss of this node, and
+//! names the nodes to ask when the engines cannot be opened. Release 0.1.3 leaves it empty, and reads only its name.
+
+use std::sync::Arc;
+
+use super::refill::LOOK_EVERY;
+use crate::{
+    env::{Env, Identity},
+    health::REDUNDANT,
+    node::{
+        NodeError,
+        context::Context,
+        data::damaged_files::{Contacts, DamagedFiles},
+    },
+    types::ClusterVersion,
+};
+
+pub(in crate::node) async fn keep<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
+    let files = DamagedFiles::new(&context.env, &context.config);
+    let (mut has_file, mut saved) = (files.has_peers()?, files.contacts());
+    loop {
+        match can_be_refilled(&context) {
+            Some(true) => {
+                let contacts = contacts(&context);
+                if saved.as_ref() != Some(&contacts) && files.save_contacts(&contacts).await? {
+                    saved = Some(contacts);
+                }
+                has_file = true;
+            }
+            Some(false) if has_file => {
+                files.remove_contacts().await?;
+                (has_file, saved) = (false, None);
+            }
+            _ => {}
+        }
+        context.env.sleep(context.env.rng().jitter(LOOK_EVERY)).await;
+    }
+}
+
+fn contacts<E: Env>(context: &Context<E>) -> Contacts {
+    let Identity { cluster, store, .. } = context.identity.get();
+    let book = context.address_book();
+    let in_use = book.stores.values().filter(|store| !store.state.is_gone());
+    Contacts { cluster, store, addresses: in_use.map(|store| store.client_address.clone()).collect() }
+}
+
+/// Whether the cluster is built to survive the loss of this node; `None` while that is not known.
+fn can_be_refilled<E: Env>(context: &Context<E>) -> Option<bool> {
+    let (book, own) = (context.address_book(), context.identity.get().node);
+    let replicas = book.settings.as_ref().filter(|_| book.version >= ClusterVersion::REPAIRS)?.max_replicas;
+    let stores = book.stores.values().filter(|store| !store.state.is_gone()).count();
+    let voters = || book.members.iter().filter(|member| member.voter);
+    let can_spare_member = voters().count() >= REDUNDANT || voters().all(|member| member.node != own);
+    Some(replicas >= REDUNDANT && stores >= REDUNDANT && can_spare_member)
+}

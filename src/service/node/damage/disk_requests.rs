@@ -1,0 +1,136 @@
+//! Answers the questions of other nodes about this node's disk.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+
+use super::{aside_values::Lookup, disk_state::DiskState};
+use crate::{
+    engine::{DamagedValue, Engine, EngineError, Table},
+    env::{Disk, Env},
+    node::{
+        context::Context,
+        data::damaged_files::DamagedFiles,
+        driver::mailbox::{ReplyTo, StoreMailbox},
+    },
+    planted::{Bug, planted},
+    store::{self, StoredReplica},
+    types::ShardId,
+    wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
+};
+
+#[derive(Clone)]
+pub(in crate::node) struct DiskRequests<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub disk_state: Arc<DiskState>,
+    pub store: StoreMailbox<E>,
+}
+
+impl<E: Env> DiskRequests<E> {
+    /// Answers the question of a node.
+    pub fn ask(&self, reply_to: ReplyTo, request: DiskRequest) {
+        let (state, ticket) = (&*self.disk_state, self.store.issue(reply_to));
+        let wants_hashes = request == DiskRequest::Hashes;
+        match request {
+            DiskRequest::Copy { shard, key, hash, start } => {
+                return self.clone().send_copy(ticket, shard, key, hash, start);
+            }
+            DiskRequest::Verify => {
+                let mut report = state.report();
+                report.verification = Some(Verification::default());
+                state.must_verify.store(true, Ordering::Release);
+                state.wake_scrub.notify_one();
+            }
+            DiskRequest::Discard => {
+                state.must_discard.store(true, Ordering::Release);
+                state.wake_repair.notify_one();
+            }
+            DiskRequest::Report | DiskRequest::Hashes => {}
+        }
+        if !self.store.send(store::Input::Examine(store::Ticket(ticket), wants_hashes)) {
+            // Without Prophet a node that has set files aside gets no store, and a recovery's preview asks for them.
+            state.report().has_files_aside =
+                DamagedFiles::new(&self.context.env, &self.context.config).has_files_aside().unwrap_or(false);
+            let report = DiskReport { store: self.context.identity.get().store, ..DiskReport::default() };
+            self.answer(ticket, DiskReply::Report(Box::new(report)));
+        }
+    }
+
+    /// Adds the node's own part to the store's `reply`.
+    pub fn answer(&self, ticket: u64, mut reply: DiskReply) {
+        if let DiskReply::Report(report) = &mut reply {
+            let DiskReport { store, drops_entries, stalls, .. } = std::mem::take(&mut **report);
+            let mut own = self.disk_state.report().clone();
+            // A scrub under way checks that block again.
+            if own.damaged_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
+                own.damaged_file = self.disk_state.wrong_block(&self.context.engine);
+            }
+            // The repair may not have seen the last ones yet.
+            let damaged = own.damaged.max(self.context.engine.damaged_count() as u64);
+            **report = DiskReport { store, drops_entries, stalls, damaged, ..own };
+        }
+        self.store.answer(ticket, Response::Disk(reply));
+    }
+
+    fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
+        self.context.env.clone().spawn("send a copy", async move {
+            let (engine, id) = (self.context.engine.clone(), (key.clone(), hash));
+            // A report says neither that this node has a copy, nor that it has none.
+            let undecided = || DiskReply::Report(Box::default());
+            // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
+            let has_damage = self.disk_state.has_damaged_file();
+            let has_damage = if planted(Bug::MissCopyBehindDamage) { false } else { has_damage };
+            if has_damage {
+                match self.disk_state.own_values.look_up_own(&self.context.env, &self.context.config, id.clone()).await
+                {
+                    Lookup::Found(value) => return self.answer(ticket, DiskReply::Copy(value)),
+                    Lookup::Undecided => return self.answer(ticket, undecided()),
+                    Lookup::Missing => {}
+                }
+            }
+            let found =
+                self.context.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
+            let reply = match found {
+                Ok(copy @ DiskReply::Copy(_)) => copy,
+                Ok(none) => {
+                    match self.disk_state.aside_values.look_up(&self.context.env, &self.context.config, id).await {
+                        Lookup::Found(value) => DiskReply::Copy(value),
+                        Lookup::Missing => none,
+                        Lookup::Undecided => undecided(),
+                    }
+                }
+                Err(_) => undecided(),
+            };
+            self.answer(ticket, reply);
+        });
+    }
+}
+
+fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<DiskReply, EngineError> {
+    let is_also_damaged = match engine.find_copy(key, hash) {
+        Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
+        Ok(None) => false,
+        Err(error @ EngineError::DamagedValue(_)) => {
+            // After a mere read error this node may still have the last copy.
+            let is_sought = |value: &DamagedValue| value.key == key && value.hash() == hash;
+            if engine.damaged_values().into_iter().find(is_sought).is_some_and(|value| !engine.is_destroyed(&value)) {
+                return Err(error);
+            }
+            true
+        }
+        Err(error) => return Err(error),
+    };
+    // The view follows the search, so its index shows each replacement that has hidden the row from it.
+    let view = engine.view();
+    if let Some(copy) = store::rehearse(&view, shard, key, hash, start)? {
+        return Ok(DiskReply::Copy(copy));
+    }
+    let has_other = match view.get(Table::Data, key) {
+        // Otherwise a later entry has replaced the damaged copy.
+        Err(EngineError::DamagedValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoDamaged),
+        Err(EngineError::DamagedValue(_)) => false,
+        row => row?.is_some(),
+    };
+    let applied = StoredReplica::read(&view, shard)?.map_or(0, |replica| replica.applied);
+    Ok(DiskReply::NoCopy { applied, has_other })
+}

@@ -1,0 +1,81 @@
+//! The state of a node's disk, as its repairs and scrubs report it.
+
+use std::sync::{
+    Mutex, MutexGuard,
+    atomic::{AtomicBool, Ordering},
+};
+
+use tokio::sync::Notify;
+
+use super::aside_values::AsideValues;
+use crate::{
+    engine::{Engine, EngineError},
+    node::data::folder::{PROPHET_FILE, STORE_FILE},
+    wire::DiskReport,
+};
+
+/// The state that these tasks share.
+#[derive(Default)]
+pub(in crate::node) struct DiskState {
+    /// Without the store's part.
+    report: Mutex<DiskReport>,
+    pub(super) wake_repair: Notify,
+    /// Whether an administrator has given up the lost values.
+    pub(super) must_discard: AtomicBool,
+    /// Begins a scrub at full speed.
+    pub(super) wake_scrub: Notify,
+    pub(super) must_verify: AtomicBool,
+    /// Set when the store has opened without a bad page to avoid.
+    may_read_ahead: AtomicBool,
+    pub(super) aside_values: AsideValues,
+    /// The searches in the file of values that is in use, beside a damaged page.
+    pub(super) own_values: AsideValues,
+    /// Prophet's engine, if the folder has one.
+    pub(super) prophet: Option<Engine>,
+}
+
+impl DiskState {
+    pub fn new(prophet: Option<Engine>) -> DiskState {
+        DiskState { prophet, ..DiskState::default() }
+    }
+
+    /// A read has met a damaged value, which the engine lists now.
+    pub fn begin_repair(&self) {
+        self.wake_repair.notify_one();
+    }
+
+    pub fn has_damaged_file(&self) -> bool {
+        self.report().damaged_file.is_some()
+    }
+
+    pub fn allow_reading_ahead(&self) {
+        self.may_read_ahead.store(true, Ordering::Release);
+    }
+
+    pub fn may_read_ahead(&self) -> bool {
+        self.may_read_ahead.load(Ordering::Acquire)
+    }
+
+    pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {
+        self.report.lock().expect("no holder panics")
+    }
+
+    /// The engines of the folder, with the names of their files.
+    pub(super) fn engines<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
+        std::iter::once((STORE_FILE, store)).chain(self.prophet.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
+    }
+
+    /// The error that has ended the engine of the `store`, or that of Prophet.
+    pub(super) fn first_error(&self, store: &Engine) -> Option<EngineError> {
+        self.engines(store).find_map(|(_, engine)| engine.check().err())
+    }
+
+    /// Names a wrong block that a scrub has found, and that stays for lack of space.
+    pub(super) fn wrong_block(&self, store: &Engine) -> Option<String> {
+        let (name, bytes) = self.engines(store).find_map(|(name, engine)| Some((name, engine.space_for_rewrite()?)))?;
+        Some(format!(
+            "{name} has a wrong block, and its rewrite waits for {} MB of free space",
+            bytes.div_ceil(1 << 20)
+        ))
+    }
+}

@@ -1,0 +1,71 @@
+//! Checks whether the [`Mark`] of a folder still holds.
+
+use std::sync::Arc;
+
+use super::disk_state::DiskState;
+use crate::{
+    engine::{Blocks, Engine},
+    env::{Disk, Env, File, ReadFault},
+    node::{NodeError, context::Context, data::mark::Mark},
+};
+
+/// Bytes that are read at once.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Reads all files again, past the engines, which an error would end. Gives the fault that is still there.
+pub(super) async fn fault_left<E: Env>(
+    mark: &Mark,
+    context: &Context<E>,
+    disk_state: &DiskState,
+) -> Result<Option<ReadFault>, NodeError> {
+    if mark.has_zeroed_block() {
+        return Ok(Some(ReadFault::WrongBytes));
+    }
+    for (name, engine) in disk_state.engines(&context.engine) {
+        if let Some(fault) = check_blocks(mark, context, engine, name).await? {
+            return Ok(Some(fault));
+        }
+        if engine.is_format_raised() && !are_values_readable(context, name).await? {
+            return Ok(Some(ReadFault::Unreadable));
+        }
+    }
+    Ok(None)
+}
+
+async fn check_blocks<E: Env>(
+    mark: &Mark,
+    context: &Context<E>,
+    engine: &Engine,
+    name: &str,
+) -> Result<Option<ReadFault>, NodeError> {
+    let mut offset = Some(0);
+    while let Some(at) = offset {
+        let (engine, disk, path) = (engine.clone(), context.env.disk().clone(), context.config.dir_data.join(name));
+        let read = context.env.disk().offload(move || engine.read_blocks(&disk, &path, at, STEP_BYTES));
+        let Blocks { next, fault } = read.await?;
+        match fault.as_ref().and_then(ReadFault::of) {
+            // A run that ends in a flush leaves free blocks without their checksums.
+            Some(ReadFault::WrongBytes) if !mark.has_proof() => {}
+            Some(fault) => return Ok(Some(fault)),
+            None => {}
+        }
+        offset = next;
+    }
+    Ok(None)
+}
+
+/// Wrong values need no mark, since they are repaired one by one.
+async fn are_values_readable<E: Env>(context: &Context<E>, name: &str) -> Result<bool, NodeError> {
+    let (disk, path) = (context.env.disk(), context.config.dir_data.join(name).with_extension("values"));
+    let file = Arc::new(disk.open(&path).map_err(NodeError::disk)?);
+    let length = file.len().map_err(NodeError::disk)?;
+    for at in (0..length).step_by(STEP_BYTES as usize) {
+        let file = file.clone();
+        let read = disk.offload(move || file.read_at(at, &mut vec![0; STEP_BYTES.min(length - at) as usize])).await;
+        // A flush may have shortened the file since, which is another fault.
+        if read.is_err_and(|error| ReadFault::of(&error) == Some(ReadFault::Unreadable)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,311 @@
+//! Fetches the damaged values of a store from other replicas. A copy is taken by its hash, so raft has no part in this,
+//! and it works while every replica has some damage.
+//!
+//! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
+//! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::disk_state::DiskState;
+use crate::{
+    engine::{DamagedValue, Engine, EngineError, Table},
+    env::{Channel, Disk, Env, within},
+    log,
+    node::{NodeError, context::Context, data::folder::put, driver::mailbox::StoreMailbox},
+    planted::{Bug, planted},
+    shard::readable_version,
+    store::{self, Damaged, StoredReplica, stored_replicas},
+    types::{ClusterVersion, DiskFact, Fact, Instant, StoreId, brief},
+    wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
+};
+
+/// The row of `Table::Meta` with the keys that are not repaired, so that a start finds them without a scrub.
+const SAVED: &[u8] = b"damage";
+/// Keys in that row, and in a report.
+const SAVED_MAX: usize = 1024;
+const REPORTED_MAX: usize = 100;
+
+/// Values that are sought at once. Each answer may have a value of the largest size.
+const SOUGHT_AT_ONCE: usize = 8;
+/// The time for a peer's answer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a value is sought again.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The least time between two rounds, which limits the load on the peers.
+const ROUND_PAUSE: Duration = Duration::from_millis(5);
+/// The store hears of changes this often while many values are sought.
+const PUBLISH_EVERY: Duration = Duration::from_millis(100);
+
+/// A damaged value that is not repaired yet.
+struct Sought {
+    value: DamagedValue,
+    fate: Fate,
+    due: Instant,
+}
+
+struct Repairer<E: Env> {
+    context: Arc<Context<E>>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox<E>,
+    /// By offset.
+    sought: BTreeMap<u64, Sought>,
+    /// The list that the store has, unless it has to try again anyway.
+    sent: Option<BTreeMap<Bytes, Damaged>>,
+    published_at: Instant,
+    saved: BTreeSet<Bytes>,
+}
+
+/// Repairs each damaged value that the engine lists.
+pub(in crate::node) async fn run<E: Env>(
+    context: Arc<Context<E>>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox<E>,
+) -> Result<(), NodeError> {
+    let engine = context.engine.clone();
+    let saved = context.env.disk().offload(move || read_saved(&engine)).await?;
+    let (sought, sent, published_at) = (BTreeMap::new(), Some(BTreeMap::new()), Instant::default());
+    let mut repairer =
+        Repairer { context: context.clone(), disk_state: disk_state.clone(), store, sought, sent, published_at, saved };
+    loop {
+        let due = repairer.take_due();
+        let is_busy = due.len() == SOUGHT_AT_ONCE;
+        repairer.seek(due).await?;
+        if !is_busy || context.env.now().since(repairer.published_at) >= PUBLISH_EVERY {
+            repairer.publish().await?;
+        }
+        context.env.sleep(ROUND_PAUSE).await;
+        let woken = disk_state.wake_repair.notified();
+        if repairer.sought.is_empty() && repairer.sent.is_some() && context.engine.damaged_count() == 0 {
+            woken.await;
+        } else if !is_busy {
+            within(&context.env, RETRY_AFTER / 2, woken).await;
+        }
+    }
+}
+
+/// Reads the keys that were damaged before the start, so that the engine lists those that still are.
+fn read_saved(engine: &Engine) -> Result<BTreeSet<Bytes>, EngineError> {
+    let view = engine.view();
+    let saved: BTreeSet<Bytes> = view.get(Table::Meta, SAVED)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+    for key in &saved {
+        if let Err(error @ (EngineError::Disk(_) | EngineError::BadFile(..))) = view.get(Table::Data, key) {
+            return Err(error);
+        }
+    }
+    Ok(saved)
+}
+
+impl<E: Env> Repairer<E> {
+    /// Follows the engine's list, and gives the offsets of the values that have waited longest.
+    fn take_due(&mut self) -> Vec<u64> {
+        let (now, mut before) = (self.context.env.now(), std::mem::take(&mut self.sought));
+        let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
+        for value in self.context.engine.damaged_values() {
+            let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
+            let mut sought = known.unwrap_or(Sought { value, fate: Fate::Sought, due: Instant::default() });
+            if must_discard && sought.fate == Fate::Lost {
+                (sought.fate, sought.due) = (Fate::Discarded, now);
+            }
+            self.sought.insert(sought.value.offset(), sought);
+        }
+        let due = self.sought.iter().filter(|(_, sought)| sought.due <= now);
+        let mut due: Vec<_> = due.map(|(offset, sought)| (sought.due, *offset)).collect();
+        due.sort_unstable();
+        due.into_iter().take(SOUGHT_AT_ONCE).map(|(_, offset)| offset).collect()
+    }
+
+    async fn seek(&mut self, offsets: Vec<u64>) -> Result<(), EngineError> {
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let engine = self.context.engine.clone();
+        let replicas = self.context.env.disk().offload(move || stored_replicas(&engine.view())).await?;
+        let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &replicas))).await;
+        for (offset, fate) in offsets.into_iter().zip(fates) {
+            let Some(fate) = fate? else {
+                self.sought.remove(&offset);
+                self.sent = None;
+                continue;
+            };
+            let sought = self.sought.get_mut(&offset).expect("it was due");
+            sought.due = self.context.env.now() + RETRY_AFTER;
+            if fate == Fate::Lost && sought.fate == Fate::Discarded {
+                delete(&self.context, &sought.value);
+                continue;
+            }
+            if fate == Fate::Lost && sought.fate != Fate::Lost {
+                let key = brief(&sought.value.key);
+                log::error!(key, "a value is damaged on all its replicas: overwrite or delete its key");
+                self.context.env.observe(&Fact::Disk(DiskFact::ValueLost(key)));
+            }
+            sought.fate = fate;
+        }
+        Ok(())
+    }
+
+    /// Gives the fate of `value`; `None` if it is repaired, or if no replica needs it.
+    async fn seek_one(&self, value: &DamagedValue, replicas: &[StoredReplica]) -> Result<Option<Fate>, EngineError> {
+        if self.repair(value, None).await? {
+            return Ok(None);
+        }
+        let owner = replicas.iter().find(|replica| replica.shard.range.contains(&value.key));
+        let mut fate = Fate::Sought;
+        if let Some(owner) = owner.filter(|_| self.context.router.knows(ClusterVersion::REPAIRS)) {
+            let own = self.context.identity.get().store;
+            let others = owner.shard.peers.iter().filter(|peer| peer.store != own);
+            let replies = join_all(others.map(|peer| self.ask(peer.store, owner, value))).await;
+            if self.repair_from(&replies, value).await? {
+                return Ok(None);
+            }
+            fate = fate_by(&replies, owner.applied);
+            if fate == Fate::Lost {
+                let replies = self.ask_refilled_stores(owner, value).await;
+                if self.repair_from(&replies, value).await? {
+                    return Ok(None);
+                }
+                // A node that still searches, or that is silent, may have the last copy.
+                let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
+                // So may this one, if its disk only fails to read it.
+                let (engine, damaged) = (self.context.engine.clone(), value.clone());
+                if is_undecided || !self.context.env.disk().offload_read(move || engine.is_destroyed(&damaged)).await {
+                    fate = Fate::Sought;
+                }
+            }
+        }
+        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        if owner.is_some() && self.context.env.disk().offload(move || engine.is_current(&damaged)).await? {
+            return Ok(Some(fate));
+        }
+        self.context.engine.forget_damage(value);
+        Ok(None)
+    }
+
+    /// Asks this store and those without a replica. A node that has set its files aside is a new store.
+    async fn ask_refilled_stores(&self, owner: &StoredReplica, value: &DamagedValue) -> Vec<Option<DiskReply>> {
+        let own = self.context.identity.get().store;
+        let stores = self.context.address_book().stores.clone();
+        let is_unasked = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
+        // A store that is down would make each round wait for its timeout.
+        let asked = stores.values().filter(|store| is_unasked(store.id) && store.state != StoreState::Down);
+        join_all(asked.map(|store| self.ask(store.id, owner, value))).await
+    }
+
+    async fn repair_from(&self, replies: &[Option<DiskReply>], value: &DamagedValue) -> Result<bool, EngineError> {
+        for reply in replies {
+            if let Some(DiskReply::Copy(copy)) = reply
+                && self.repair(value, Some(copy.clone())).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn ask(&self, store: StoreId, owner: &StoredReplica, value: &DamagedValue) -> Option<DiskReply> {
+        let info = self.context.address_book().stores.get(&store).cloned()?;
+        if info.state.is_gone() {
+            return Some(DiskReply::NoCopy { applied: 0, has_other: false });
+        }
+        let (key, hash, start) = (value.key.clone(), value.hash(), value.start());
+        let request = DiskRequest::Copy { shard: owner.shard.id, key, hash, start };
+        match self
+            .context
+            .router
+            .rpc()
+            .call(Channel::Client, &info.client_address, Request::Disk(request), PEER_TIMEOUT)
+            .await
+        {
+            Ok(Response::Disk(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn repair(&self, value: &DamagedValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
+        if planted(Bug::NeverRepair) {
+            return Ok(false);
+        }
+        let (engine, damaged) = (self.context.engine.clone(), value.clone());
+        let is_repaired = self.context.env.disk().offload(move || engine.repair(&damaged, copy)).await?;
+        if is_repaired {
+            log::warn!(key = brief(&value.key), "a value in store.values was damaged, and is repaired");
+            self.disk_state.report().repaired += 1;
+            self.context.metrics.value_repaired();
+        }
+        Ok(is_repaired)
+    }
+
+    /// Tells the store, the report and the disk which values are left.
+    async fn publish(&mut self) -> Result<(), EngineError> {
+        self.published_at = self.context.env.now();
+        let damaged = |Sought { value, fate, .. }: &Sought| {
+            (value.key.clone(), Damaged { fate: *fate, can_overwrite: readable_version(value).is_some() })
+        };
+        let all: BTreeMap<_, _> = self.sought.values().map(damaged).collect();
+        if self.sent.as_ref() == Some(&all) {
+            return Ok(());
+        }
+        let mut keys: Vec<_> = all.iter().map(|(key, damaged)| (key.clone(), damaged.fate)).collect();
+        keys.sort_by_key(|(_, fate)| *fate < Fate::Lost);
+        let saved: BTreeSet<_> = keys.iter().take(SAVED_MAX).map(|(key, _)| key.clone()).collect();
+        keys.truncate(REPORTED_MAX);
+        self.context.metrics.damaged_values(all.len() as u64);
+        {
+            let mut report = self.disk_state.report();
+            (report.damaged, report.keys) = (all.len() as u64, keys);
+        }
+        self.sent = self.store.send(store::Input::Damage(all.clone())).then_some(all);
+        if saved != self.saved && self.context.router.knows(ClusterVersion::REPAIRS) {
+            put(&self.context.env, &self.context.engine, SAVED, encode(&saved)).await?;
+            self.saved = saved;
+        }
+        Ok(())
+    }
+}
+
+/// The fate of a value of which no peer has sent a copy, in a replica that has applied its log up to `own`.
+fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
+    let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other } if applied > own || applied == own && has_other);
+    let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoDamaged | DiskReply::NoCopy { .. }));
+    let is_lost = replies.iter().all(has_none);
+    let is_lost = if planted(Bug::LoseValueOnSilence) { is_lost || replies.contains(&None) } else { is_lost };
+    if replies.iter().flatten().any(is_ahead) {
+        Fate::Superseded
+    } else if is_lost {
+        Fate::Lost
+    } else {
+        Fate::Sought
+    }
+}
+
+/// Deletes the key of a value that was given up, unless a client has written it since. Where the version is damaged
+/// too, the leader removes the row when the entry stalls at it, and the condition fails.
+fn delete<E: Env>(context: &Context<E>, value: &DamagedValue) {
+    let when = When::Version(readable_version(value).unwrap_or(u64::MAX));
+    let (router, write) = (context.router.clone(), Write { when, ..Write::plain(value.key.clone(), Edit::Remove) });
+    // It is sent again while the value is listed.
+    context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_lost_only_if_no_replica_can_have_it() {
+        let at = |applied, has_other| Some(DiskReply::NoCopy { applied, has_other });
+        let also = || Some(DiskReply::AlsoDamaged);
+        assert_eq!(fate_by(&[], 7), Fate::Lost);
+        assert_eq!(fate_by(&[also(), at(6, true)], 7), Fate::Lost);
+        assert_eq!(fate_by(&[also(), None], 7), Fate::Sought);
+        assert_eq!(fate_by(&[also(), Some(DiskReply::Report(Box::default()))], 7), Fate::Sought);
+        assert_eq!(fate_by(&[None, at(8, false)], 7), Fate::Superseded);
+        assert_eq!(fate_by(&[also(), at(7, true)], 7), Fate::Superseded);
+    }
+}

@@ -1,0 +1,216 @@
+//! Runs the [scrubs](crate::store::Scrub) of a node. The slow one reads one replica after the other, spread over
+//! `limits.scrub-interval`. `ctl verify` begins one at full speed.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{disk_state::DiskState, refill::LOOK_EVERY};
+use crate::{
+    engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
+    env::{Disk, Env, within},
+    node::{
+        NodeError,
+        context::Context,
+        data::folder::{Membership, PROPHET_FILE, STORE_FILE, SharedFolder, put},
+        driver::mailbox::StoreMailbox,
+    },
+    probe::probe,
+    store::{self, Scrub, Scrubbed},
+    threshold::{Threshold, threshold},
+    types::ClusterVersion,
+    wire::{Verification, decode, encode},
+};
+
+/// The row of `Table::Meta` with the [`Position`] of the slow scrub.
+const SAVED: &[u8] = b"scrub";
+/// Bytes that a step reads.
+const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
+/// Bytes of redb's file that are checked at once. No flush can begin meanwhile.
+const BLOCKS_BYTES: u64 = 1 << 20;
+/// The time for which a verification waits for the flush of a journal, which a steady load may put off.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The slow scrub rests so many times as long as a step has taken, and at least for the given time. So it gives way
+/// where clients keep the disk or the CPU busy.
+const REST_FACTOR: u32 = 19;
+const REST_MIN: Duration = Duration::from_millis(5);
+/// A position is written only if the next replica is this far away. A start that loses it repeats little.
+const SAVED_AFTER: Duration = Duration::from_secs(10);
+/// The interval at which a new store looks whether its cluster knows that row.
+const VERSION_LOOK: Duration = Duration::from_secs(600);
+/// The wait for repairs while the engine can list no more damage.
+const FULL_LIST_WAIT: Duration = Duration::from_secs(1);
+
+/// The progress of the slow scrub. Without it a node that restarts often would never get to its last keys.
+#[derive(Clone, Serialize, Deserialize)]
+struct Position {
+    /// The first key of the next replica.
+    from: Vec<u8>,
+    /// The time at which that is due, since 1970.
+    due: Duration,
+}
+
+struct Scrubber<E: Env> {
+    context: Arc<Context<E>>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox<E>,
+    folder: SharedFolder,
+    prophet: Option<Engine>,
+}
+
+/// Scrubs for ever.
+pub(in crate::node) async fn run<E: Env>(
+    context: Arc<Context<E>>,
+    disk_state: Arc<DiskState>,
+    store: StoreMailbox<E>,
+    folder: SharedFolder,
+) -> Result<(), NodeError> {
+    let prophet = disk_state.prophet.clone();
+    let (interval, engine) = (context.config.limits.scrub_interval, context.engine.clone());
+    let saved = context.env.disk().offload(move || engine.view().get(Table::Meta, SAVED)).await?;
+    let saved = saved.and_then(|row| decode::<Position>(&row).ok());
+    let scrubber = Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, folder, prophet };
+    let mut is_saved = saved.is_some();
+    let mut position = saved.unwrap_or(Position { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
+    loop {
+        // The clock may have been set back, or the interval lowered.
+        position.due = position.due.min(context.env.unix_time() + interval);
+        let wait = if interval.is_zero() { VERSION_LOOK } else { position.due.saturating_sub(context.env.unix_time()) };
+        within(&context.env, wait.min(VERSION_LOOK), disk_state.wake_scrub.notified()).await;
+        if disk_state.has_damaged_file() {
+            // It would only meet that page again, and end a node that a majority may need. The mark may be removed.
+            while disk_state.has_damaged_file() {
+                context.env.sleep(LOOK_EVERY).await;
+            }
+        }
+        if disk_state.must_verify.swap(false, Ordering::AcqRel) {
+            scrubber.verify().await?;
+        } else if !interval.is_zero() && position.due <= context.env.unix_time() {
+            (position, is_saved) = (scrubber.read_next(position.from, interval).await?, false);
+        }
+        let is_far = position.due > context.env.unix_time() + SAVED_AFTER;
+        if !is_saved && is_far && context.router.knows(ClusterVersion::REPAIRS) {
+            put(&context.env, &context.engine, SAVED, encode(&position)).await?;
+            is_saved = true;
+        }
+    }
+}
+
+impl<E: Env> Scrubber<E> {
+    /// Reads the replica at `from`, and after the last one all other rows.
+    async fn read_next(&self, from: Vec<u8>, interval: Duration) -> Result<Position, EngineError> {
+        let (env, began) = (&self.context.env, self.context.env.unix_time());
+        let mut scrub = self.begin(from.clone()).await?;
+        let due = began + interval / scrub.replicas.max(1) as u32;
+        let (mut engine, mut next) = (&self.context.engine, self.prophet.as_ref());
+        while !self.disk_state.must_verify.load(Ordering::Acquire) {
+            let step_began = env.now();
+            (scrub, _) = self.step(engine, scrub).await?;
+            if let Some(from) = scrub.resting_at() {
+                return Ok(Position { from: from.to_vec(), due });
+            }
+            if scrub.is_done() {
+                self.check_blocks(engine, REST_FACTOR).await?;
+                let Some(prophet) = next.take() else {
+                    probe!(Damage, "a slow scrub has read all data of a node");
+                    return Ok(Position { from: Vec::new(), due });
+                };
+                (engine, scrub) = (prophet, Scrub::of_tables());
+            }
+            env.sleep((env.now().since(step_began) * REST_FACTOR).max(REST_MIN)).await;
+        }
+        Ok(Position { from, due })
+    }
+
+    /// Reads all data at once. A later request ends it, and begins another one.
+    async fn verify(&self) -> Result<(), EngineError> {
+        let of_store = self.begin(Vec::new()).await?;
+        let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
+        let of_prophet = self.prophet.iter().map(|engine| (engine, Scrub::of_tables()));
+        for (engine, mut scrub) in [(&self.context.engine, of_store)].into_iter().chain(of_prophet) {
+            while !scrub.is_done() {
+                let scrubbed;
+                (scrub, scrubbed) = self.step(engine, scrub).await?;
+                progress.bytes_read += scrubbed.bytes;
+                progress.miscounted.extend(scrubbed.miscounted);
+                if !self.report(&progress) {
+                    return Ok(());
+                }
+            }
+            self.check_blocks(engine, 0).await?;
+        }
+        self.wait_for_renewals().await?;
+        probe!(Damage, "a node has verified all its data");
+        self.report(&Verification { is_done: true, ..progress });
+        Ok(())
+    }
+
+    /// Waits until no start needs the old records of the journals, and each file with a wrong block is rewritten or
+    /// lacks the space for that. The node's report names such a file.
+    async fn wait_for_renewals(&self) -> Result<(), EngineError> {
+        let until = self.context.env.now() + FLUSH_WAIT_MAX;
+        loop {
+            // Nothing flushes Prophet's file on a node that is no member, and nothing needs it.
+            let is_member = matches!(self.folder.lock().await.record.membership, Membership::Member(_));
+            let mut is_renewing = false;
+            for engine in std::iter::once(&self.context.engine).chain(self.prophet.as_ref().filter(|_| is_member)) {
+                engine.check()?;
+                is_renewing |= engine.is_renewing() && (engine.is_rewrite_due() || self.context.env.now() < until);
+            }
+            if !is_renewing {
+                return Ok(());
+            }
+            self.context.env.sleep(REST_MIN * 20).await;
+        }
+    }
+
+    /// Checks the blocks of the file of `engine`, and rests so many times as long as that takes.
+    async fn check_blocks(&self, engine: &Engine, rest_factor: u32) -> Result<(), EngineError> {
+        let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
+        let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let (engine, disk, path, began) = (engine.clone(), env.disk().clone(), path.clone(), env.now());
+            next = env.disk().offload(move || engine.check_blocks(&disk, &path, offset, BLOCKS_BYTES)).await?;
+            if rest_factor > 0 {
+                env.sleep((env.now().since(began) * rest_factor).max(REST_MIN)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// False if a later request wants the rows that this scrub has passed.
+    fn report(&self, progress: &Verification) -> bool {
+        let mut report = self.disk_state.report();
+        let is_current = !self.disk_state.must_verify.load(Ordering::Acquire);
+        if is_current {
+            report.verification = Some(progress.clone());
+        }
+        is_current
+    }
+
+    async fn begin(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
+        let engine = self.context.engine.clone();
+        self.context.env.disk().offload(move || Scrub::of_store(&engine.view(), from)).await
+    }
+
+    async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, Scrubbed), EngineError> {
+        if engine.damaged_count() > DAMAGED_VALUES_MAX / 2 {
+            self.context.env.sleep(FULL_LIST_WAIT).await;
+        }
+        let engine = engine.clone();
+        let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
+        let (scrub, scrubbed) = self.context.env.disk().offload(step).await?;
+        self.context.metrics.scrubbed(scrubbed.bytes);
+        if self.context.engine.take_has_new_damage() {
+            self.disk_state.begin_repair();
+        }
+        if let Some(shard) = scrubbed.miscounted {
+            self.store.send(store::Input::Miscounted(shard));
+        }
+        Ok((scrub, scrubbed))
+    }
+}

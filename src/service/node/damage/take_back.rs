@@ -1,0 +1,204 @@
+//! Takes the files back that a stopped node has set aside, for when they turn out to be sound.
+//!
+//! Invariants:
+//! - the files are whole, and no node that answers has heard of a write that they lack;
+//! - their store has no successor and was not given up. Either may have voted or served in its place;
+//! - no file is removed, and a refusal changes no file of an engine but as the next start would.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use super::outside::Outside;
+use crate::{
+    config::Config,
+    engine::{Engine, EngineError},
+    env::{Disk, Env, Identity},
+    node::data::{
+        damaged_files::DamagedFiles,
+        folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
+        refusal,
+        versions::holds,
+    },
+    planted::{Bug, planted},
+    store::Scrub,
+    types::{ClusterVersion, StoreId},
+    wire::{Knowledge, Request, Response, StoreInfo},
+};
+
+/// Bytes that a step of the check reads.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// The names of the other nodes by their `addr-client`. That address stands for a name that is not known.
+type Others = BTreeMap<String, String>;
+
+/// The result of [`take_back`].
+pub struct TakenBack {
+    /// The store that the folder has again.
+    pub store: StoreId,
+    /// The pattern of the new names of the files that were in the way.
+    pub displaced: String,
+}
+
+/// Takes the last files back that the node with `config` has set aside. Each other store must answer, unless its name
+/// is in `stopped`. `reader` must keep its writes to itself. Fails with the reason.
+pub async fn take_back<E: Env>(
+    env: &E,
+    reader: &impl Disk,
+    config: &Config,
+    stopped: &[String],
+) -> Result<TakenBack, String> {
+    let (files, folder) = (DamagedFiles::new(env, config), &config.dir_data);
+    // The lock would create the folder.
+    env.disk().list(folder).map_err(text)?;
+    let _lock = folder::lock(env.disk(), folder).map_err(text)?;
+    files.set_aside().await.map_err(text)?;
+    let number = files.numbers_aside().map_err(text)?.pop_last();
+    let number = number.ok_or_else(|| format!("{} has no files that were set aside", folder.display()))?;
+    let path = |name| files.path_aside(number, name);
+    let not_whole = |why: String| {
+        format!(
+            "the files damaged-{number}.* are not whole: {why}. `matrixkv inspect {} --rows` prints what can be read",
+            path(STORE_FILE).display()
+        )
+    };
+    let engine = open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing(STORE_FILE)))?;
+    let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
+    let (record, book, ..) = folder::read(&engine).map_err(|error| not_whole(text(error)))?;
+    refusal::check_saved(config, &book).map_err(text)?;
+    let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
+    let mut record = folder::admit(env, config, ClusterVersion::BUILD, record).map_err(text)?;
+    if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
+        return Err(not_whole(missing(PROPHET_FILE)));
+    }
+    read_all(&engine, Scrub::of_store(&engine.view(), Vec::new())).map_err(not_whole)?;
+    prophet.iter().try_for_each(|prophet| read_all(prophet, Ok(Scrub::of_tables()))).map_err(not_whole)?;
+    record.begin_version(&engine, prophet.as_ref());
+    // The address book reaches the disk some seconds after the contacts.
+    let addresses = files.contacts_aside(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let mut known: Others = addresses.into_iter().map(|address| (address.clone(), address)).collect();
+    for store in book.stores.into_values() {
+        learn(&mut known, store, record.store);
+    }
+    let allowed = match check_present_files(reader, folder) {
+        Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, known, stopped).await,
+        refused => refused,
+    };
+    let allowed = if planted(Bug::TakeBackUnchecked) { Ok::<(), String>(()) } else { allowed };
+    allowed?;
+    Ok(TakenBack { store: record.store, displaced: files.take_back(number).await.map_err(text)? })
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn missing(name: &str) -> String {
+    format!("{name} is missing")
+}
+
+/// `None` if there is no such file.
+fn open(reader: &impl Disk, path: &Path) -> Result<Option<Engine>, String> {
+    match reader.open(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        _ => Engine::open(reader, path).map(Some).map_err(text),
+    }
+}
+
+fn read_all(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), String> {
+    let mut scrub = scrub.map_err(text)?;
+    while !scrub.is_done() {
+        if let Some(shard) = scrub.step(engine.view(), STEP_BYTES).map_err(text)?.miscounted {
+            return Err(format!("the rows of {shard} do not add up to their hash"));
+        }
+    }
+    match engine.damaged_count() {
+        0 => Ok(()),
+        count => Err(format!("{count} values are damaged")),
+    }
+}
+
+fn has_successor(successor: &str) -> String {
+    format!("{successor} has taken the place of the store in these files, so they must not run again")
+}
+
+/// The files that the node has made since must have no part in a cluster.
+fn check_present_files(reader: &impl Disk, folder: &Path) -> Result<(), String> {
+    let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
+    let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(()) };
+    match folder::read(&engine).map_err(|error| unknown(text(error)))?.0 {
+        Some(record) if !record.store.is_none() => Err(has_successor(&record.store.to_string())),
+        Some(record) if record.membership != Membership::None => Err(has_successor("a new member of Prophet")),
+        _ => Ok(()),
+    }
+}
+
+/// Begins with the nodes that the files know.
+async fn ask_others<E: Env>(
+    env: &E,
+    config: &Config,
+    record: &Record,
+    mut known: Others,
+    stopped: &[String],
+) -> Result<(), String> {
+    let outside = Outside::connect(env, config, record.cluster).await?;
+    let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
+    // The files may lack stores that the other nodes know.
+    loop {
+        let new: Vec<_> = known.keys().filter(|address| asked.insert((*address).clone())).cloned().collect();
+        if new.is_empty() {
+            break;
+        }
+        let (knowledge, more) = outside.ask_all(&new).await;
+        check_knowledge(&knowledge, config, record.store)?;
+        answered.extend(more);
+        for store in knowledge.stores {
+            learn(&mut known, store, record.store);
+        }
+    }
+    known.remove(&config.addr_advertise_client);
+    if known.is_empty() {
+        return Err("these files have no addresses of other nodes, so none can be asked".into());
+    }
+    if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
+        return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
+    }
+    if let Some((_, name)) =
+        known.iter().find(|(at, name)| !answered.contains(*at) && !stopped.contains(name) && !stopped.contains(at))
+    {
+        return Err(format!(
+            "{name} does not answer, and may know of a recovery. Start it; or if no `ctl recover --yes` has run since the \
+             files were set aside, add `--stopped {name}`"
+        ));
+    }
+    let Record { cluster, node, store, incarnation, .. } = *record;
+    let folder = Outside::connect_as(env, config, Identity { cluster, node, store, incarnation }).await?;
+    for (address, name) in known.iter().filter(|(address, _)| answered.contains(*address)) {
+        // A node that has seen a later incarnation refuses the connection.
+        match folder.ask(address, Request::LastVersion).await {
+            Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| holds(&record.versions, heard)) => {}
+            _ => {
+                return Err(format!(
+                    "{name} does not confirm that these files have all writes: they may be an old copy"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The other nodes must know of nothing that has happened to the store `own`.
+fn check_knowledge(knowledge: &Knowledge, config: &Config, own: StoreId) -> Result<(), String> {
+    if knowledge.stores.iter().any(|store| store.id == own && store.state.is_gone()) {
+        return Err(format!("{own} was given up or removed, and its shards have gone on without it"));
+    }
+    let is_successor = |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own;
+    knowledge.stores.iter().find(is_successor).map_or(Ok(()), |store| Err(has_successor(&store.id.to_string())))
+}
+
+fn learn(known: &mut Others, store: StoreInfo, own: StoreId) {
+    if store.id != own && !store.state.is_gone() {
+        known.insert(store.client_address, store.name);
+    }
+}

@@ -1,0 +1,236 @@
+//! The files by which a data folder remembers that it is damaged. They stand beside the engines, since those may not
+//! open.
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `store.peers` | Other nodes keep a majority of each shard and of Prophet without this one. See [`Contacts`]. |
+//! | `store.damaged` | A page is damaged or unreadable, and the node goes on as well as it can. See [`Mark`]. |
+//! | `store.given-up` | The next start sets the files aside. |
+//! | `damaged-N.*` | These files were set aside. `damaged-N.txt` has the error. |
+//! | `displaced-N.*` | These files made room for those that were taken back. |
+//!
+//! Invariant: `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power
+//! cut never leaves a part of the old files in use.
+
+use std::{collections::BTreeSet, io, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::mark::Mark;
+use crate::{
+    config::Config,
+    env::{Disk, Env, File},
+    log,
+    node::NodeError,
+    probe::probe,
+    types::{ClusterId, StoreId},
+};
+
+const PEERS: &str = "store.peers";
+const NEW_PEERS: &str = "store.peers-new";
+const DAMAGED: &str = "store.damaged";
+const GIVEN_UP: &str = "store.given-up";
+const ASIDE: &str = "damaged-";
+const DISPLACED: &str = "displaced-";
+
+/// The parts of the names of the files that are set aside.
+const STEMS: [&str; 2] = ["store", "prophet"];
+const KINDS: [&str; 6] = ["redb", "journal", "values", "new", "peers", "damaged"];
+
+/// The content of `store.peers`, as JSON.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(in crate::node) struct Contacts {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    /// The `addr-client` of the stores in use.
+    pub addresses: Vec<String>,
+}
+
+/// A user may keep other files in the folder, such as prophet.toml.
+fn is_of_engine(name: &str) -> bool {
+    name.split_once('.').is_some_and(|(stem, kind)| STEMS.contains(&stem) && KINDS.contains(&kind))
+}
+
+/// The numbers of the sets of files whose `names` begin with `prefix`.
+fn numbers(names: &[String], prefix: &str) -> BTreeSet<u32> {
+    names.iter().filter_map(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse().ok()).collect()
+}
+
+/// The number for the next set. The last set is continued if a power cut has left it without its text.
+fn next_number(names: &[String], prefix: &str) -> u32 {
+    let is_complete = |number| names.contains(&format!("{prefix}{number}.txt"));
+    numbers(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
+}
+
+/// These files of one folder.
+#[derive(Clone)]
+pub(in crate::node) struct DamagedFiles<D> {
+    disk: D,
+    folder: PathBuf,
+}
+
+impl<D: Disk> DamagedFiles<D> {
+    pub fn new<E: Env<Disk = D>>(env: &E, config: &Config) -> Self {
+        DamagedFiles { disk: env.disk().clone(), folder: config.dir_data.clone() }
+    }
+
+    fn has(&self, is_sought: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
+        Ok(self.disk.list(&self.folder).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
+    }
+
+    pub fn has_peers(&self) -> Result<bool, NodeError> {
+        self.has(|name| name == PEERS)
+    }
+
+    pub fn has_files_aside(&self) -> Result<bool, NodeError> {
+        self.has(|name| name.starts_with(ASIDE))
+    }
+
+    /// The files of long values among those that were set aside.
+    pub fn values_aside(&self) -> io::Result<Vec<PathBuf>> {
+        let names = self.disk.list(&self.folder)?.into_iter();
+        let values = names.filter(|name| name.starts_with(ASIDE) && name.ends_with(".store.values"));
+        Ok(values.map(|name| self.folder.join(name)).collect())
+    }
+
+    /// The numbers of the sets of files that were set aside. A later set has a higher one.
+    pub fn numbers_aside(&self) -> Result<BTreeSet<u32>, NodeError> {
+        Ok(numbers(&self.disk.list(&self.folder).map_err(NodeError::disk)?, ASIDE))
+    }
+
+    /// The path that the file `name` has in such a set.
+    pub fn path_aside(&self, number: u32, name: &str) -> PathBuf {
+        self.folder.join(format!("{ASIDE}{number}.{name}"))
+    }
+
+    /// `None` if the file is missing, empty or unreadable.
+    pub fn contacts(&self) -> Option<Contacts> {
+        serde_json::from_slice(&self.disk.read(&self.folder.join(PEERS)).ok()?).ok()
+    }
+
+    /// Likewise, for files that were set aside.
+    pub fn contacts_aside(&self, number: u32) -> Option<Contacts> {
+        serde_json::from_slice(&self.disk.read(&self.path_aside(number, PEERS)).ok()?).ok()
+    }
+
+    /// The errors of earlier runs that have met a bad page.
+    pub fn mark(&self) -> Result<Option<Mark>, NodeError> {
+        let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);
+        let text = self.has(|name| name == DAMAGED)?.then(read).transpose()?;
+        Ok(text.map(|text| Mark::parse(&String::from_utf8_lossy(&text))))
+    }
+
+    async fn change(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) -> Result<(), NodeError> {
+        let files = self.clone();
+        let change = move || work(&files).and_then(|()| files.disk.sync_dir(&files.folder));
+        self.disk.offload(change).await.map_err(NodeError::disk)
+    }
+
+    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        let file = self.disk.create(&self.folder.join(name))?;
+        // On a full disk the name has to do.
+        match file.write_at(0, text.as_bytes()) {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
+            _ => file.sync(),
+        }
+    }
+
+    /// False on a full disk, where the file keeps its old content or has none.
+    pub async fn save_contacts(&self, contacts: &Contacts) -> Result<bool, NodeError> {
+        let (text, has_file) = (serde_json::to_string(contacts).expect("it is JSON"), self.has_peers()?);
+        self.change(move |files| {
+            let path = files.folder.join(NEW_PEERS);
+            let file = files.disk.create(&path);
+            match file.and_then(|file| file.write_at(0, text.as_bytes()).and_then(|()| file.sync())) {
+                Ok(()) => files.disk.rename(&path, &files.folder.join(PEERS)),
+                Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error),
+                Err(_) if has_file => Ok(()),
+                Err(_) => files.write(PEERS, ""),
+            }
+        })
+        .await?;
+        Ok(self.contacts().as_ref() == Some(contacts))
+    }
+
+    pub async fn remove_contacts(&self) -> Result<(), NodeError> {
+        self.change(|files| files.disk.remove(&files.folder.join(PEERS))).await
+    }
+
+    pub async fn save_mark(&self, mark: &Mark) -> Result<(), NodeError> {
+        let mark = mark.clone();
+        self.change(move |files| files.write(DAMAGED, &mark.text())).await
+    }
+
+    pub async fn remove_mark(&self) -> Result<(), NodeError> {
+        self.change(|files| files.disk.remove(&files.folder.join(DAMAGED))).await
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.disk.rename(&self.folder.join(from), &self.folder.join(to))
+    }
+
+    /// Lets the next start set the files aside. Gives the error with which the node ends.
+    pub async fn give_up(&self, why: String) -> NodeError {
+        let text = why.clone();
+        let written = self.change(move |files| files.write(GIVEN_UP, &text)).await;
+        written.err().unwrap_or(NodeError::Damaged { why, is_given_up: true })
+    }
+
+    /// Renames the files of both engines, if they were given up.
+    pub async fn set_aside(&self) -> Result<(), NodeError> {
+        if !self.has(|name| name == GIVEN_UP)? {
+            return Ok(());
+        }
+        self.change(|files| {
+            let names = files.disk.list(&files.folder)?;
+            let number = next_number(&names, ASIDE);
+            for name in names.iter().filter(|name| is_of_engine(name)) {
+                files.rename(name, &format!("{ASIDE}{number}.{name}"))?;
+            }
+            files.disk.sync_dir(&files.folder)?;
+            probe!(Refills, "a node sets its damaged files aside");
+            log::warn!("the damaged files are renamed to {ASIDE}{number}.*: this node returns as a new store");
+            files.rename(GIVEN_UP, &format!("{ASIDE}{number}.txt"))
+        })
+        .await
+    }
+
+    /// Puts the last set that was set aside, `number`, in the place of the present files. Gives the pattern of their
+    /// new names. After a power cut it can be repeated, and a start in between sets the files aside again.
+    pub async fn take_back(&self, number: u32) -> Result<String, NodeError> {
+        let mut names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
+        let (aside, displaced) =
+            (format!("{ASIDE}{number}."), format!("{DISPLACED}{}.", next_number(&names, DISPLACED)));
+        let pattern = format!("{displaced}*");
+        // A repeat could not open the store's file without the others, and so could not tell whose it is.
+        names.sort_by_key(|name| name != "store.redb");
+        self.change(move |files| {
+            let rename =
+                |from: &str, to: &str| files.rename(from, to).and_then(|()| files.disk.sync_dir(&files.folder));
+            for name in names.iter().filter(|name| is_of_engine(name)) {
+                rename(name, &format!("{displaced}{name}"))?;
+            }
+            rename(&format!("{aside}txt"), GIVEN_UP)?;
+            for name in names.iter().filter_map(|name| name.strip_prefix(&aside)).filter(|name| is_of_engine(name)) {
+                rename(&format!("{aside}{name}"), name)?;
+            }
+            rename(GIVEN_UP, &format!("{displaced}txt"))
+        })
+        .await?;
+        Ok(pattern)
+    }
+
+    /// Removes one set of files that were set aside.
+    pub async fn remove_aside(&self, number: u32) -> Result<(), NodeError> {
+        self.change(move |files| {
+            let (prefix, peers) = (format!("{ASIDE}{number}."), files.path_aside(number, PEERS));
+            let names = files.disk.list(&files.folder)?;
+            let paths = names.iter().filter(|name| name.starts_with(&prefix)).map(|name| files.folder.join(name));
+            paths.filter(|path| *path != peers).try_for_each(|path| files.disk.remove(&path))?;
+            // This file names the cluster, without which the next start would keep what a power cut has left.
+            files.disk.sync_dir(&files.folder)?;
+            files.disk.remove(&peers)
+        })
+        .await
+    }
+}

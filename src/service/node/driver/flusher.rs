@@ -1,0 +1,160 @@
+//! Writes full segments of an engine's journal to its files, and gives the space of deleted rows back, beside the
+//! commits.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use crate::{
+    config::Limits,
+    engine::{Engine, EngineError, Live, Reclaimer, Shrinking},
+    env::{Disk, Env},
+    types::{DiskFact, Fact, Instant},
+};
+
+/// A flush that is ahead of the commits pauses for twice the time of its last part, within these limits. That leaves
+/// disk and CPU to requests.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The time between two looks for space to give back.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Begins the flushes of one engine.
+pub(in crate::node) struct Flusher {
+    /// The name of its file.
+    pub file: &'static str,
+    path: PathBuf,
+    state: Arc<Mutex<State>>,
+    last_look: Instant,
+}
+
+struct State {
+    is_under_way: bool,
+    reclaimer: Reclaimer,
+    /// The live rows for the look that is due, if the machine counts them.
+    look: Option<Option<Live>>,
+    /// The result of the last look, until the driver takes it.
+    slack: Option<u64>,
+    shrinking: Option<Shrinking>,
+}
+
+impl State {
+    fn advance(&mut self, shrinking: Shrinking) {
+        self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
+        if shrinking.is_done() {
+            self.reclaimer.has_shrunk(&shrinking);
+        }
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().expect("no holder panics")
+}
+
+impl Flusher {
+    /// For the engine with this file, before its first flush.
+    pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
+        let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
+        let state = State { is_under_way: false, reclaimer, look: None, slack: None, shrinking: None };
+        Flusher { file, path: folder.join(file), state: Arc::new(Mutex::new(state)), last_look: Instant::default() }
+    }
+
+    /// Begins a flush, if there is something to write and no other flush is under way.
+    pub fn begin<E: Env>(&self, env: &E, engine: &Engine) {
+        if engine.must_flush() {
+            self.spawn(env, engine);
+        }
+    }
+
+    /// At a tick: measures the slack of the files now and then, and gives space back. Gives each new figure once.
+    pub fn look<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<Live>) -> Option<u64> {
+        let mut state = lock(&self.state);
+        if env.now().since(self.last_look) >= LOOK_EVERY {
+            (self.last_look, state.look) = (env.now(), Some(live));
+        }
+        let (has_work, slack) = (state.look.is_some() || engine.can_release(), state.slack.take());
+        drop(state);
+        if has_work {
+            self.spawn(env, engine);
+        }
+        slack
+    }
+
+    fn spawn<E: Env>(&self, env: &E, engine: &Engine) {
+        if std::mem::replace(&mut lock(&self.state).is_under_way, true) {
+            return;
+        }
+        let work = Work {
+            env: env.clone(),
+            engine: engine.clone(),
+            file: self.file,
+            path: self.path.clone(),
+            state: self.state.clone(),
+        };
+        env.spawn("flush", async move {
+            // The driver notices an error.
+            let _ = work.run().await;
+            lock(&work.state).is_under_way = false;
+        });
+    }
+}
+
+/// The task of a [`Flusher`].
+struct Work<E> {
+    env: E,
+    engine: Engine,
+    file: &'static str,
+    path: PathBuf,
+    state: Arc<Mutex<State>>,
+}
+
+impl<E: Env> Work<E> {
+    async fn run(&self) -> Result<(), EngineError> {
+        loop {
+            let (engine, disk, path) = (self.engine.clone(), self.env.disk().clone(), self.path.clone());
+            let (look, shrinking, mut reclaimer) = {
+                let mut state = lock(&self.state);
+                (state.look.take(), state.shrinking, state.reclaimer)
+            };
+            // The look comes first, since a busy engine always has something to flush.
+            if let Some(live) = look {
+                let look = move || reclaimer.look(&engine, &disk, &path, live).map(|found| (found, reclaimer));
+                let ((slack, due), reclaimer) = self.env.disk().offload(look).await?;
+                let mut state = lock(&self.state);
+                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
+            } else if engine.must_flush() {
+                self.flush().await?;
+            } else if let Some(shrinking) = shrinking {
+                let began = self.env.now();
+                let shrinking = self.env.disk().offload(move || engine.shrink(&disk, &path, shrinking)).await?;
+                lock(&self.state).advance(shrinking);
+                self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
+            } else if engine.can_release() {
+                self.env.disk().offload(move || engine.release()).await?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn flush(&self) -> Result<(), EngineError> {
+        let env = &self.env;
+        env.observe(&Fact::Disk(DiskFact::Flushing(self.file)));
+        loop {
+            let began = env.now();
+            let engine = self.engine.clone();
+            let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
+            match env.disk().offload(part).await? {
+                (false, _) => {
+                    env.observe(&Fact::Disk(DiskFact::Flushed(self.file)));
+                    return Ok(());
+                }
+                (true, true) => env.sleep((2 * env.now().since(began)).clamp(PAUSE_MIN, PAUSE_MAX)).await,
+                (true, false) => tokio::task::yield_now().await,
+            }
+        }
+    }
+}

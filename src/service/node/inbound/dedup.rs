@@ -1,0 +1,100 @@
+//! Deduplication: a request is proposed once, however often the network delivers its envelope.
+//!
+//! Invariants:
+//! - a number of a sender's incarnation is new once;
+//! - an envelope of an earlier incarnation of its sender is never new;
+//! - memory is bounded: all numbers below a floor count as seen. That can lose an answer, but never repeats a write.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    threshold::{Threshold, threshold},
+    types::{Incarnation, NodeToken},
+};
+
+/// Numbers that are remembered for each sender.
+const WINDOW: Threshold<usize> = threshold!("duplicate-window", 4096);
+/// Senders that are remembered: far more than a cluster has nodes.
+const SENDERS: usize = 1024;
+
+/// The envelope that brought a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Origin {
+    /// The sender's data folder.
+    pub node: NodeToken,
+    /// The sender's incarnation.
+    pub incarnation: Incarnation,
+    /// The envelope's number.
+    pub seq: u64,
+}
+
+#[derive(Default)]
+struct Window {
+    incarnation: Incarnation,
+    /// All numbers up to this one count as seen.
+    floor: u64,
+    seen: BTreeSet<u64>,
+}
+
+/// The numbers that each sender has used.
+#[derive(Default)]
+pub(in crate::node) struct Dedup {
+    senders: BTreeMap<NodeToken, Window>,
+}
+
+impl Dedup {
+    /// Whether this envelope came for the first time. Remembers it.
+    pub(super) fn is_new(&mut self, origin: Origin) -> bool {
+        if !self.senders.contains_key(&origin.node) && self.senders.len() >= SENDERS {
+            return false;
+        }
+        let window = self.senders.entry(origin.node).or_default();
+        if origin.incarnation < window.incarnation {
+            return false;
+        }
+        if origin.incarnation > window.incarnation {
+            *window = Window { incarnation: origin.incarnation, ..Window::default() };
+        }
+        if origin.seq <= window.floor || !window.seen.insert(origin.seq) {
+            return false;
+        }
+        if window.seen.len() > WINDOW.get() {
+            window.floor = window.seen.pop_first().expect("it is not empty");
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn origin(incarnation: u64, seq: u64) -> Origin {
+        Origin { node: NodeToken(1), incarnation: Incarnation(incarnation), seq }
+    }
+
+    #[test]
+    fn a_number_is_new_once_in_any_order() {
+        let mut dedup = Dedup::default();
+        assert!(dedup.is_new(origin(1, 5)) && dedup.is_new(origin(1, 3)));
+        assert!(!dedup.is_new(origin(1, 5)) && !dedup.is_new(origin(1, 3)));
+    }
+
+    #[test]
+    fn an_earlier_incarnation_is_never_new() {
+        let mut dedup = Dedup::default();
+        assert!(dedup.is_new(origin(2, 1)));
+        assert!(!dedup.is_new(origin(1, 9)));
+        assert!(dedup.is_new(origin(3, 1)));
+    }
+
+    #[test]
+    fn memory_is_bounded_and_what_was_forgotten_counts_as_seen() {
+        let mut dedup = Dedup::default();
+        for seq in 10..10 + 2 * WINDOW.get() as u64 {
+            assert!(dedup.is_new(origin(1, seq)));
+        }
+        assert!(!dedup.is_new(origin(1, 1)) && !dedup.is_new(origin(1, 11)));
+        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW.get());
+    }
+}

@@ -1,0 +1,470 @@
+//! Passes network events to the store, to Prophet, or to a waiting call.
+
+use std::sync::Arc;
+
+use matrixkv_etcd::Layer;
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    admission::{Action, Admission, Message},
+    dedup::{Dedup, Origin},
+    forward::Forwarder,
+};
+use crate::{
+    env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
+    log,
+    node::{
+        context::Context,
+        damage::disk_requests::DiskRequests,
+        data::refusal,
+        driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
+        join::{moves, peers::Peers},
+        monitor::{checkup::Checkups, sampler},
+        store_tasks::{addresses, cold::Cold, ranges, transactions, users::Users},
+    },
+    planted::{Bug, planted},
+    probe::probe,
+    prophet,
+    redis::Cursors,
+    router::{Discovery, LocalCall},
+    store,
+    txn::Transactions,
+    types::{CallId, Fact, NodeToken, Stale, StoreId},
+    watch::{Issuer, Watches},
+    wire::{
+        Body, DataReply, DataRequest, EtcdMessage, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
+        StoreInfo,
+    },
+};
+
+/// Whether a node that belongs to no cluster yet may send this.
+fn may_newcomer_send(body: &Body) -> bool {
+    let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
+    matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
+}
+
+/// The receiver of all network events.
+pub(in crate::node) struct Dispatcher<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub store: StoreMailbox<E>,
+    pub prophet: ProphetMailbox<E>,
+    pub peers: Peers,
+    pub disk_requests: DiskRequests<E>,
+    pub checkups: Checkups<E>,
+    pub users: Arc<Users<E>>,
+    pub transactions: Arc<Transactions<E>>,
+    pub watches: Arc<Watches<E>>,
+    pub cursors: Arc<Cursors>,
+    pub contact: watch::Sender<Option<Identity>>,
+    pub admission: Admission,
+    /// The data requests that came from other nodes, and the requests to forward.
+    pub dedup: Dedup,
+    pub forwarder: Forwarder<E>,
+    pub layer: Arc<Layer>,
+    pub cold: Cold<E>,
+    /// The members in this node's replica of Prophet.
+    pub discovered: watch::Receiver<Discovery>,
+}
+
+impl<E: Env> Dispatcher<E> {
+    pub async fn run(mut self, mut events: mpsc::Receiver<NetworkEvent>, mut local: mpsc::Receiver<LocalCall>) {
+        loop {
+            tokio::select! {
+                biased;
+                event = events.recv() => match event {
+                    Some(event) => self.event(event),
+                    None => return,
+                },
+                call = local.recv() => match call {
+                    Some(call) => self.local(call),
+                    None => return,
+                },
+            }
+            // A task that waits is woken for each single request.
+            if events.is_empty() && local.is_empty() {
+                self.context.env.let_others_run().await;
+            }
+        }
+    }
+
+    fn event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::Message { channel, sender, via, body } => self.message(channel, sender, via, body),
+            NetworkEvent::PeerUp { channel, address, peer } => {
+                self.peers.up(self.context.env.now(), channel, address, peer.node);
+            }
+            NetworkEvent::PeerLost { channel, address, writes } => {
+                self.peers.lost(channel, &address);
+                self.context.router.rpc().lost(channel, &address, &writes);
+                self.report_to_store(channel, &address, store::Input::Unreachable);
+            }
+            NetworkEvent::PeerGone { channel, address } => {
+                if planted(Bug::IgnoreGone) {
+                    return;
+                }
+                self.report_to_store(channel, &address, store::Input::Gone);
+            }
+            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.context.router.rpc().dropped(call),
+            NetworkEvent::Dropped { .. } => {}
+            NetworkEvent::NotTaken { calls } => {
+                calls.into_iter().for_each(|call| self.context.router.rpc().dropped(call))
+            }
+            NetworkEvent::Contact { peer } => drop(self.contact.send_replace(Some(peer))),
+            NetworkEvent::Refused { peer, address, channels, why } => {
+                let name = peer.and_then(|peer| self.name_of(peer.node));
+                log::warn!(name, ?peer, address, why, "a connection was refused");
+                // A node with `peers` is not ready beside other clusters, and must go on for a backup of its keys.
+                let may_end = channels == [Channel::Member] && self.context.config.peers.is_empty();
+                if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
+                    self.context.network.overhear(peer.cluster);
+                }
+            }
+            NetworkEvent::CalledAsMember { peer } => {
+                self.prophet.send(prophet::Input::CalledFrom(peer.cluster));
+            }
+        }
+    }
+
+    /// Reports to the store what happened to a raft connection.
+    fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
+        if channel == Channel::Raft {
+            for store in self.stores_at(address) {
+                self.store.send(input(store));
+            }
+        }
+    }
+
+    /// A node that lost its data folder has a new store at the address of its old one.
+    fn stores_at(&self, raft_address: &str) -> Vec<StoreId> {
+        let address_book = self.context.address_book();
+        address_book.stores.values().filter(|store| store.raft_address == raft_address).map(|store| store.id).collect()
+    }
+
+    /// The name of a node with a store, for logs.
+    fn name_of(&self, node: NodeToken) -> Option<String> {
+        let address_book = self.context.address_book();
+        address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
+    }
+
+    /// Prophet decides that. This only spares larger clusters from listening to strangers.
+    fn may_be_second_cluster(&self) -> bool {
+        self.context.address_book().stores.len() < prophet::ESTABLISHED_STORES
+    }
+
+    fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+        // A node without a cluster could belong to any cluster. A starting node of ours may ask before it is
+        // registered, and is told to wait.
+        if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
+            return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
+        }
+        // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
+        let is_remembered = || {
+            matches!(
+                body,
+                Body::Request {
+                    request: Request::Data(_) | Request::Forward(_) | Request::Cut(..) | Request::Etcd(_),
+                    ..
+                }
+            )
+        };
+        if sender.identity.store.is_none() && is_remembered() {
+            return self.refuse(&via, body, "the asking node has no store yet");
+        }
+        if !body.is_sound() {
+            let node = sender.identity.node;
+            log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
+            return self.refuse(&via, body, "the request is malformed");
+        }
+        let address_book = self.context.address_book();
+        if self.admission.passes(&address_book, &sender, &body) {
+            drop(address_book);
+            return self.deliver(channel, sender, via, body);
+        }
+        let message = Message { channel, sender, via: via.clone(), body };
+        let actions = self.admission.step(self.context.env.now(), &address_book, message);
+        drop(address_book);
+        for action in actions {
+            match action {
+                Action::Deliver(Message { channel, sender, via, body }) => self.deliver(channel, sender, via, body),
+                Action::Reply(body) => self.context.network.reply(&via, body),
+                Action::Ask(address, body) => self.context.network.send(Channel::Client, &address, body),
+                Action::Exit(refusal) => {
+                    let witness =
+                        self.name_of(sender.identity.node).unwrap_or_else(|| sender.identity.store.to_string());
+                    // A full queue means that the node is ending already.
+                    let _ = self.context.fatal.try_send(refusal::error(&self.context.config, refusal, &witness));
+                }
+            }
+        }
+    }
+
+    /// Passes on a message that admission has let through.
+    fn deliver(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+        moves::hear(self.context.network.allowed(), &sender.identity, &via, &body);
+        match (channel, body) {
+            // A full inbox drops raft messages. raft sends them again.
+            (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
+                self.cold.read_ahead(&message);
+                self.store.send(store::Input::Raft(message));
+            }
+            (Channel::Raft, Body::Rafts(messages)) => {
+                messages.iter().for_each(|message| self.cold.read_ahead(message));
+                self.store.send(store::Input::Rafts(messages));
+            }
+            (Channel::Member, Body::Member { from, message }) => {
+                let cluster = sender.identity.cluster;
+                self.prophet.send(prophet::Input::Raft { cluster, from, message });
+            }
+            (Channel::Member, Body::MemberCalls { from, is_passed_on }) => {
+                self.prophet.send(prophet::Input::Called { from, is_passed_on });
+            }
+            (Channel::Member, Body::MemberRemoved(id)) => {
+                self.prophet.send(prophet::Input::Removed(id));
+            }
+            (_, Body::Response { call, response }) => self.context.router.rpc().answered(&via, call, response),
+            (channel, Body::Request { call, request }) => self.request(channel, sender, via, call, request),
+            (Channel::Bulk, Body::Chunk(chunk)) => {
+                self.store.send(store::Input::Chunk(chunk));
+            }
+            (Channel::Raft, Body::ChunkAck(ack)) => {
+                self.store.send(store::Input::ChunkAck(ack));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
+                self.store.send(store::Input::Removed(removal));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
+                addresses::ask_if_unknown(&self.context, sender.identity, &via);
+                self.store.send(store::Input::Alive { store: sender.identity.store, without });
+            }
+            (Channel::Raft, Body::Fullness(fullness)) => {
+                self.store.send(store::Input::Fullness(sender.identity.store, fullness));
+            }
+            (Channel::Raft, Body::AskAddresses) => addresses::answer(&self.context, &via),
+            (Channel::Member | Channel::Prophet, Body::AskAddresses) => {
+                moves::inherit(&self.context, &via, self.discovered.clone());
+            }
+            (Channel::Raft, Body::Addresses(store)) => addresses::learn(&self.context, sender.identity, *store),
+            (Channel::Raft, Body::Confirm(confirmations)) => {
+                self.store.send(store::Input::Confirm { store: sender.identity.store, confirmations });
+            }
+            (channel, _) => {
+                log::warn!(?channel, "a message of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Drops a message. A request gets an answer, so that its sender does not wait.
+    fn refuse(&self, via: &Via, body: Body, why: &str) {
+        let Body::Request { call, request } = body else { return };
+        let response = match request {
+            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::Unavailable(why.into()))),
+            Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
+            Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
+            Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
+            Request::Poll(_) => Response::Polled(Err(why.into())),
+            Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
+            // Only nodes of this cluster may ask this.
+            Request::LastVersion
+            | Request::NewVersion
+            | Request::Checkup
+            | Request::Ping
+            | Request::Inventory
+            | Request::Traffic
+            | Request::Top
+            | Request::Telemetry(_)
+            | Request::KnowsIssuer(_)
+            | Request::ScanCursor(_)
+            | Request::Works(_)
+            | Request::LongHolds
+            | Request::Disk(_)
+            | Request::Cut(..) => {
+                return;
+            }
+        };
+        self.context.network.reply(via, Body::Response { call, response });
+    }
+
+    fn request(&mut self, channel: Channel, sender: Sender, via: Via, call: CallId, request: Request) {
+        let reply_to = ReplyTo::Remote(via.clone(), call);
+        if matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_))) {
+            moves::pass_on(&self.context, &via);
+        }
+        match (channel, request) {
+            (Channel::Client, Request::Data(request)) => {
+                if self.is_new(&sender) {
+                    return self.queue_in_store(reply_to, request);
+                }
+                probe!(Retries, !request.op.is_read(), "the network delivers a write twice");
+                // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
+                self.context.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
+            }
+            (Channel::Client, Request::Forward(forward)) => {
+                // A copy would leave in an envelope of its own, which the receiver could not tell from a new request.
+                if self.is_new(&sender) {
+                    self.forwarder.forward(sender.identity.node, via, call, *forward);
+                }
+            }
+            (Channel::Client, Request::Etcd(EtcdMessage(message))) => {
+                // A copy of a write would get a revision of its own.
+                if self.is_new(&sender) {
+                    let (context, layer) = (self.context.clone(), self.layer.clone());
+                    self.context.env.spawn("etcd call of a node", async move {
+                        let response = Response::Etcd(EtcdMessage(layer.answer(message).await));
+                        context.network.reply(&via, Body::Response { call, response });
+                    });
+                }
+            }
+            (Channel::Client | Channel::Prophet, Request::Ping) => {
+                self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
+            }
+            (Channel::Client, Request::Routes) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.routes() });
+            }
+            (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.store, reply_to, poll),
+            (Channel::Client, Request::KnowsIssuer(issuer)) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
+            }
+            (Channel::Client, Request::Disk(request)) => self.disk_requests.ask(reply_to, request),
+            (Channel::Client, Request::Checkup) => self.checkups.ask(reply_to),
+            (Channel::Client, Request::Inventory) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.inventory() });
+            }
+            (Channel::Client, Request::Traffic) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.checkups.traffic() });
+            }
+            (Channel::Client, Request::Top) => {
+                self.context.network.reply(&via, Body::Response { call, response: self.checkups.top() });
+            }
+            (Channel::Client, Request::Telemetry(cursor)) => {
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: sampler::page(&self.context, &cursor) });
+            }
+            (Channel::Client, Request::Works(id)) => {
+                let response = Response::Works(self.transactions.works_on(id));
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::ScanCursor(cursor)) => {
+                let response = Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor));
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::LongHolds) => {
+                let response = Response::LongHolds(self.transactions.own_long_holds());
+                self.context.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::Cut(cut, step)) => {
+                // Late copies of a pause and its end would make pieces of another moment.
+                if self.is_new(&sender) {
+                    transactions::step_cut(&self.context, &self.store, reply_to, cut, step);
+                }
+            }
+            (Channel::Prophet, Request::Prophet(request)) => {
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, sender.identity.node, request);
+                }
+            }
+            (Channel::Prophet, Request::ProphetFor { node, request }) => {
+                if !self.is_repeated_command(&sender, &request) {
+                    self.queue_in_prophet(reply_to, node, request);
+                }
+            }
+            (Channel::Member, Request::Join(request)) => {
+                let ticket = prophet::Ticket(self.prophet.issue(reply_to));
+                if !self.prophet.send(prophet::Input::Join { ticket, request }) {
+                    let reply = Response::Join(JoinReply::Later("Prophet has not started on this node yet".into()));
+                    self.prophet.answer(ticket.0, reply);
+                }
+            }
+            (channel, request) => {
+                log::warn!(?channel, ?request, "a request of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Whether the envelope of `sender` came for the first time.
+    fn is_new(&mut self, sender: &Sender) -> bool {
+        let Identity { node, incarnation, .. } = sender.identity;
+        let is_new = self.dedup.is_new(Origin { node, incarnation, seq: sender.seq });
+        if planted(Bug::ProposeDuplicate) {
+            return true;
+        }
+        is_new
+    }
+
+    /// Whether the network has delivered an administrator's command again. The copy would be refused, and that answer
+    /// could arrive first. Nodes without a store are not remembered, since there may be any number of them.
+    fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
+        if planted(Bug::ProposeCommandTwice) {
+            return false;
+        }
+        request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
+    }
+
+    fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
+        let ticket = prophet::Ticket(self.prophet.issue(reply_to));
+        if !self.prophet.send(prophet::Input::Request { ticket, node, request }) {
+            let reply = Response::Prophet(ProphetReply::NotLeader(None));
+            self.prophet.answer(ticket.0, reply);
+        }
+    }
+
+    fn queue_in_store(&mut self, reply_to: ReplyTo, request: DataRequest) {
+        let ticket = store::Ticket(self.store.issue(reply_to));
+        let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
+        self.cold.pass(input, |store, input| {
+            let store::Input::Request { ticket, .. } = input else { unreachable!("it was made so") };
+            if !store.send(input) {
+                let refusal = if store.was_opened() {
+                    Refusal::inbox_full()
+                } else {
+                    Refusal::Unavailable("the store is not registered with Prophet yet".into())
+                };
+                store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
+            }
+        });
+    }
+
+    fn routes(&self) -> Response {
+        let (routes, stores) = self.context.router.known();
+        Response::Routes { routes, stores }
+    }
+
+    fn knows_issuer(&self, issuer: u64) -> Response {
+        Response::KnowsIssuer(self.watches.knows_issuer(Issuer(issuer)))
+    }
+
+    fn inventory(&self) -> Response {
+        Response::Inventory(Box::new(self.context.router.inventory(self.users.policy())))
+    }
+
+    fn local(&mut self, LocalCall { request, reply }: LocalCall) {
+        match request {
+            Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
+            Request::Poll(poll) => ranges::poll(&self.store, ReplyTo::Local(reply), poll),
+            Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
+            Request::Routes => drop(reply.send(self.routes())),
+            Request::Disk(request) => self.disk_requests.ask(ReplyTo::Local(reply), request),
+            Request::Checkup => self.checkups.ask(ReplyTo::Local(reply)),
+            Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {
+                unreachable!("requests for Prophet go to Prophet's addresses")
+            }
+            // Another node may ask this one to forward to itself, where a name leads to the wrong node.
+            Request::Ping => drop(reply.send(Response::Pong)),
+            Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Etcd(_) => drop(reply.send(Response::NotForwarded)),
+            Request::Inventory => drop(reply.send(self.inventory())),
+            Request::Traffic => drop(reply.send(self.checkups.traffic())),
+            Request::Top => drop(reply.send(self.checkups.top())),
+            Request::Telemetry(cursor) => drop(reply.send(sampler::page(&self.context, &cursor))),
+            Request::Works(id) => drop(reply.send(Response::Works(self.transactions.works_on(id)))),
+            Request::ScanCursor(cursor) => {
+                drop(reply.send(Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor))))
+            }
+            Request::LongHolds => drop(reply.send(Response::LongHolds(self.transactions.own_long_holds()))),
+            Request::Cut(cut, step) => {
+                transactions::step_cut(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
+            }
+            Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
+        }
+    }
+}

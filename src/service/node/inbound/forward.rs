@@ -1,0 +1,66 @@
+//! Sends requests on for nodes whose own link to the receiver is cut.
+//!
+//! Invariants:
+//! - a request is sent on once, and never through yet another node;
+//! - [`Response::NotForwarded`] is the answer only to a request that has not left this node.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::Semaphore;
+
+use crate::{
+    env::{Channel, Env, Network, Via},
+    node::context::Context,
+    router::CallError,
+    types::{CallId, NodeToken},
+    wire::{Body, Forward, Forwarded, Request, Response},
+};
+
+/// Requests that may wait here for their answers. The queue to the receiver limits their bytes.
+const WAITING_MAX: usize = 16_384;
+/// The longest time for which one waits.
+const PATIENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Forwards the requests of other nodes.
+pub(in crate::node) struct Forwarder<E: Env> {
+    context: Arc<Context<E>>,
+    places: Arc<Semaphore>,
+}
+
+impl<E: Env> Forwarder<E> {
+    pub fn new(context: Arc<Context<E>>) -> Self {
+        Forwarder { context, places: Arc::new(Semaphore::new(WAITING_MAX)) }
+    }
+
+    /// Sends the request `call` of the node `from` on, and the answer back over `via`.
+    pub fn forward(&self, from: NodeToken, via: Via, call: CallId, Forward { address, patience, request }: Forward) {
+        let place = self.places.clone().try_acquire_owned().ok();
+        let Some((place, (channel, request))) = place.zip(self.onward(from, &address, request)) else {
+            return self.context.network.reply(&via, Body::Response { call, response: Response::NotForwarded });
+        };
+        let context = self.context.clone();
+        self.context.env.spawn("forward", async move {
+            let response = match context.router.rpc().call(channel, &address, request, patience.min(PATIENCE_MAX)).await
+            {
+                Ok(response) => response,
+                Err(CallError::NotSent) => Response::NotForwarded,
+                Err(CallError::Lost) => Response::Unanswered,
+            };
+            context.network.reply(&via, Body::Response { call, response });
+            drop(place);
+        });
+    }
+
+    /// The request as it is sent on. `None` unless this node knows a receiver for it at `address`: no other node can
+    /// make it dial a foreign host.
+    fn onward(&self, from: NodeToken, address: &str, request: Forwarded) -> Option<(Channel, Request)> {
+        let address_book = self.context.address_book();
+        let is_known = |channel| address_book.nodes_at(channel, address).next().is_some();
+        let (channel, request) = match request {
+            Forwarded::Ping if is_known(Channel::Prophet) => (Channel::Prophet, Request::Ping),
+            Forwarded::Prophet(request) => (Channel::Prophet, Request::ProphetFor { node: from, request }),
+            request => (Channel::Client, request.into()),
+        };
+        is_known(channel).then_some((channel, request))
+    }
+}

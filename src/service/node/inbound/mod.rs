@@ -1,0 +1,6 @@
+//! The way of a message from another node: admission, deduplication and dispatch.
+
+pub(super) mod admission;
+pub(super) mod dedup;
+pub(super) mod dispatch;
+pub(super) mod forward;

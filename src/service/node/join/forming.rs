@@ -1,0 +1,85 @@
+//! A cluster begins with one replica of everything. A node with `peers` and a new folder refuses writes until the
+//! shards and Prophet are replicated, so that no acknowledged write depends on one disk.
+//!
+//! That holds once. A cluster that later lacks replicas takes writes as any other, also through a node that is new:
+//! such a node learns from a peer that the first time is over. A row in the folder marks the wait across restarts.
+
+use std::{sync::Arc, time::Duration};
+
+use super::peer_list;
+use crate::{
+    env::Env,
+    health::REDUNDANT,
+    log,
+    node::{NodeError, context::Context, data::folder::end_forming},
+    planted::{Bug, planted},
+    probe::probe,
+    router::ClusterStatus,
+    types::KeyRange,
+};
+
+/// The pause between two looks at the cluster.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The first lack of each node.
+pub(in crate::node) const NOT_JOINED: &str = "this node has not joined it yet";
+
+/// Opens the router's gate when the cluster is replicated.
+pub(in crate::node) async fn wait<E: Env>(context: Arc<Context<E>>) -> Result<(), NodeError> {
+    // A silent peer makes a round of questions long, and must not delay the look at the cluster.
+    tokio::select! {
+        biased;
+        () = is_replicated(&context) => {}
+        () = has_been_replicated(&context) => probe!(Founding, "a new node hears from a peer that its cluster takes writes"),
+    }
+    end_forming(&context.env, &context.engine).await?;
+    context.status().take_writes();
+    log::info!("the cluster is replicated, and this node takes writes");
+    Ok(())
+}
+
+async fn is_replicated<E: Env>(context: &Context<E>) {
+    loop {
+        if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
+            let status = context.router.status().await;
+            let Some(lack) = lack(&status, context.config.peers.len(), settings.max_replicas) else { return };
+            if planted(Bug::WriteUnreplicated) {
+                return;
+            }
+            context.status().refuse_writes(&lack);
+        }
+        context.env.sleep(PAUSE).await;
+    }
+}
+
+async fn has_been_replicated<E: Env>(context: &Context<E>) {
+    let mut rounds = peer_list::Rounds::new();
+    loop {
+        context.env.sleep(PAUSE).await;
+        let cluster = context.router.cluster();
+        if cluster.is_none() {
+            continue;
+        }
+        let answers = rounds.ask(context).await;
+        if answers.iter().flatten().flatten().any(|peer| peer.takes_writes && peer.cluster_id == cluster.0) {
+            return;
+        }
+    }
+}
+
+/// The first thing that keeps a cluster of so many `peers` from being replicated.
+fn lack(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
+    if !status.fresh {
+        return Some("Prophet does not answer".into());
+    }
+    let (members, wanted) = (status.members.iter().filter(|member| member.voter).count(), peers.min(REDUNDANT));
+    if members < wanted {
+        return Some(format!("Prophet has {members} of {wanted} members"));
+    }
+    let wanted = peers.min(max_replicas);
+    if let Some(route) = status.routes.iter().find(|route| route.shard.voters().count() < wanted) {
+        return Some(format!("{} has {} of {wanted} replicas", route.shard.id, route.shard.voters().count()));
+    }
+    let ranges = status.routes.iter().map(|route| route.shard.range.clone()).collect();
+    (!KeyRange::all().without(ranges).is_empty()).then(|| "some keys have no shard yet".into())
+}

@@ -1,0 +1,292 @@
+//! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or returns to the cluster
+//! that calls it.
+//!
+//! A cluster calls all its members all the time. So an empty data folder belongs to a new node if no member calls, and
+//! was lost if one does.
+
+use std::time::Duration;
+
+use super::{
+    moves,
+    peer_list::{self, Verdict},
+    prophet::{ProphetTask, check_cluster},
+};
+use crate::{
+    engine::{Batch, Engine, EngineError},
+    env::{Channel, Disk, Env, Identity, within},
+    log,
+    node::{
+        NodeError,
+        context::Context,
+        data::{damaged_files::DamagedFiles, folder::Membership},
+        driver::inboxes::Inbox,
+    },
+    planted::{Bug, planted},
+    probe::probe,
+    prophet::{Input, Prophet},
+    router::{CallError, Rpc},
+    types::{ClusterId, Fact, ReplicaId},
+    wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
+};
+
+/// The time for one member to answer a join request.
+const JOIN_PATIENCE: Duration = Duration::from_secs(2);
+/// The pause between two rounds of join requests.
+const JOIN_PAUSE: Duration = Duration::from_millis(300);
+/// The members of a running cluster call within this time after the first contact: twice the longest pause between two
+/// connects.
+const CALL_MARGIN: Duration = Duration::from_secs(2);
+
+impl<E: Env> ProphetTask<E> {
+    /// Joins a cluster or founds one.
+    pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
+        let members = self.context.config.join_addresses();
+        if !self.context.config.peers.is_empty() {
+            return self.enter_with_peers(engine, inbox, members).await;
+        }
+        if !members.is_empty() {
+            return self.join(engine, inbox, members).await;
+        }
+        match self.listen(inbox).await? {
+            Some(member) => {
+                probe!(Founding, "a founder with an empty folder returns to the cluster that calls it");
+                log::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
+                self.join(engine, inbox, vec![member]).await
+            }
+            None => self.found(engine).await,
+        }
+    }
+
+    /// As [`Self::enter`], by the rule of [`peer_list`].
+    async fn enter_with_peers(
+        &self,
+        engine: &Engine,
+        inbox: &mut Inbox<Input>,
+        mut members: Vec<String>,
+    ) -> Result<(), NodeError> {
+        let Context { env, config, .. } = &*self.context;
+        let (began, mut logged) = (env.now(), String::new());
+        // Without peers that answer, a call from a member still shows where the cluster is.
+        let mut is_called = false;
+        let mut rounds = peer_list::Rounds::new();
+        loop {
+            let answers = rounds.ask(&self.context).await;
+            let why = match peer_list::judge(config.host.as_deref().unwrap_or_default(), &config.peers, &answers) {
+                Verdict::Wait(why) if !is_called => why,
+                Verdict::Found if !is_called => match self.obstacle_to_founding(env.now().since(began))? {
+                    Some(why) => why,
+                    None => return self.found(engine).await,
+                },
+                _ => match self.try_to_join(engine, &mut members).await? {
+                    Ok(()) => return Ok(()),
+                    Err(why) => why,
+                },
+            };
+            self.report_wait(why, &mut logged);
+            is_called = self.listen_for_members(inbox, &mut members).await?;
+        }
+    }
+
+    /// The reason not to found a cluster although no peer has one. This node has been looking for `waited`.
+    fn obstacle_to_founding(&self, waited: Duration) -> Result<Option<String>, NodeError> {
+        let config = &self.context.config;
+        Ok(if DamagedFiles::new(&self.context.env, config).has_files_aside()? {
+            Some("it has set damaged files aside, and no peer has the cluster, see docs/disasters.md".into())
+        } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
+            Some("no peer has a cluster, and initial-cluster-state = \"existing\" forbids to found one".into())
+        } else if let Some(store) = *self.contact.borrow() {
+            Some(format!(
+                "no peer has a cluster, but a store of {} still calls this node, so none is founded. Bring the members' \
+                 folders back, see docs/disasters.md; for a new cluster stop that store and restart this node",
+                store.cluster
+            ))
+        } else {
+            // The stores of a cluster whose members have all lost their folders call within this time.
+            (waited < config.prophet.founding_wait).then(|| "it is about to found a new cluster".into())
+        })
+    }
+
+    /// Gives clients the reason for which this node is no member yet, and logs it if it differs from the last one.
+    fn report_wait(&self, why: String, logged: &mut String) {
+        if why != *logged {
+            log::info!(why, "not a member of Prophet yet");
+            self.context.status().explain_wait(&why);
+            *logged = why;
+        }
+    }
+
+    fn own_info(&self) -> MemberInfo {
+        let config = &self.context.config;
+        MemberInfo {
+            id: ReplicaId::NONE,
+            node: self.context.identity.get().node,
+            name: config.prophet.name.clone(),
+            peer_address: config.peer_address(),
+            client_url: config.prophet.embed_etcd.advertise_client_urls.clone(),
+            rpc_address: config.prophet.rpc_advertise_addr.clone(),
+            voter: false,
+        }
+    }
+
+    /// Waits for a call from a running cluster, and gives the caller's address. `None` if this node must found a
+    /// cluster.
+    async fn listen(&self, inbox: &mut Inbox<Input>) -> Result<Option<String>, NodeError> {
+        // A new cluster would answer that the keys of the old one are missing.
+        let has_had_cluster = DamagedFiles::new(&self.context.env, &self.context.config).has_files_aside()?;
+        let may_found = !has_had_cluster && self.context.config.prophet.embed_etcd.initial_cluster_state != "existing";
+        let mut wait = self.context.config.prophet.founding_wait;
+        if has_had_cluster {
+            log::warn!("the damaged files of this node are set aside: it waits for its cluster to call");
+            wait = wait.max(CALL_MARGIN);
+        } else if !may_found {
+            log::warn!(
+                "prophet.embed-etcd.initial-cluster-state = \"existing\": this node founds no cluster, and waits for its \
+                 old one to call"
+            );
+        }
+        let mut is_contacted = false;
+        loop {
+            if let Some(member) = self.next_caller(inbox, wait).await? {
+                return Ok(Some(member));
+            }
+            let contact = *self.contact.borrow();
+            let contact = if planted(Bug::FoundTwice) { None } else { contact };
+            match contact {
+                _ if !may_found => {}
+                None => return Ok(None),
+                Some(_) if !is_contacted => {
+                    is_contacted = true;
+                    wait = wait.max(CALL_MARGIN);
+                }
+                Some(peer) => return Err(refuse_to_found(&peer)),
+            }
+        }
+    }
+
+    /// The address of the first member of a running cluster that calls within `wait`.
+    async fn next_caller(&self, inbox: &mut Inbox<Input>, wait: Duration) -> Result<Option<String>, NodeError> {
+        let until = self.context.env.now() + wait;
+        while let Some(input) = within(&self.context.env, until.since(self.context.env.now()), inbox.recv()).await {
+            let Some((input, _)) = input else { return Err(NodeError::Start("the node is stopping".into())) };
+            if let Some(member) = self.caller(input) {
+                return Ok(Some(member));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The sender of a raft message counts this node among its members. All other requests hear that Prophet is not
+    /// running here yet.
+    fn caller(&self, input: Input) -> Option<String> {
+        let (ticket, reply) = match input {
+            Input::Raft { from, .. } => {
+                if planted(Bug::FoundTwice) {
+                    return None;
+                }
+                return from.map(|member| member.peer_address);
+            }
+            Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),
+            Input::Join { ticket, .. } => {
+                (ticket, Response::Join(JoinReply::Later("Prophet has not started on this node yet".into())))
+            }
+            _ => return None,
+        };
+        self.prophet.answer(ticket.0, reply);
+        None
+    }
+
+    async fn found(&self, engine: &Engine) -> Result<(), NodeError> {
+        // Exact as a JSON number, for readers that have only doubles.
+        let cluster = ClusterId(self.context.env.rng().id() >> 11);
+        let founder = MemberInfo { id: ReplicaId(1), voter: true, ..self.own_info() };
+        let mut batch = Batch::new(engine.view());
+        let (version, settings) = (self.context.build, self.context.config.cluster.known_in(self.context.build));
+        Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
+        self.commit(engine, batch).await?;
+        self.context.env.observe(&Fact::Decision(format!("{} founds {cluster}", founder.node)));
+        log::info!(%cluster, "a new cluster is founded");
+        self.become_member(cluster, founder.id).await
+    }
+
+    /// Asks `members`, and all that call meanwhile, until one takes this node in.
+    async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
+        let mut logged = String::new();
+        while let Err(why) = self.try_to_join(engine, &mut members).await? {
+            self.report_wait(why, &mut logged);
+            self.listen_for_members(inbox, &mut members).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks each of `members` once, and adds the leaders that they name. The inner error says why this node must wait.
+    async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Result<(), String>, NodeError> {
+        let request = JoinRequest { member: self.own_info(), build: self.context.build };
+        let mut later = None;
+        for address in members.clone() {
+            match ask(self.context.router.rpc(), &address, &request).await {
+                Some(JoinReply::Joined { cluster, id }) => {
+                    let mut batch = Batch::new(engine.view());
+                    Prophet::write_joined(id, &mut batch);
+                    self.commit(engine, batch).await?;
+                    log::info!(%cluster, %id, "joined Prophet");
+                    return self.become_member(cluster, id).await.map(Ok);
+                }
+                Some(JoinReply::Refused(why)) => {
+                    return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
+                }
+                Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
+                Some(JoinReply::Later(why)) => _ = later.get_or_insert(format!("{address} lets it wait: {why}")),
+                Some(JoinReply::NotLeader(_)) | None => {}
+            }
+        }
+        Ok(Err(later.unwrap_or_else(|| format!("it asks to join, and no leader of Prophet answers at {members:?}"))))
+    }
+
+    /// Pauses, and adds the members that call meanwhile. Whether one has called.
+    async fn listen_for_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
+        let until = self.context.env.now() + self.context.env.rng().jitter(JOIN_PAUSE);
+        let mut is_called = false;
+        while let Some(member) = self.next_caller(inbox, until.since(self.context.env.now())).await? {
+            is_called = true;
+            if !members.contains(&member) {
+                members.push(member);
+            }
+        }
+        Ok(is_called)
+    }
+
+    async fn commit(&self, engine: &Engine, batch: Batch) -> Result<(), EngineError> {
+        let engine = engine.clone();
+        self.context.env.disk().offload(move || engine.commit(batch)).await
+    }
+
+    /// The group's rows are durable already. After a crash in between, the node founds or joins again and overwrites
+    /// them.
+    async fn become_member(&self, cluster: ClusterId, id: ReplicaId) -> Result<(), NodeError> {
+        // A member does not join again after a restart, so it would not inherit the allow-list again.
+        moves::save(&self.context).await?;
+        let mut folder = self.folder.lock().await;
+        check_cluster(folder.record.cluster, cluster)?;
+        folder.record.cluster = cluster;
+        folder.record.membership = Membership::Member(id);
+        folder.save(&self.context.env).await?;
+        self.context.identity.set_cluster(cluster);
+        self.context.status().explain_wait("it is a member of Prophet, and registers its store");
+        Ok(())
+    }
+}
+
+fn refuse_to_found(peer: &Identity) -> NodeError {
+    NodeError::Identity(format!(
+        "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
+         beside it is refused. Name a member of that cluster in `join`; if a new cluster is wanted, give it other addresses",
+        peer.node, peer.cluster
+    ))
+}
+
+async fn ask<E: Env>(rpc: &Rpc<E>, address: &str, request: &JoinRequest) -> Option<JoinReply> {
+    match rpc.call(Channel::Member, address, Request::Join(request.clone()), JOIN_PATIENCE).await {
+        Ok(Response::Join(reply)) => Some(reply),
+        Ok(_) | Err(CallError::NotSent | CallError::Lost) => None,
+    }
+}

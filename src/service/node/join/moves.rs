@@ -1,0 +1,353 @@
+//! Keeps a copy of a cluster away from its original. A folder that starts at new addresses may be a copy, and the
+//! addresses that it remembers then lead to the original's nodes. These cannot tell the copy from the node itself. So a
+//! node that has moved does not call them, and they never learn where it is.
+//!
+//! The node's configured peers (`peers`, `join` or `external-etcd`) say which cluster it is meant for:
+//! - if they name a member at an address that the folder knows, the node has moved alone, and calls all nodes;
+//! - if they name none, the cluster has moved as a whole or was copied, which looks the same. The node keeps an
+//!   allow-list: its configured peers, and the addresses at which nodes have been heard since the move;
+//! - the first member's file may name no peers at all. That node has moved alone if its [`Fingerprint`] proves that the
+//!   folder is no copy. A silent old address proves nothing, since the original may start at any time.
+//!
+//! The allow-list is a row of the folder, since Prophet goes on naming the old addresses of nodes that were not copied.
+//! For the same reason a new node inherits the restriction from the member that takes it in. The list ends when it has
+//! all addresses that the node knows. Older builds ignore the row.
+//!
+//! Invariant: a node with an allow-list neither calls another address nor sends a peer to one.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::{
+    config::{Config, host_port},
+    engine::{Batch, EngineError, Table},
+    env::{AllowList, Disk, Env, Identity, Network, Via},
+    log,
+    node::{
+        NodeError,
+        context::Context,
+        data::folder::{Membership, SharedFolder, put, save_address_book},
+    },
+    planted::{Bug, planted},
+    prophet::{Prophet, ProphetConfig},
+    router::{AddressBook, Discovery, fetch_members, fetch_standing},
+    types::{ClusterVersion, NodeToken},
+    wire::{Body, JoinReply, MemberInfo, ProphetReply, Request, Response, StoreInfo, decode, encode},
+};
+
+const ROW: &[u8] = b"allow-list";
+const FINGERPRINT_ROW: &[u8] = b"fingerprint";
+
+/// The interval at which a node that has moved looks for its peers.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The time for an answer at a member's client URL.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// A complete allow-list is kept for this time, so that the new addresses reach the disks of Prophet's members.
+const KEEP_COMPLETE_FOR: Duration = Duration::from_secs(60);
+/// A node logs the peers that it does not call after this time, and again after each pause.
+const WARN_AFTER: Duration = Duration::from_secs(30);
+const WARNING_PAUSE: Duration = Duration::from_secs(600);
+/// Stands for the addresses of a member that has not been heard since the move.
+const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The allow-list on disk.
+#[derive(Serialize, Deserialize)]
+struct Row {
+    /// The node's own raft and client addresses, for which the list was made.
+    own: [String; 2],
+    allowed: BTreeSet<String>,
+}
+
+/// Tells whether the node runs on the very folder of its last run, see [`Disk::fingerprint`].
+pub(in crate::node) struct Fingerprint {
+    saved: Option<u64>,
+    present: Option<u64>,
+}
+
+impl Fingerprint {
+    pub fn new<E: Env>(context: &Context<E>) -> Result<Fingerprint, EngineError> {
+        let saved = context.engine.view().get(Table::Meta, FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
+        Ok(Fingerprint { saved, present: context.env.disk().fingerprint(&context.config.dir_data) })
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.present.is_some() && self.present == self.saved
+    }
+
+    /// Saves the present one, if a cluster of this `version` has that row.
+    pub async fn save<E: Env>(&mut self, context: &Context<E>, version: ClusterVersion) -> Result<(), EngineError> {
+        let Some(present) = self.present else { return Ok(()) };
+        if version >= ClusterVersion::ADMISSION && !self.is_unchanged() {
+            put(&context.env, &context.engine, FINGERPRINT_ROW, encode(&present)).await?;
+            self.saved = Some(present);
+        }
+        Ok(())
+    }
+}
+
+/// A start at new addresses, before it is known whether the node has moved alone.
+pub(in crate::node) struct Move {
+    /// The allow-list at the old addresses.
+    before: Option<BTreeSet<String>>,
+}
+
+/// Restricts the network if the node has moved, now or earlier. No task may have called a node yet.
+pub(in crate::node) fn begin<E: Env>(context: &Context<E>) -> Result<Option<Move>, EngineError> {
+    if planted(Bug::TalkToCopies) {
+        return Ok(None);
+    }
+    let row: Option<Row> = context.engine.view().get(Table::Meta, ROW)?.map(|row| decode(&row)).transpose()?;
+    let (old, before) = row.map(|row| (row.own, row.allowed)).unzip();
+    let address_book = context.address_book();
+    let old = old.or_else(|| address_book.stores.get(&context.identity.get().store).map(store_addresses));
+    // A copy that shared an address with its original could not run beside it.
+    let has_moved = old.is_some_and(|old| old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new));
+    if !has_moved {
+        allow(context, before);
+        return Ok(None);
+    }
+    allow(context, Some(BTreeSet::new()));
+    Ok(Some(Move { before }))
+}
+
+/// Sets the allow-list. The addresses in the node's configuration are always part of it.
+fn allow<E: Env>(context: &Context<E>, list: Option<BTreeSet<String>>) {
+    let (config, allowed) = (&context.config, context.network.allowed());
+    allowed.set(list);
+    allowed.add(own_addresses(config).into_iter().chain(configured_peers(config)));
+    if config.prophet.prophet_node {
+        allowed.add([config.peer_address(), config.client_url_address(), config.prophet.rpc_advertise_addr.clone()]);
+    }
+}
+
+fn own_addresses(config: &Config) -> [String; 2] {
+    [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
+}
+
+/// Peer addresses on a member, and client URLs on a store.
+fn configured_peers(config: &Config) -> Vec<String> {
+    if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
+}
+
+fn store_addresses(store: &StoreInfo) -> [String; 2] {
+    [store.raft_address.clone(), store.client_address.clone()]
+}
+
+fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
+    [member.peer_address.clone(), member.rpc_address.clone()].into_iter().chain(host_port(&member.client_url).ok())
+}
+
+fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
+    member_addresses(member).all(|address| allowed.allows(&address))
+}
+
+impl Move {
+    /// Decides which nodes this one calls. Its store and its member of Prophet must not start before that.
+    pub async fn decide<E: Env>(self, context: &Context<E>, folder: &SharedFolder) -> Result<(), NodeError> {
+        let (config, node) = (&context.config, context.identity.get().node);
+        let (own, others): (Vec<_>, Vec<_>) =
+            known_members(context, folder).await?.into_iter().partition(|member| member.node == node);
+        let peers = configured_peers(config);
+        let is_alone = if others.iter().flat_map(member_addresses).any(|address| peers.contains(&address)) {
+            if let Some(own) = own.first()
+                && node_at(context, own).await == Some(node)
+            {
+                return Err(original_runs(config, own));
+            }
+            true
+        } else if peers.is_empty() && config.peers.is_empty() && !others.is_empty() {
+            let is_original = Fingerprint::new(context)?.is_unchanged();
+            if !is_original {
+                log::warn!(
+                    "this node has new addresses and no `join`, and its data folder may be a copy: it waits until a member \
+                     calls. If it has moved alone, name a running member in `join`, see docs/reference/copies.md"
+                );
+            }
+            is_original
+        } else {
+            false
+        };
+        if is_alone {
+            allow(context, self.before);
+        } else {
+            log::info!(?peers, "this node has moved, or is a copy: it calls no node at an address from before");
+        }
+        Ok(save(context).await?)
+    }
+}
+
+/// Prophet's members at the addresses that the folder has for them. The address book lags behind by some seconds.
+async fn known_members<E: Env>(context: &Context<E>, folder: &SharedFolder) -> Result<Vec<MemberInfo>, EngineError> {
+    let folder = folder.lock().await;
+    if let (Membership::Member(_), Some(engine)) = (folder.record.membership, &folder.prophet) {
+        let (env, config) = (&context.env, ProphetConfig::new(&context.config));
+        let prophet = Prophet::open(env.now(), folder.record.incarnation, config, env.rng(), &engine.view())?;
+        let members = prophet.status().members;
+        if !members.is_empty() {
+            return Ok(members);
+        }
+    }
+    Ok(folder.address_book.members.clone())
+}
+
+/// The folder of the node of this cluster that runs at the member's old client URL; [`NodeToken::NONE`] if it is an
+/// older build. The question goes over HTTP, because a hello would make that node remember this incarnation.
+async fn node_at<E: Env>(context: &Context<E>, member: &MemberInfo) -> Option<NodeToken> {
+    let Some(standing) = fetch_standing(&context.env, &member.client_url, ANSWER_TIMEOUT).await.ok()? else {
+        return Some(NodeToken::NONE);
+    };
+    let own = context.identity.get();
+    // The old address may be another name of this very process.
+    let is_this_process = (standing.node, standing.incarnation) == (own.node.0, own.incarnation.0);
+    (standing.cluster_id == own.cluster.0 && !is_this_process).then_some(NodeToken(standing.node))
+}
+
+fn original_runs(config: &Config, original: &MemberInfo) -> NodeError {
+    NodeError::Identity(format!(
+        "dir-data = {:?} is an old copy: its original runs at {}, and `peers` or `join` name members of the original's \
+         cluster. For a drill, list only the addresses of the copies there, see docs/disasters.md",
+        config.dir_data.display().to_string(),
+        original.client_url
+    ))
+}
+
+/// Allows the addresses at which, by this message, a node has run since the move. Only nodes on this side of the move
+/// know where to send one.
+pub(in crate::node) fn hear(allowed: &AllowList, sender: &Identity, via: &Via, body: &Body) {
+    match body {
+        Body::Member { from: Some(from), .. } | Body::MemberCalls { from, .. } if allowed.is_set() => {
+            allowed.add(member_addresses(from));
+        }
+        // A member without data sends no addresses, and the leader must call it first.
+        Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
+        // Until Prophet has answered its heartbeat, a store sends the addresses of its last incarnation.
+        Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
+        Body::Response { response, .. } if matches!(via, Via::Dialled { .. }) => {
+            let stores = match response {
+                Response::Prophet(ProphetReply::Store(orders)) => &orders.stores,
+                Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
+                Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) => {
+                    return allowed.add(leader.clone());
+                }
+                _ => return,
+            };
+            // No disk keeps the time of a heartbeat, so it cannot be from before the move.
+            allowed.add(stores.iter().filter(|store| store.heard_ms_ago.is_some()).flat_map(store_addresses));
+        }
+        _ => {}
+    }
+}
+
+/// Prophet's members for this node's client URL. A new node has no allow-list yet, and calls all that it finds there.
+pub(in crate::node) fn without_old_addresses<E: Env>(context: &Context<E>, mut discovery: Discovery) -> Discovery {
+    let (config, allowed) = (&context.config, context.network.allowed());
+    for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
+        // Without a majority the metadata never get this member's new addresses, and a recovery must reach it.
+        [member.peer_address, member.client_url, member.rpc_address] = if member.node == context.identity.get().node {
+            let url = config.prophet.embed_etcd.advertise_client_urls.clone();
+            [config.peer_address(), url, config.prophet.rpc_advertise_addr.clone()]
+        } else {
+            [NO_ADDRESS.into(), format!("http://{NO_ADDRESS}"), NO_ADDRESS.into()]
+        };
+    }
+    discovery
+}
+
+/// Makes a node that joins or registers keep an allow-list too, if this one has one. Must precede the answer, which
+/// lets that node learn addresses.
+pub(in crate::node) fn pass_on<E: Env>(context: &Context<E>, via: &Via) {
+    let is_known = || context.address_book().version >= ClusterVersion::SESSIONS;
+    if context.network.allowed().is_set() && is_known() {
+        context.network.reply(via, Body::AskAddresses);
+    }
+}
+
+/// The other end of [`pass_on`].
+pub(in crate::node) fn inherit<E: Env>(context: &Arc<Context<E>>, via: &Via, discovered: watch::Receiver<Discovery>) {
+    let Via::Dialled { address, .. } = via else { return };
+    if !context.network.allowed().is_set() {
+        allow(context, Some(BTreeSet::from([address.clone()])));
+        context.spawn("keep the allow-list", keep(context.clone(), discovered));
+    }
+}
+
+/// Makes the allow-list durable, if there is one.
+pub(in crate::node) async fn save<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
+    let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
+    put(&context.env, &context.engine, ROW, encode(&Row { own: own_addresses(&context.config), allowed })).await
+}
+
+/// Extends the allow-list and saves it, until it ends. `discovered` has the members in this node's replica of Prophet.
+pub(in crate::node) async fn keep<E: Env>(
+    context: Arc<Context<E>>,
+    discovered: watch::Receiver<Discovery>,
+) -> Result<(), NodeError> {
+    let (env, allowed) = (&context.env, context.network.allowed());
+    let (mut saved, mut complete_since, mut warn_at) = (None, env.now(), env.now() + WARN_AFTER);
+    while let Some(list) = allowed.get() {
+        if saved.as_ref() != Some(&list) {
+            save(&context).await?;
+            saved = Some(list);
+        }
+        let address_book = context.address_book().essence();
+        let mut members = discovered.borrow().members.clone();
+        members.extend(address_book.members.iter().cloned());
+        if members.is_empty() || !members.iter().all(|member| is_member_allowed(allowed, member)) {
+            ask_for_members(&context, &address_book).await;
+            complete_since = env.now();
+        }
+        // Stores that are gone count too: a node that has lost its routes asks them.
+        let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
+        let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
+        if address_book.stores.is_empty() || !missing.is_empty() {
+            complete_since = env.now();
+        }
+        if env.now().since(complete_since) >= KEEP_COMPLETE_FOR {
+            return Ok(end(&context, &address_book).await?);
+        }
+        let stores: Vec<_> =
+            missing.iter().filter(|store| !store.state.is_gone()).map(|store| store.full_name()).collect();
+        if !stores.is_empty() && env.now() >= warn_at {
+            log::warn!(
+                ?stores,
+                "these stores have not been heard since the move, and are not called at their old addresses, where the \
+                 originals of a copy would run. If this node is no copy, name a running member at its present address \
+                 in `peers`, `join` or `external-etcd`, see docs/reference/copies.md"
+            );
+            warn_at = env.now() + WARNING_PAUSE;
+        }
+        env.sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}
+
+/// Allows the members that the allowed client URLs name. Two followers would not hear of each other otherwise.
+async fn ask_for_members<E: Env>(context: &Context<E>, address_book: &AddressBook) {
+    let allowed = context.network.allowed();
+    let known = address_book.members.iter().map(|member| &member.client_url);
+    let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
+    urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
+    let answers = urls.into_iter().map(async |url| {
+        let Ok(found) = fetch_members(&context.env, url, ANSWER_TIMEOUT).await else { return };
+        let cluster = context.identity.get().cluster;
+        if cluster.is_none() || found.cluster == cluster {
+            allowed.add(found.members.iter().flat_map(member_addresses).filter(|address| address != NO_ADDRESS));
+        }
+    });
+    join_all(answers).await;
+}
+
+async fn end<E: Env>(context: &Context<E>, address_book: &AddressBook) -> Result<(), EngineError> {
+    // Without the row, a start goes by the address book on disk.
+    save_address_book(&context.env, &context.engine, address_book).await?;
+    let mut batch = Batch::new(context.engine.view());
+    batch.delete(Table::Meta, ROW.to_vec());
+    let engine = context.engine.clone();
+    context.env.disk().offload(move || engine.commit(batch)).await?;
+    context.network.allowed().set(None);
+    log::info!("all nodes have been heard at their new addresses: the move is complete");
+    Ok(())
+}

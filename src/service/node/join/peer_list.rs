@@ -1,0 +1,168 @@
+//! The key `peers`: asks the listed members whether they have a cluster, and decides who founds one.
+//!
+//! Invariant: at most one of the nodes with a list founds a cluster. It is the first host of that list, and it does so
+//! only after each other host has answered that it has the same list and no cluster. Silence never counts: a silent
+//! peer may hold all the data.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::{
+    config::Config,
+    env::Env,
+    node::context::Context,
+    planted::{Bug, planted},
+    router::{Standing, fetch_standing},
+};
+
+/// The time for a peer's answer, at first and at most. It includes a look-up and a handshake with a distant node.
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(4);
+const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
+
+/// The answer of a peer: `None` from an older build, and an error with the cause of silence.
+pub(super) type Answer = Result<Option<Standing>, String>;
+
+/// The next step of a member with an empty folder.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Join,
+    Found,
+    /// With the reason.
+    Wait(String),
+}
+
+/// This node's own answer. `had_cluster` says whether it has set damaged files aside.
+pub(in crate::node) fn standing<E: Env>(context: &Context<E>, had_cluster: bool) -> Standing {
+    let Config { host, peers, .. } = &context.config;
+    let identity = context.identity.get();
+    Standing {
+        host: host.clone().unwrap_or_default(),
+        peers: peers.clone(),
+        cluster_id: identity.cluster.0,
+        had_cluster,
+        takes_writes: !peers.is_empty() && context.status().why_no_writes().is_none(),
+        node: identity.node.0,
+        incarnation: identity.incarnation.0,
+    }
+}
+
+/// The end of a sentence about a node that finds no member, and is none by its list. Each node may think so.
+pub(in crate::node) fn why_no_member(config: &Config) -> Option<String> {
+    let host = config.host.as_ref().filter(|_| !config.peers.is_empty() && !config.prophet.prophet_node)?;
+    Some(format!(
+        "; it is a store only, since its host {host} is not among the peers {}. A member's host must be spelled as there",
+        config.peers.join(",")
+    ))
+}
+
+/// Rounds of questions to the peers. Their timeout grows, so that a slow peer does not count as silent for ever.
+pub(super) struct Rounds {
+    timeout: Duration,
+}
+
+impl Rounds {
+    pub fn new() -> Rounds {
+        Rounds { timeout: ANSWER_TIMEOUT_MIN }
+    }
+
+    /// Asks all other peers at once.
+    pub async fn ask<E: Env>(&mut self, context: &Context<E>) -> Vec<Answer> {
+        let (began, timeout) = (context.env.now(), self.timeout);
+        let answers = context.config.prophet.external_etcd.iter().map(async |url| {
+            let answer = fetch_standing(&context.env, url, timeout).await;
+            answer.map_err(|why| format!("{url} does not answer ({why})"))
+        });
+        let answers = join_all(answers).await;
+        self.adapt(context.env.now().since(began), &answers);
+        answers
+    }
+
+    fn adapt(&mut self, took: Duration, answers: &[Answer]) {
+        if answers.iter().flatten().any(has_cluster) {
+            // One such answer is enough, and a dead peer must not delay the join.
+            self.timeout = ANSWER_TIMEOUT_MIN;
+        } else if took >= self.timeout {
+            self.timeout = ANSWER_TIMEOUT_MAX.min(self.timeout * 2);
+        }
+    }
+}
+
+/// An older build has no list, and founds a cluster or joins one by itself.
+fn has_cluster(answer: &Option<Standing>) -> bool {
+    answer.as_ref().is_none_or(|peer| peer.cluster_id != 0)
+}
+
+/// Decides for the member `host` of `peers` by the `answers` of the others.
+pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict {
+    if answers.iter().flatten().any(has_cluster) {
+        return Verdict::Join;
+    }
+    let wait =
+        |why: String| Verdict::Wait(format!("a cluster is founded once all peers say that they have none; {why}"));
+    if planted(Bug::FoundOnSilence) {
+        return if peers[0] == host { Verdict::Found } else { Verdict::Join };
+    }
+    let silent: Vec<_> = answers.iter().filter_map(|answer| answer.clone().err()).collect();
+    if !silent.is_empty() {
+        return wait(silent.join(", and "));
+    }
+    let standings: Vec<_> = answers.iter().flatten().flatten().collect();
+    if let Some(peer) = standings.iter().find(|peer| peer.peers != peers) {
+        return wait(format!("{:?} has the peers {:?}, and this node has {peers:?}", peer.host, peer.peers));
+    }
+    if let Some(peer) = standings.iter().find(|peer| peer.had_cluster) {
+        return wait(format!("{} has set the damaged files of one aside, see docs/disasters.md", peer.host));
+    }
+    // An outdated name may lead to another peer, or back to this node.
+    let is_unheard = |peer: &&String| *peer != host && standings.iter().all(|standing| standing.host != **peer);
+    if let Some(peer) = peers.iter().find(is_unheard) {
+        return wait(format!("another node answers at the address of {peer}"));
+    }
+    if peers[0] == host { Verdict::Found } else { Verdict::Wait(format!("{} is about to found the cluster", peers[0])) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeout_grows_while_peers_miss_it_and_none_has_a_cluster() {
+        let (mut rounds, silent) = (Rounds::new(), || Err("no answer in time".into()));
+        rounds.adapt(Duration::from_millis(1), &[Err("connection refused".into())]);
+        assert_eq!(rounds.timeout, ANSWER_TIMEOUT_MIN);
+        for seconds in [8, 16, 32, 32] {
+            rounds.adapt(rounds.timeout, &[silent()]);
+            assert_eq!(rounds.timeout.as_secs(), seconds);
+        }
+        rounds.adapt(rounds.timeout, &[silent(), Ok(None)]);
+        assert_eq!(rounds.timeout, ANSWER_TIMEOUT_MIN);
+    }
+
+    #[test]
+    fn only_the_first_peer_founds_and_only_after_all_have_answered() {
+        let peers = ["a", "b", "c"].map(String::from).to_vec();
+        let empty = |host: &str| Standing {
+            host: host.into(),
+            peers: peers.clone(),
+            cluster_id: 0,
+            had_cluster: false,
+            takes_writes: false,
+            node: 0,
+            incarnation: 0,
+        };
+        let of_first = |last: Answer| judge("a", &peers, &[Ok(Some(empty("b"))), last]);
+        assert_eq!(of_first(Ok(Some(empty("c")))), Verdict::Found);
+        assert_eq!(of_first(Ok(Some(Standing { cluster_id: 7, ..empty("c") }))), Verdict::Join);
+        assert_eq!(of_first(Ok(None)), Verdict::Join);
+        for (last, cause) in [
+            (Err("c is silent".into()), "c is silent"),
+            (Ok(Some(Standing { peers: peers[1..].to_vec(), ..empty("c") })), "has the peers"),
+            (Ok(Some(Standing { had_cluster: true, ..empty("c") })), "damaged files"),
+            (Ok(Some(empty("b"))), "the address of c"),
+        ] {
+            assert!(matches!(of_first(last), Verdict::Wait(why) if why.contains(cause)), "{cause}");
+        }
+        assert!(matches!(judge("b", &peers, &[Ok(Some(empty("a"))), Ok(Some(empty("c")))]), Verdict::Wait(_)));
+    }
+}

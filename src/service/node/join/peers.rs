@@ -1,0 +1,94 @@
+//! Compares the nodes that answer at dialled addresses with the address book. A name that lags behind a restart may
+//! lead to another node of the same cluster. That connection works, so the name would never be resolved again.
+//!
+//! Such a connection is closed after a moment, and not refused: the address book may be the one that is wrong, and
+//! members of Prophet find each other through any node that answers at an old address.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use crate::{
+    env::{Channel, Env, Network, PeerVerdict},
+    planted::{Bug, planted},
+    probe::probe,
+    router::AddressBook,
+    types::{Instant, NodeToken},
+};
+
+/// The interval at which connections are judged. A connection to the wrong node stays open for at least this time.
+const JUDGE_EVERY: Duration = Duration::from_secs(1);
+/// A connection to an address that the address book lacks stays open for this time. It is enough for a join.
+const UNKNOWN_FOR: Duration = Duration::from_secs(5);
+
+/// The open connections that this node has dialled. Cheap to clone.
+#[derive(Clone, Default)]
+pub(in crate::node) struct Peers(Arc<Mutex<BTreeMap<(Channel, String), Peer>>>);
+
+#[derive(Clone, Copy)]
+struct Peer {
+    node: NodeToken,
+    since: Instant,
+}
+
+impl Peers {
+    pub fn up(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
+        self.lock().insert((channel, address), Peer { node, since: now });
+    }
+
+    pub fn lost(&self, channel: Channel, address: &str) {
+        self.lock().remove(&(channel, address.to_owned()));
+    }
+
+    /// Whether the connection to `address` leads to another node than the address book names.
+    pub fn is_wrong(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
+        let peer = self.lock().get(&(channel, address.to_owned())).copied();
+        peer.is_some_and(|peer| matches!(judge(address_book, channel, address, peer.node), PeerVerdict::Wrong(_)))
+    }
+
+    /// Gives the network a verdict on each connection, again and again.
+    pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
+        loop {
+            if planted(Bug::KeepWrongPeer) {
+                return;
+            }
+            env.sleep(JUDGE_EVERY).await;
+            let peers = self.lock().clone();
+            for ((channel, address), Peer { node, since }) in peers {
+                let verdict = judge(&address_book.lock().expect("no holder panics"), channel, &address, node);
+                let grace = match verdict {
+                    PeerVerdict::Expected => Duration::ZERO,
+                    PeerVerdict::Unknown => UNKNOWN_FOR,
+                    PeerVerdict::Wrong(_) => JUDGE_EVERY,
+                };
+                if env.now().since(since) >= grace {
+                    probe!(
+                        Admission,
+                        matches!(verdict, PeerVerdict::Wrong(_)),
+                        "a connection to the wrong node is closed"
+                    );
+                    network.judge_peer(channel, &address, node, verdict);
+                }
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Channel, String), Peer>> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: NodeToken) -> PeerVerdict {
+    let expected: Vec<_> = address_book.nodes_at(channel, address).collect();
+    if expected.is_empty() {
+        return PeerVerdict::Unknown;
+    }
+    if expected.contains(&node) {
+        return PeerVerdict::Expected;
+    }
+    let store = address_book.stores.values().find(|store| store.node == node);
+    let name = store.map_or_else(|| crate::health::NEW_FOLDER.to_owned(), |store| store.full_name());
+    PeerVerdict::Wrong(format!("another node answers there: {name}"))
+}

@@ -1,0 +1,168 @@
+//! Prophet on this node, from its membership ([`super::founding`]) to its removal.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::discovery::publish;
+use crate::{
+    engine::{Batch, EngineError},
+    env::{Channel, Env, Identity, Network, Signal},
+    log,
+    node::{
+        NodeError,
+        context::Context,
+        data::folder::{Membership, PROPHET_FILE, SharedFolder, second_cluster},
+        driver::{
+            drive::{Driven, DriverSetup, Turn, drive},
+            flusher::Flusher,
+            inboxes::Inbox,
+            mailbox::ProphetMailbox,
+            watchdog::Watch,
+        },
+    },
+    prophet::{Ended, Input, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+    router::Discovery,
+    types::{ClusterId, Instant, ReplicaId},
+    wire::{Body, Response},
+};
+
+impl Driven for Prophet {
+    type Input = Input;
+    type Send = Send;
+
+    fn tick() -> Input {
+        Input::Tick
+    }
+
+    fn is_over(&self) -> bool {
+        self.ended().is_some()
+    }
+
+    fn step(&mut self, now: Instant, input: Input) {
+        Prophet::step(self, now, input);
+    }
+
+    fn has_work(&self) -> bool {
+        Prophet::has_work(self)
+    }
+
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+        let ready = Prophet::ready(self, batch)?;
+        Ok(Turn {
+            send_before_commit: ready.send_before_commit,
+            send_after_commit: ready.send_after_commit,
+            facts: ready.facts,
+        })
+    }
+
+    fn advance(&mut self) -> Vec<Send> {
+        Prophet::advance(self)
+    }
+}
+
+/// The task of a Prophet node.
+pub(in crate::node) struct ProphetTask<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub prophet: ProphetMailbox<E>,
+    pub folder: SharedFolder,
+    /// Raised when the data folder is known to be no old copy.
+    pub may_start: Signal,
+    /// The first hello of a running cluster, while this node had none.
+    pub contact: watch::Receiver<Option<Identity>>,
+    pub discovery: watch::Sender<Discovery>,
+    pub watch: Watch,
+}
+
+impl<E: Env> ProphetTask<E> {
+    /// Makes this node a member if it is none, then drives Prophet until the inbox closes or the member is removed.
+    pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
+        self.may_start.raised().await;
+        let (membership, engine) = {
+            let folder = self.folder.lock().await;
+            (folder.record.membership, folder.prophet.clone().expect("it is opened on each Prophet node"))
+        };
+        if membership == Membership::None {
+            self.enter(&engine, &mut inbox).await?;
+        }
+        let incarnation = self.context.identity.get().incarnation;
+        let config = ProphetConfig::new(&self.context.config);
+        let prophet =
+            Prophet::open(self.context.env.now(), incarnation, config, self.context.env.rng(), &engine.view())?;
+        if let Membership::Removed(id) = membership {
+            log::info!(%id, "this node was removed from Prophet: it is a store only");
+            self.publish_others(&prophet);
+            return Ok(());
+        }
+        let setup = DriverSetup {
+            tick_interval: self.context.config.raft.tick_interval,
+            watch: self.watch.clone(),
+            folder: self.context.config.dir_data.clone(),
+            disk_reserve: self.context.config.limits.disk_reserve,
+            flush: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
+            metrics: self.context.metrics.clone(),
+        };
+        let mut status = Default::default();
+        let deliver = |prophet: &Prophet, sends: Vec<Send>| {
+            sends.into_iter().for_each(|send| carry_out(&self.context.network, &self.prophet, send));
+            publish(prophet, &mut status, &self.discovery);
+        };
+        let prophet = drive(self.context.env.clone(), engine, prophet, inbox, setup, deliver).await?;
+        match prophet.ended() {
+            Some(ended) => self.leave(prophet, ended).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records that the member takes part no more, so that the next start does not bring it back.
+    async fn leave(&self, prophet: Prophet, ended: Ended) -> Result<(), NodeError> {
+        self.context.metrics.cluster(None);
+        let mut folder = self.folder.lock().await;
+        match ended {
+            Ended::Removed => {
+                folder.record.membership = Membership::Removed(prophet.replica());
+                folder.save(&self.context.env).await?;
+                self.publish_others(&prophet);
+                log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
+                Ok(())
+            }
+            Ended::SecondCluster(first) => {
+                folder.record.membership = Membership::SecondCluster(first);
+                folder.save(&self.context.env).await?;
+                Err(second_cluster(&self.context.config, first))
+            }
+        }
+    }
+
+    /// Publishes the other members as a removed member knew them last. This node's own store may know no other.
+    fn publish_others(&self, prophet: &Prophet) {
+        let ProphetStatus { cluster, mut members, .. } = prophet.status();
+        members.retain(|member| member.id != prophet.replica());
+        self.discovery.send_replace(Discovery { cluster, leader: ReplicaId::NONE, members });
+    }
+}
+
+/// A data folder never changes its cluster.
+pub(in crate::node) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
+    if ours.is_none() || ours == theirs {
+        return Ok(());
+    }
+    Err(NodeError::Identity(format!(
+        "this data folder belongs to {ours}, and the configured Prophet is of {theirs}; use the right addresses or an \
+         empty folder"
+    )))
+}
+
+fn carry_out<E: Env>(network: &impl Network, mailbox: &ProphetMailbox<E>, send: Send) {
+    match send {
+        Send::Raft { address, from, message } => {
+            network.send(Channel::Member, &address, Body::Member { from, message });
+        }
+        Send::Call { address, from, is_passed_on } => {
+            network.send(Channel::Member, &address, Body::MemberCalls { from, is_passed_on });
+        }
+        Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
+        Send::Reply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Prophet(reply)),
+        Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Join(reply)),
+    }
+}

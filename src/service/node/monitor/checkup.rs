@@ -1,0 +1,96 @@
+//! A node's answer to the question for its state, and the health of the cluster for the metrics.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use crate::{
+    coordinator::health::HealthChecker,
+    env::{Env, Network},
+    node::{
+        context::Context,
+        driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
+    },
+    router::Discovery,
+    store,
+    types::Instant,
+    wire::{Checkup, Note, Response, StoreCheckup, Traffic},
+};
+
+/// The interval at which the node of Prophet's leader measures the cluster. It asks all stores for all shards.
+const SURVEY_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(in crate::node) struct Checkups<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub store: StoreMailbox<E>,
+    pub prophet: ProphetMailbox<E>,
+}
+
+impl<E: Env> Checkups<E> {
+    /// Passes the question to the store. A store that hangs gives no answer, and neither does its node.
+    pub fn ask(&self, reply_to: ReplyTo) {
+        let ticket = self.store.issue(reply_to);
+        if !self.store.send(store::Input::Checkup(store::Ticket(ticket))) {
+            self.answer(ticket, None);
+        }
+    }
+
+    /// Adds the node's own part to that of its store.
+    pub fn answer(&self, ticket: u64, store: Option<StoreCheckup>) {
+        let failures = self.context.network.failures().into_iter().map(|link| (link.address, link.why));
+        let notes = [
+            self.context.env.is_protected().then(Checkup::protected_mode),
+            self.context.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
+            self.context.status().why_no_writes().map(|why| Note::NoWritesYet.entry(&why)),
+            self.context.status().is_stopping().then(|| Note::ShuttingDown.entry("")),
+            self.context.status().rejoin.lack().map(|lack| Note::NotRejoined.entry(&lack)),
+            self.context.status().rejoin.is_out_of_service().then(|| Note::NotReady.entry("")),
+            self.context.status().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
+            self.context.status().doubts().map(|doubts| Note::Doubt.entry(&doubts)),
+            self.context.config.is_alone().then(|| Note::Alone.entry("")),
+            self.context.config.console_address().map(|address| Note::Console.entry(&address)),
+        ];
+        let checkup = Checkup {
+            name: self.context.config.prophet.name.clone(),
+            node: self.context.identity.get().node,
+            runs_prophet: self.prophet.is_open(),
+            store,
+            unreachable: failures.chain(notes.into_iter().flatten()).collect(),
+            certificate_left: self
+                .context
+                .env
+                .certificate_end()
+                .map(|end| end.saturating_sub(self.context.env.unix_time())),
+        };
+        self.store.answer(ticket, Response::Checkup(Box::new(checkup)));
+    }
+
+    /// The origin of this node's load.
+    pub fn top(&self) -> Response {
+        Response::Top(
+            self.context.identity.get().store,
+            Box::new(self.context.metrics.usage.top(self.context.env.now())),
+        )
+    }
+
+    /// The counts of this node's requests.
+    pub fn traffic(&self) -> Response {
+        let identity = self.context.identity.get();
+        let (requests, within) = self.context.metrics.request_counts();
+        let clock = self.context.env.now().since(Instant::default());
+        let traffic = Traffic { store: identity.store, incarnation: identity.incarnation, clock, requests, within };
+        Response::Traffic(Box::new(traffic))
+    }
+}
+
+/// While this node leads Prophet, its metrics have the health of the cluster as `ctl status` shows it.
+pub(in crate::node) async fn survey<E: Env>(context: Arc<Context<E>>, discovered: watch::Receiver<Discovery>) {
+    let checker = HealthChecker::new(context.router.clone());
+    loop {
+        let leads = discovered.borrow().is_led_by(context.identity.get().node);
+        let health = if leads { Some(checker.diagnose().await.health()) } else { None };
+        context.metrics.cluster(health.as_ref());
+        context.env.sleep(SURVEY_EVERY).await;
+    }
+}

@@ -1,0 +1,64 @@
+//! Measures the delays of this node, and reports them to Prophet while they are remarkable.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::mpsc;
+
+use crate::{
+    env::Env,
+    metrics::Samples,
+    node::{context::Context, damage::disk_state::DiskState},
+    types::ClusterVersion,
+    wire::{Condition, ProphetReply, ProphetRequest},
+};
+
+/// The time between two samples, about.
+const SAMPLE_EVERY: Duration = Duration::from_millis(500);
+/// The least time between two reports.
+const REPORT_EVERY: Duration = Duration::from_millis(700);
+
+/// Offers the condition after each sample. It never waits for Prophet.
+pub(in crate::node) async fn measure<E: Env>(
+    context: Arc<Context<E>>,
+    disk_state: Arc<DiskState>,
+    condition: mpsc::Sender<Condition>,
+) {
+    let (env, strain, mut rng) = (&context.env, &context.metrics.strain, context.env.rng());
+    let (mut cpu, mut disk) = (Samples::default(), Samples::default());
+    loop {
+        // A fixed time could keep step with the periods of a CPU quota, and never be late.
+        let (began, pause) = (env.now(), rng.duration(SAMPLE_EVERY * 3 / 4, SAMPLE_EVERY * 5 / 4));
+        env.sleep(pause).await;
+        let now = env.now();
+        cpu.add(now, now.since(began + pause).max(strain.turns.take().unwrap_or_default()));
+        strain.commits.take().into_iter().for_each(|took| disk.add(now, took));
+        let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
+        let _ = condition.try_send(Condition {
+            store: context.identity.get().store,
+            delays: [cpu, disk, context.router.measure_peers()],
+            has_damaged_file: disk_state.has_damaged_file(),
+        });
+    }
+}
+
+/// Sends `conditions`, and learns whether this node counts as slow.
+pub(in crate::node) async fn report<E: Env>(context: Arc<Context<E>>, mut conditions: mpsc::Receiver<Condition>) {
+    let (mut is_slow, mut next) = (false, context.env.now());
+    while let Some(own) = conditions.recv().await {
+        if context.env.now() < next
+            || !(is_slow || own.is_remarkable())
+            || !context.router.knows(ClusterVersion::REPAIRS)
+        {
+            continue;
+        }
+        let store = own.store;
+        next = context.env.now() + REPORT_EVERY;
+        if let Ok(ProphetReply::SlowStores(all)) =
+            context.router.prophet().ask(ProphetRequest::SlowStores(Some(own))).await
+        {
+            let cause = all.iter().find(|slow| slow.store == store).map(|slow| slow.cause);
+            context.metrics.slow_for(cause);
+            is_slow = cause.is_some();
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Measures this node and its cluster, for probes, metrics and `ctl status`. Nothing here changes data.
+
+pub(super) mod checkup;
+pub(super) mod condition;
+pub(super) mod isolation;
+mod outages;
+pub(super) mod rejoin;
+pub(super) mod sampler;

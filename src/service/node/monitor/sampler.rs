@@ -1,0 +1,120 @@
+//! Samples the load of this node, and copies the telemetry of its neighbours before they can die with it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use super::outages;
+use crate::{
+    coordinator::health::HealthChecker,
+    env::Env,
+    metrics::{RequestTotals, telemetry},
+    node::context::Context,
+    types::{ClusterVersion, Instant, StoreId},
+    wire::{EventKind, LoadSample, Response, RunInfo, TelemetryCursor},
+};
+
+/// A node copies from so many stores, those that follow its own by their ids. They pass on what they have copied.
+const NEIGHBOURS: usize = 3;
+/// The pauses before the copies that precede the first sample. In a rolling restart the neighbours may go soon, and the
+/// first try may come before this node's store is open.
+const CATCH_UP: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
+
+/// The samples and events that a peer lacks.
+pub(in crate::node) fn page<E: Env>(context: &Context<E>, cursor: &TelemetryCursor) -> Response {
+    let mut page = context.metrics.telemetry.page(context.env.now(), context.identity.get().store, cursor);
+    if !context.router.knows(ClusterVersion::OUTAGES) {
+        page.use_old_kinds();
+    }
+    Response::Telemetry(Box::new(page))
+}
+
+/// Begins the telemetry of this node's run. It comes before the drivers, whose facts would be dropped otherwise.
+pub(in crate::node) fn start<E: Env>(context: &Arc<Context<E>>) {
+    let identity = context.identity.get();
+    let info = RunInfo {
+        id: (identity.node, identity.incarnation),
+        store: identity.store,
+        name: context.config.prophet.name.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        started: telemetry::millis(context.env.now()),
+    };
+    context.metrics.telemetry.begin(info, context.env.unix_time());
+    context.env.spawn("sample the load", run(context.clone()));
+    context.env.spawn("look for outages", outages::watch(context.clone()));
+}
+
+async fn run<E: Env>(context: Arc<Context<E>>) {
+    let (env, metrics) = (&context.env, &context.metrics);
+    let checker = HealthChecker::new(context.router.clone());
+    let read = || Reading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
+    let mut before = read();
+    for pause in CATCH_UP {
+        env.sleep(pause).await;
+        checker.copy_telemetry(&metrics.telemetry, NEIGHBOURS).await;
+    }
+    let mut silences = Silences::default();
+    loop {
+        env.sleep((before.at + telemetry::SAMPLE_EVERY).since(env.now())).await;
+        let reading = read();
+        let sample = LoadSample { memory: env.memory(), available: metrics.disk_available(), ..reading.since(&before) };
+        metrics.telemetry.sample(reading.at, env.unix_time(), context.identity.get().store, sample);
+        let answers = checker.copy_telemetry(&metrics.telemetry, NEIGHBOURS).await;
+        silences.0.retain(|store, _| answers.iter().any(|(info, _)| info.id == *store));
+        for (info, has_answered) in answers {
+            if let Some((at, change)) = silences.judge(reading.at, info.id, has_answered) {
+                metrics.telemetry.event(at, EventKind::Node, format!("{} {change}", info.full_name()));
+            }
+        }
+        before = reading;
+    }
+}
+
+/// The counters of the process at one moment.
+struct Reading {
+    at: Instant,
+    cpu: Duration,
+    totals: RequestTotals,
+}
+
+impl Reading {
+    fn since(&self, before: &Reading) -> LoadSample {
+        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let buckets = self.totals.buckets.iter().zip(&before.totals.buckets);
+        let mut requests: Vec<_> = buckets.map(|(now, before)| narrow(now.saturating_sub(*before))).collect();
+        while requests.last() == Some(&0) {
+            requests.pop();
+        }
+        requests.shrink_to_fit();
+        LoadSample {
+            window_ms: narrow(self.at.since(before.at).as_millis() as u64),
+            requests,
+            errors: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
+            cpu_ms: narrow(self.cpu.saturating_sub(before.cpu).as_millis() as u64),
+            ..LoadSample::default()
+        }
+    }
+}
+
+/// A neighbour that has missed its last call.
+enum Silence {
+    /// It has missed only the call at this time, which a busy node may do.
+    Suspected(Instant),
+    Reported,
+}
+
+#[derive(Default)]
+struct Silences(BTreeMap<StoreId, Silence>);
+
+impl Silences {
+    /// The time and the words of an event, if the outcome of this call is one.
+    fn judge(&mut self, now: Instant, store: StoreId, has_answered: bool) -> Option<(Instant, &'static str)> {
+        let before = self.0.remove(&store);
+        if has_answered {
+            return matches!(before, Some(Silence::Reported)).then_some((now, "answers again"));
+        }
+        self.0.insert(store, if before.is_none() { Silence::Suspected(now) } else { Silence::Reported });
+        match before {
+            Some(Silence::Suspected(since)) => Some((since, "does not answer")),
+            Some(Silence::Reported) | None => None,
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! The store's calls to Prophet: registration, then heartbeats, whose answers carry orders.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tokio::sync::mpsc;
+
+use super::{addresses, users::Users};
+use crate::{
+    config::ClusterSettings,
+    env::{Channel, Disk, Env, Space},
+    etcd, log,
+    node::{
+        NodeError,
+        context::Context,
+        data::{
+            ballast,
+            folder::{STORE_FILE, SharedFolder, save_address_book},
+            versions::LastVersions,
+        },
+        driver::mailbox::StoreMailbox,
+        join::{moves, peer_list, prophet::check_cluster},
+    },
+    planted::{Bug, planted},
+    router::AddressBook,
+    store::{self, StoreStats},
+    types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
+    wire::{
+        Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState,
+    },
+};
+
+/// The pause before another try to register.
+const REGISTER_PAUSE: Duration = Duration::from_millis(300);
+/// A node that is not registered after this time logs the reason, and again after each pause.
+const UNREGISTERED_MAX: Duration = Duration::from_secs(10);
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
+/// The interval at which free disk space is measured.
+const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the address book is written if it has changed.
+const HOUSEKEEPING: Duration = Duration::from_secs(5);
+
+/// A question of the store to Prophet.
+#[derive(Debug)]
+pub(super) enum Ask {
+    Membership(Vec<MembershipAsk>),
+    SplitIds { shard: ShardId, replicas: u32 },
+    Borders(Box<Activity>),
+}
+
+/// Connects a store to Prophet.
+#[derive(Clone)]
+pub(in crate::node) struct HeartbeatClient<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub store: StoreMailbox<E>,
+    pub folder: SharedFolder,
+    pub users: Arc<Users<E>>,
+    pub versions: LastVersions,
+}
+
+impl<E: Env> HeartbeatClient<E> {
+    /// Gets this store's cluster and id from Prophet. The folder keeps them for ever.
+    pub async fn register(&self) -> Result<(ClusterId, StoreId), NodeError> {
+        let known = self.context.identity.get();
+        if !known.store.is_none() {
+            return Ok((known.cluster, known.store));
+        }
+        let first =
+            StoreStats { heartbeat: self.context.config.replication.store_heartbeat_duration, ..StoreStats::default() };
+        let mut warn_at = self.context.env.now() + UNREGISTERED_MAX;
+        loop {
+            let request = ProphetRequest::Register(self.info(StoreId::NONE, ClusterVersion::FIRST, &first));
+            let answer = self.context.router.prophet().ask(request).await;
+            // Before that a member of Prophet has a better reason: it waits to found or to join.
+            let has_other_reason =
+                self.context.config.prophet.prophet_node && self.context.identity.get().cluster.is_none();
+            if let (Err(why), false) = (&answer, has_other_reason) {
+                let role = peer_list::why_no_member(&self.context.config).unwrap_or_default();
+                self.context.status().explain_wait(&format!("it cannot register with Prophet yet: {why}{role}"));
+            }
+            match answer {
+                Ok(ProphetReply::Registered { cluster, store, version }) => {
+                    check_cluster(self.folder.lock().await.record.cluster, cluster)?;
+                    // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
+                    self.context.identity.set_cluster(cluster);
+                    // The users let clients in, and the store's id lets a restart skip this. Both need the version.
+                    self.save_version(version).await?;
+                    // Without users it registers again, since a member that goes on alone may lack the registration.
+                    if self.users.learn(version).await? && addresses::save_all(&self.context).await? {
+                        self.registered(cluster, store, version).await?;
+                        return Ok((cluster, store));
+                    }
+                }
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
+                Ok(other) => log::warn!(?other, "Prophet sent a reply of an unexpected type"),
+                Err(why) if self.context.env.now() >= warn_at => {
+                    let role = peer_list::why_no_member(&self.context.config).unwrap_or_default();
+                    log::warn!(why, "this node cannot register with Prophet yet, and keeps trying{role}");
+                    warn_at = self.context.env.now() + WARNING_PAUSE;
+                }
+                Err(why) => log::debug!(why, "not registered yet"),
+            }
+            let pause = self.context.env.rng().jitter(REGISTER_PAUSE);
+            self.context.env.sleep(pause).await;
+        }
+    }
+
+    async fn registered(&self, cluster: ClusterId, store: StoreId, version: ClusterVersion) -> Result<(), NodeError> {
+        // A store does not register again after a restart, so it would not inherit the allow-list again.
+        moves::save(&self.context).await?;
+        let mut folder = self.folder.lock().await;
+        (folder.record.cluster, folder.record.store) = (cluster, store);
+        folder.record.version = folder.record.version.max(version);
+        folder.save(&self.context.env).await?;
+        self.context.identity.set_store(store);
+        self.learn_version(version).await?;
+        self.context.router.hear_prophet();
+        log::info!(%cluster, %store, "registered");
+        Ok(())
+    }
+
+    fn info(&self, store: StoreId, folder: ClusterVersion, stats: &StoreStats) -> StoreInfo {
+        let identity = self.context.identity.get();
+        let mut info = StoreInfo {
+            id: store,
+            node: identity.node,
+            incarnation: identity.incarnation,
+            name: self.context.config.prophet.name.clone(),
+            raft_address: self.context.config.addr_advertise_raft.clone(),
+            client_address: self.context.config.addr_advertise_client.clone(),
+            build: self.context.build,
+            folder,
+            labels: self.context.config.labels.clone(),
+            // Zero until the disk was measured.
+            capacity: if stats.capacity == 0 { 0 } else { self.context.config.capacity.unwrap_or(stats.capacity) },
+            available: stats.available,
+            shard_count: stats.shard_count,
+            leader_count: stats.leader_count,
+            heartbeat_ms: stats.heartbeat.as_millis() as u64,
+            state: StoreState::default(),
+            heard_ms_ago: None,
+        };
+        self.context.status().set_disk_full(info.capacity > 0 && info.available == 0);
+        // A new folder has no version to hold, and Prophet would refuse the first one.
+        if !store.is_none() {
+            let version = self.context.address_book().version;
+            self.context.status().upgrade.mark(&mut info, version);
+            if version >= ClusterVersion::ETCD_MEMBERS {
+                info.labels.extend(etcd::labels(&self.context.config));
+            }
+        }
+        info
+    }
+
+    /// Sends the store's heartbeats. Ends when Prophet refuses this store.
+    pub async fn send_store_heartbeats(self, mut stats_sender: mpsc::Receiver<StoreStats>) -> Result<(), NodeError> {
+        let mut is_answered = true;
+        let mut warned = BTreeSet::new();
+        while let Some(stats) = stats_sender.recv().await {
+            self.report_calls();
+            let folder = self.folder.lock().await.record.version;
+            let info = self.info(self.context.identity.get().store, folder, &stats);
+            let StoreStats { quarantined, leaderless, without, .. } = stats;
+            let heartbeat = StoreHeartbeat { info, quarantined, leaderless, without };
+            let answer = self.context.router.prophet().ask(ProphetRequest::StoreHeartbeat(Box::new(heartbeat))).await;
+            self.report_calls();
+            if answer.is_ok() != is_answered {
+                is_answered = answer.is_ok();
+                match &answer {
+                    Ok(_) => log::info!("Prophet answers again"),
+                    Err(why) => {
+                        log::warn!(why, "Prophet does not answer: data are served, and nothing is repaired or moved")
+                    }
+                }
+            }
+            match answer {
+                Ok(ProphetReply::Store(mut orders)) => {
+                    self.context.router.hear_prophet();
+                    self.users.confirm_settings(&mut orders).await?;
+                    self.warn_of_settings(&orders.settings, &mut warned);
+                    self.context.address_book().follow(&orders);
+                    self.learn_version(orders.version).await?;
+                    self.context.router.hear_of_stores(&orders.stores);
+                    self.context.status().upgrade.hear(&orders.stores);
+                    self.raise_folder(orders.folder).await?;
+                    self.store.send(store::Input::StoreOrders(orders));
+                }
+                Ok(ProphetReply::Refused(why)) => return Err(NodeError::refused(&why)),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
+    /// down at once, so that a restarted node serves the same requests before Prophet answers.
+    async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        let known = {
+            let mut address_book = self.context.address_book();
+            let has_risen = address_book.version < version;
+            address_book.version = address_book.version.max(version);
+            has_risen.then(|| address_book.essence())
+        };
+        if let Some(known) = known {
+            save_address_book(&self.context.env, &self.context.engine, &known).await?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::save_version`], and raises the format of the data to go with it.
+    async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        self.save_version(version).await?;
+        let needs_heads = version >= ClusterVersion::SESSIONS && !self.context.engine.allows_heads();
+        if needs_heads || version >= ClusterVersion::DIRECT_READS && !self.context.engine.is_format_raised() {
+            let (engine, disk) = (self.context.engine.clone(), self.context.env.disk().clone());
+            let path = self.context.config.dir_data.join(STORE_FILE);
+            let raise = move || match needs_heads {
+                true => engine.allow_heads(&disk, &path).map(|()| 13),
+                false => engine.raise_format(&disk, &path).map(|()| 12),
+            };
+            let format = self.context.env.disk().offload(raise).await?;
+            log::info!("the data folder has format {format} now");
+        }
+        Ok(())
+    }
+
+    /// Writes a new version into the data folder. Its next heartbeat reports it to Prophet.
+    async fn raise_folder(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        let mut folder = self.folder.lock().await;
+        if folder.record.version < version {
+            folder.record.version = version;
+            folder.save(&self.context.env).await?;
+            log::info!("all nodes know {version}: no older build opens this data folder from now on");
+        }
+        Ok(())
+    }
+
+    /// Logs a warning, once for each setting that differs from the cluster's in this node's file.
+    fn warn_of_settings(&self, settings: &ClusterSettings, warned: &mut BTreeSet<&'static str>) {
+        for warning in self.context.config.overruled(settings) {
+            if warned.insert(warning.key) {
+                log::warn!("{warning}");
+            }
+        }
+    }
+
+    /// Reports the calls to other nodes, and requests of them, that wait for an answer. Each heartbeat is an
+    /// occasion, since that of the store may always leave together with other calls.
+    fn report_calls(&self) {
+        if !E::OBSERVES {
+            return;
+        }
+        let counts = [
+            ("calls to stores", self.context.router.rpc().pending(Channel::Client)),
+            ("calls to Prophet", self.context.router.rpc().pending(Channel::Prophet)),
+            ("calls to members of Prophet", self.context.router.rpc().pending(Channel::Member)),
+            ("calls of other nodes", self.store.waiting()),
+        ];
+        let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
+        self.context.env.observe(&Fact::Unfinished { part: Part::Calls, counts: counts.collect() });
+    }
+
+    /// Sends the heartbeats of the shards that this store leads.
+    pub async fn send_shard_heartbeats(
+        self,
+        mut heartbeats: mpsc::Receiver<Vec<ShardHeartbeat>>,
+    ) -> Result<(), NodeError> {
+        let mut saved = addresses::SavedStores::new(&self.context);
+        while let Some(heartbeats) = heartbeats.recv().await {
+            let store = self.context.identity.get().store;
+            let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
+            if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().ask(request).await {
+                if report_all {
+                    self.store.send(store::Input::ReportAll);
+                }
+                let orders = saved.prepare_for(&self.context, orders).await?;
+                self.store.send(store::Input::ShardOrders(orders));
+            }
+            self.report_calls();
+        }
+        Ok(())
+    }
+
+    /// Sends the store's questions to Prophet. The store repeats them if there is no answer.
+    pub(super) async fn ask(self, mut asks: mpsc::Receiver<Ask>) {
+        while let Some(ask) = asks.recv().await {
+            match ask {
+                Ask::Membership(asks) => {
+                    let answer = self.context.router.prophet().ask(ProphetRequest::Membership(asks)).await;
+                    let Ok(ProphetReply::Removed(removals)) = answer else { continue };
+                    for removal in removals {
+                        self.store.send(store::Input::Removed(removal));
+                    }
+                }
+                Ask::Borders(activity) => {
+                    let answer = self.context.router.prophet().ask(ProphetRequest::Activity(activity)).await;
+                    let Ok(ProphetReply::Borders(orders)) = answer else { continue };
+                    self.store.send(store::Input::Borders(orders));
+                }
+                Ask::SplitIds { shard, replicas } => {
+                    let answer = self.context.router.prophet().ask(ProphetRequest::SplitIds { shard, replicas }).await;
+                    let ids = match answer {
+                        Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
+                        _ => None,
+                    };
+                    self.store.send(store::Input::SplitIds { shard, ids });
+                }
+            }
+        }
+    }
+
+    /// Measures the disk's free space all the time, because other programs may write or delete. Keeps some space for
+    /// the next start.
+    pub async fn watch_disk_space(self) -> Result<(), NodeError> {
+        loop {
+            let (disk, folder) = (self.context.env.disk().clone(), self.context.config.dir_data.clone());
+            let reserve = self.context.config.limits.disk_reserve;
+            let look = move || ballast::keep(&disk, &folder, reserve).map(|()| disk.space(&folder));
+            let space =
+                self.context.env.disk().offload(look).await.map_err(|error| NodeError::Disk(error.to_string()))?;
+            if let Ok(Space { capacity, available }) = space {
+                self.store.send(store::Input::Space { capacity, available });
+            }
+            if planted(Bug::CheckSpaceOnce) {
+                return Ok(());
+            }
+            self.context.env.sleep(DISK_SPACE_INTERVAL).await;
+        }
+    }
+
+    fn report_folders(&self, written: &AddressBook) {
+        if E::OBSERVES {
+            self.context.env.observe(&Fact::FoldersSaved {
+                own: self.context.identity.get().incarnation,
+                admitted: written.versions.values().map(|version| version.incarnation).collect(),
+                gone: written.stores.values().filter(|store| store.state.is_gone()).map(|store| store.id).collect(),
+            });
+        }
+    }
+
+    /// Writes the address book when it has changed.
+    pub async fn keep_house(self) -> Result<(), NodeError> {
+        let mut written = self.context.address_book().essence();
+        let mut fingerprint = moves::Fingerprint::new(&self.context)?;
+        loop {
+            let routes = self.context.router.known().0;
+            let address_book = {
+                let mut address_book = self.context.address_book();
+                (address_book.routes, address_book.versions) = (routes, self.versions.coarse());
+                address_book.essence()
+            };
+            if address_book != written {
+                save_address_book(&self.context.env, &self.context.engine, &address_book).await?;
+                written = address_book;
+            }
+            self.report_folders(&written);
+            fingerprint.save(&self.context, written.version).await?;
+            self.context.env.sleep(HOUSEKEEPING).await;
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The task that drives the store, and those that work for it.
+
+pub(super) mod addresses;
+pub(super) mod cold;
+mod elections;
+pub(super) mod heartbeat;
+mod outbox;
+pub(super) mod ranges;
+mod scans;
+pub(super) mod store;
+pub(super) mod transactions;
+pub(super) mod users;

@@ -1,0 +1,152 @@
+//! Sends the messages of a store, and its answer to the sender of each request.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio::sync::mpsc;
+
+use super::{cold, elections::Elections, heartbeat::Ask, ranges, scans::Scans, transactions};
+use crate::{
+    env::{Channel, Env, Network},
+    log,
+    node::{
+        context::Context,
+        damage::{disk_requests::DiskRequests, disk_state::DiskState},
+        driver::mailbox::StoreMailbox,
+        monitor::checkup::Checkups,
+    },
+    probe::probe,
+    store::{self, Send, StoreStats},
+    threshold::{Threshold, threshold},
+    txn::Transactions,
+    types::{ClusterVersion, StoreId},
+    wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
+};
+
+/// From so many sends of a turn on, the raft messages for a store share envelopes.
+const SHARED_FROM: Threshold<usize> = threshold!("shared-envelope-from", 8);
+/// Messages in such an envelope, and the bytes of one at most. Together they fit into the shortest frame.
+const SHARED_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
+const SHARED_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
+
+/// Delivers the messages of a store.
+pub(super) struct Outbox<E: Env> {
+    pub context: Arc<Context<E>>,
+    pub store: StoreMailbox<E>,
+    pub disk_requests: DiskRequests<E>,
+    pub checkups: Checkups<E>,
+    pub transactions: Arc<Transactions<E>>,
+    pub disk_state: Arc<DiskState>,
+    pub stats_sender: mpsc::Sender<StoreStats>,
+    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
+    pub asks: mpsc::Sender<Ask>,
+    pub elections: Elections,
+    pub scans: Scans<E>,
+}
+
+impl<E: Env> Outbox<E> {
+    pub fn deliver(&mut self, sends: Vec<Send>) {
+        // The turn may have met a damaged value.
+        if self.context.engine.take_has_new_damage() {
+            self.disk_state.begin_repair();
+        }
+        let may_share = sends.len() >= SHARED_FROM.get() && self.context.router.knows(ClusterVersion::DIRECT_READS);
+        let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        for send in sends {
+            match send {
+                Send::Raft { to, bulk: false, message }
+                    if may_share && message.range.is_none() && message.message.len() <= SHARED_BYTES_MAX.get() =>
+                {
+                    let messages = shared.entry(to).or_default();
+                    messages.push(message);
+                    if messages.len() == SHARED_MAX.get() {
+                        self.send_shared(to, std::mem::take(messages));
+                    }
+                }
+                send => {
+                    // The messages to a store keep their order.
+                    if let Send::Raft { to, .. } | Send::Confirm { to, .. } | Send::Removed { to, .. } = send {
+                        self.send_shared(to, shared.remove(&to).unwrap_or_default());
+                    }
+                    self.send(send);
+                }
+            }
+        }
+        shared.into_iter().for_each(|(to, messages)| self.send_shared(to, messages));
+    }
+
+    fn send_shared(&self, to: StoreId, mut messages: Vec<RaftMessage>) {
+        probe!(Raft, messages.len() > 1, "raft messages share an envelope");
+        match messages.len() {
+            0 => {}
+            1 => self.send_to_store(Channel::Raft, to, Body::Raft(messages.remove(0))),
+            _ => self.send_to_store(Channel::Raft, to, Body::Rafts(messages)),
+        }
+    }
+
+    fn send(&mut self, send: Send) {
+        match send {
+            Send::Raft { to, bulk, message } => {
+                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
+            }
+            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
+            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
+            Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
+            Send::Checkup { ticket, checkup } => self.checkups.answer(ticket.0, Some(*checkup)),
+            // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
+            Send::StoreHeartbeat(stats) => {
+                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
+                self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
+                self.context.metrics.disk(capacity, available);
+                let _ = self.stats_sender.try_send(stats);
+                self.log_elections();
+            }
+            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
+            Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
+            Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
+            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
+            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
+            Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
+            Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
+            Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.context, &self.store, id, range, bytes),
+            Send::Scan(scan) => self.scans.begin(scan),
+            Send::Overdue(overdue) => transactions::look_after(&self.context, &self.transactions, *overdue),
+            Send::Cut { ticket, reply } => {
+                self.store.answer(ticket.0, Response::Cut(reply));
+            }
+            Send::Polled { ticket, polled } => {
+                self.store.answer(ticket.0, Response::Polled(polled));
+            }
+            Send::Examined { ticket, reply } => self.disk_requests.answer(ticket.0, reply),
+            Send::Activity(activity) => drop(self.asks.try_send(Ask::Borders(activity))),
+            Send::Absorb { shard, start, right, only_asks } => {
+                ranges::absorb(&self.context, &self.store, shard, &start, *right, only_asks)
+            }
+            Send::Status(change) => {
+                self.elections.count(&change);
+                self.context.router.learn_local(change.changed, &change.gone, change.quarantined);
+            }
+        }
+    }
+
+    /// Logs the elections since the store's last heartbeat.
+    fn log_elections(&mut self) {
+        let address_book = self.context.address_book();
+        if let Some(shards) = self.elections.take(&address_book) {
+            log::info!(shards, "new leaders were elected");
+        }
+    }
+
+    fn reply(&self, ticket: u64, reply: DataReply) {
+        self.store.answer(ticket, Response::Data(reply));
+    }
+
+    /// Sends to another store, if its address is known.
+    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
+        let address_book = self.context.address_book();
+        let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
+        drop(address_book);
+        if let Some(address) = address {
+            self.context.network.send(channel, &address, body);
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The tasks that a store needs for merges and watches.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::{
+    env::Env,
+    node::{
+        context::Context,
+        driver::mailbox::{ReplyTo, StoreMailbox},
+    },
+    store::{Input, Ticket},
+    types::ShardId,
+    wire::{Answer, Frozen, Poll, RangeAnswer, RangeOp, Response},
+};
+
+/// Sends a frozen shard to the one that has the keys just before `start`, and passes the answer to the store.
+pub(super) fn absorb<E: Env>(
+    context: &Arc<Context<E>>,
+    store: &StoreMailbox<E>,
+    shard: ShardId,
+    start: &[u8],
+    right: Frozen,
+    only_asks: bool,
+) {
+    let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
+    context.env.spawn("merge a shard", async move {
+        let answer = loop {
+            match own.router.send(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
+                Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
+                Ok(Answer::Range(answer)) => break Some(answer),
+                Ok(_) | Err(_) => break None,
+            }
+        };
+        store.send(Input::Absorbed { shard, answer: answer.map(Box::new) });
+    });
+}
+
+/// A key shortly before `key`. Few borders lie between the two.
+fn key_before(key: &[u8]) -> Bytes {
+    match key.split_last() {
+        Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),
+        other => other.map_or_else(Bytes::new, |(_, first)| Bytes::copy_from_slice(first)),
+    }
+}
+
+/// Passes a poll to the store.
+pub(in crate::node) fn poll<E: Env>(store: &StoreMailbox<E>, reply_to: ReplyTo, poll: Box<Poll>) {
+    let ticket = store.issue(reply_to);
+    if !store.send(Input::Poll(Ticket(ticket), poll)) {
+        let refusal = Err("the store has not started, or its inbox is full".into());
+        store.answer(ticket, Response::Polled(refusal));
+    }
+}

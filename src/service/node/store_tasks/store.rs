@@ -1,0 +1,202 @@
+//! The task of the store.
+
+use std::{future::poll_fn, pin::pin, sync::Arc};
+
+use tokio::sync::mpsc;
+
+use super::{elections::Elections, heartbeat::HeartbeatClient, outbox::Outbox, scans::Scans};
+use crate::{
+    config::ClusterSettings,
+    engine::{Batch, EngineError, Live},
+    env::{Env, Signal, Space},
+    node::{
+        NodeError,
+        context::Context,
+        damage::{aside, contacts, disk_requests::DiskRequests, disk_state::DiskState, refill, repair, scrub},
+        data::{damaged_files::DamagedFiles, folder::STORE_FILE},
+        driver::{
+            drive::{Driven, DriverSetup, Turn, drive},
+            flusher::Flusher,
+        },
+        monitor::{checkup::Checkups, condition},
+    },
+    store::{Input, Send, Store, StoreConfig},
+    txn::Transactions,
+    types::Instant,
+};
+
+/// Heartbeats that may wait for the answer to the one before.
+const HEARTBEATS_WAITING: usize = 8;
+/// Questions to Prophet that may wait.
+const ASKS_WAITING: usize = 256;
+
+/// The handles that the store and its tasks need.
+pub(in crate::node) struct StoreTask<E: Env> {
+    pub client: HeartbeatClient<E>,
+    pub disk_requests: DiskRequests<E>,
+    pub checkups: Checkups<E>,
+    pub transactions: Arc<Transactions<E>>,
+    pub disk_state: Arc<DiskState>,
+    /// Raised when the data folder is known to be no old copy.
+    pub may_start: Signal,
+}
+
+/// Registers the store, opens its replicas and drives them.
+pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(), NodeError> {
+    let StoreTask { client, disk_requests, checkups, transactions, disk_state, may_start } = task;
+    let (context, mailbox) = (client.context.clone(), client.store.clone());
+    may_start.raised().await;
+    let (cluster, id) = client.register().await?;
+    let incarnation = context.identity.get().incarnation;
+    let config = StoreConfig::new(&context.config, last_settings(&context));
+    let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), config.requests_max);
+    let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
+    let mark = DamagedFiles::new(&context.env, &context.config).mark()?;
+    if let Some(mark) = mark.as_ref().filter(|mark| mark.needs_witnesses()) {
+        store.avoid_damaged_pages(mark.shards());
+    } else {
+        // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
+        store.let_driver_read_ahead();
+        store.let_driver_scan();
+        disk_state.allow_reading_ahead();
+    }
+    if !E::OBSERVES {
+        store.omit_proofs();
+    }
+    store.learn_version(context.address_book().version);
+    store.learn_names(context.address_book().stores.values());
+    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
+    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
+    let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
+    transactions.set_incarnation(incarnation);
+    context.router.set_store(id, cluster);
+    let mut outbox = Outbox {
+        context: context.clone(),
+        store: mailbox.clone(),
+        disk_requests,
+        checkups,
+        transactions,
+        disk_state: disk_state.clone(),
+        stats_sender,
+        heartbeats,
+        asks,
+        elections: Elections::default(),
+        scans,
+    };
+    let inbox = mailbox.open(&context.config);
+    context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
+    context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
+    context.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
+    context.spawn("watch disk space", client.clone().watch_disk_space());
+    context.spawn("users", client.users.clone().keep());
+    context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
+    context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.folder.clone()));
+    context.spawn("keep contacts", contacts::keep(context.clone()));
+    context.spawn("remove files that were set aside", aside::remove_when_replaced(context.clone(), disk_state.clone()));
+    if let Some(mark) = mark {
+        context.spawn("mend damaged files", refill::mend(context.clone(), disk_state.clone(), mark));
+    }
+    let (measured, reported) = mpsc::channel(1);
+    context.env.spawn("measure delays", condition::measure(context.clone(), disk_state.clone(), measured));
+    context.env.spawn("report delays", condition::report(context.clone(), reported));
+    context.spawn("keep house", client.keep_house());
+    let setup = DriverSetup {
+        tick_interval: context.config.raft.tick_interval,
+        watch: context.watched("the store's disk"),
+        folder: context.config.dir_data.clone(),
+        disk_reserve: context.config.limits.disk_reserve,
+        flush: Flusher::new(&context.config.dir_data, STORE_FILE, &context.config.limits),
+        metrics: context.metrics.clone(),
+    };
+    let deliver = move |_: &Store, sends| outbox.deliver(sends);
+    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, inbox, setup, deliver));
+    // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
+    poll_fn(|task| {
+        // The CPU time comes first: the kernel may preempt a thread in that call, and the wait would count as busy.
+        let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
+        let polled = driver.as_mut().poll(task);
+        context.metrics.driver_ran(context.env.now().since(began), context.env.thread_cpu_time() - cpu_before);
+        polled
+    })
+    .await?;
+    Ok(())
+}
+
+/// The settings of the cluster as this node heard them last. Without any it splits no shard.
+fn last_settings<E: Env>(context: &Context<E>) -> ClusterSettings {
+    let known = context.address_book().settings.clone();
+    known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })
+}
+
+impl Driven for Store {
+    type Input = Input;
+    type Send = Send;
+    const MAY_STAGE: bool = true;
+
+    fn tick() -> Input {
+        Input::Tick
+    }
+
+    /// One commit may use up most of the free space.
+    fn space(Space { capacity, available }: Space) -> Option<Input> {
+        Some(Input::Space { capacity, available })
+    }
+
+    fn deduct_wait(input: &mut Input, clock: Instant) {
+        input.deduct_wait(clock);
+    }
+
+    fn step(&mut self, now: Instant, input: Input) {
+        Store::step(self, now, input);
+    }
+
+    fn has_work(&self) -> bool {
+        Store::has_work(self)
+    }
+
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+        let ready = Store::ready(self, batch)?;
+        Ok(Turn {
+            send_before_commit: ready.send_before_commit,
+            send_after_commit: ready.send_after_commit,
+            facts: ready.facts,
+        })
+    }
+
+    fn advance(&mut self) -> Vec<Send> {
+        Store::advance(self)
+    }
+
+    fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
+        Store::advance_staged(self, batch)
+    }
+
+    fn synced(&mut self, batch: u64) {
+        Store::synced(self, batch);
+    }
+
+    fn pause_copying(&mut self, is_paused: bool) -> bool {
+        Store::pause_copying(self, is_paused)
+    }
+
+    fn copies_beside_clients(&self) -> bool {
+        Store::copies_beside_clients(self)
+    }
+
+    fn throttle_writes(&mut self, now: Instant, is_on: bool) -> usize {
+        Store::throttle_writes(self, now, is_on)
+    }
+
+    fn has_throttled_writes(&self) -> bool {
+        Store::has_throttled_writes(self)
+    }
+
+    fn live_bytes(&self) -> Option<Live> {
+        Some(Store::live_bytes(self))
+    }
+
+    fn set_slack(&mut self, bytes: u64, flush_bytes: u64) {
+        self.set_flush_bytes(flush_bytes);
+        Store::set_slack(self, bytes);
+    }
+}

@@ -1,0 +1,55 @@
+//! The tasks and timers that a store needs for transactions and cuts.
+
+use std::sync::Arc;
+
+use crate::{
+    env::Env,
+    node::{
+        context::Context,
+        driver::mailbox::{ReplyTo, StoreMailbox},
+    },
+    store::{Input, Overdue, Ticket},
+    txn::Transactions,
+    wire::{CutId, CutReply, CutStep, Response},
+};
+
+/// Ends a transaction that holds keys of this node's store, unless its coordinator works on it.
+pub(super) fn look_after<E: Env>(
+    context: &Context<E>,
+    transactions: &Arc<Transactions<E>>,
+    Overdue { hold, holder, keys }: Overdue,
+) {
+    let (transactions, metrics) = (transactions.clone(), context.metrics.clone());
+    context.env.spawn("resolve a transaction", async move {
+        if let Some(is_committed) = transactions.look_after(hold, holder, keys).await {
+            metrics.transaction(if is_committed { "finished" } else { "aborted" });
+        }
+    });
+}
+
+/// Passes a step of a cut to the store, and tells it when half of a pause is over, and all of it.
+pub(in crate::node) fn step_cut<E: Env>(
+    context: &Context<E>,
+    store: &StoreMailbox<E>,
+    reply_to: ReplyTo,
+    cut: CutId,
+    mut step: CutStep,
+) {
+    if let CutStep::Pause(length, _) = &mut step {
+        *length = context.config.limits.cut_pause_max.min(*length);
+        let (half, env, store) = (*length / 2, context.env.clone(), store.clone());
+        context.env.spawn("time a pause", async move {
+            for is_over in [false, true] {
+                env.sleep(half).await;
+                store.send(Input::CutTime { cut, is_over });
+            }
+        });
+    }
+    let ticket = store.issue(reply_to);
+    if !store.send(Input::Cut(Ticket(ticket), cut, Box::new(step))) {
+        // A store that has not started leads no shard, and has no view.
+        let is_started = store.was_opened();
+        let reply = if is_started { CutReply::Later("the inbox of a store is full".into()) } else { CutReply::Over };
+        store.answer(ticket, Response::Cut(reply));
+    }
+}

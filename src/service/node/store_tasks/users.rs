@@ -1,0 +1,137 @@
+//! Keeps the users of the cluster on this node, and with them all other decisions of administrators: a member of
+//! Prophet that goes on alone gets them back from here.
+//!
+//! Invariant: users and settings never go back. Prophet's leader asks a majority before it sends them, this node has one
+//! question under way at a time and takes no older stamp, and no request is served by a list that a restart would forget.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::sync::Mutex as AsyncMutex;
+
+use crate::{
+    access::Access,
+    env::{Env, within},
+    log,
+    node::{
+        NodeError,
+        context::Context,
+        data::folder::{save_policy, save_users},
+    },
+    planted::{Bug, planted},
+    probe::probe,
+    types::{ClusterVersion, Fact, User},
+    wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
+};
+
+/// The interval at which Prophet is asked whether the users have changed.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+pub(in crate::node) struct Users<E: Env> {
+    context: Arc<Context<E>>,
+    access: Arc<Access>,
+    /// The decisions of administrators, as Prophet sent them last.
+    policy: Mutex<Option<Policy>>,
+    /// Held from a question for the policy until its answer is in use.
+    question: AsyncMutex<()>,
+}
+
+impl<E: Env> Users<E> {
+    /// `policy` is that of the data folder.
+    pub fn new(context: Arc<Context<E>>, access: Arc<Access>, policy: Option<Policy>) -> Arc<Self> {
+        Arc::new(Users { context, access, policy: Mutex::new(policy), question: AsyncMutex::new(()) })
+    }
+
+    /// The decisions of administrators, if this node has them.
+    pub fn policy(&self) -> Option<Policy> {
+        self.policy.lock().expect("no holder panics").clone()
+    }
+
+    /// Asks for the users again and again.
+    pub async fn keep(self: Arc<Self>) -> Result<(), NodeError> {
+        // A node of an older cluster knows without asking that there are none.
+        if let Some(users) = self.access.users() {
+            save_users(&self.context.env, &self.context.engine, &users).await?;
+        }
+        loop {
+            let version = self.context.address_book().version;
+            self.learn(version).await?;
+            within(&self.context.env, INTERVAL, self.access.stale.notified()).await;
+        }
+    }
+
+    /// Puts the settings of this node's policy into `orders`. The answer to a heartbeat may come from a deposed leader, so
+    /// other settings in it are only a reason to ask for the policy.
+    pub async fn confirm_settings(&self, orders: &mut StoreOrders) -> Result<(), NodeError> {
+        if orders.version < ClusterVersion::REPORTS {
+            return Ok(());
+        }
+        if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
+            self.learn(orders.version).await?;
+        }
+        if let Some(policy) = self.policy() {
+            *orders.settings = policy.settings;
+        }
+        Ok(())
+    }
+
+    /// Gets the users of a cluster of this version, if there may be some. False if Prophet does not answer.
+    pub async fn learn(&self, version: ClusterVersion) -> Result<bool, NodeError> {
+        let _question = self.question.lock().await;
+        let known = self.access.users().map(|users| User::hash_all(&users));
+        let stamp = self.policy().map_or(0, |policy| policy.stamp);
+        if version < ClusterVersion::USERS {
+            if known.is_none() {
+                self.access.learn(Vec::new());
+            }
+            return Ok(true);
+        }
+        let request = match version < ClusterVersion::REPORTS {
+            true => ProphetRequest::Users { known },
+            false => ProphetRequest::Policy { known: stamp },
+        };
+        let users = match self.context.router.prophet().ask(request).await {
+            Ok(ProphetReply::Users(Some(users))) => {
+                save_users(&self.context.env, &self.context.engine, &users).await?;
+                users
+            }
+            // Members that were given up have a majority of their own, and a node that does not know it may forward to them.
+            Ok(ProphetReply::Policy(Some(policy))) if is_older(&policy, stamp) => {
+                log::warn!(
+                    sent = policy.stamp,
+                    known = stamp,
+                    "Prophet sends older users and settings than this node has: ignored"
+                );
+                return Ok(false);
+            }
+            Ok(ProphetReply::Policy(Some(policy))) => self.keep_policy(*policy).await?,
+            Ok(ProphetReply::Users(None) | ProphetReply::Policy(None)) => return Ok(true),
+            _ => return Ok(false),
+        };
+        let hash = User::hash_all(&users);
+        if known != Some(hash) {
+            probe!(Users, known.is_some(), "a node learns that the users have changed");
+            self.context.env.observe(&Fact::UsersKnown { hash });
+            self.access.learn(users);
+        }
+        Ok(true)
+    }
+
+    /// Makes the policy durable, and gives its users.
+    async fn keep_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
+        // A census during the write must get it too, since this node is about to go by it.
+        *self.policy.lock().expect("no holder panics") = Some(policy.clone());
+        save_policy(&self.context.env, &self.context.engine, &policy).await?;
+        self.context.env.observe(&Fact::PolicyKnown { stamp: policy.stamp });
+        Ok(policy.users)
+    }
+}
+
+fn is_older(policy: &Policy, stamp: u64) -> bool {
+    if planted(Bug::ListenToGivenUp) {
+        return false;
+    }
+    policy.stamp < stamp
+}
