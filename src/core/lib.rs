@@ -5,6 +5,7 @@
 
 pub mod engine;
 pub mod health;
+pub mod lifecycle;
 pub mod prophet;
 pub mod raft;
 pub mod shard;

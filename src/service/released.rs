@@ -2,42 +2,29 @@
 //! are their texts, which must stay byte for byte. No other module of the server decides by a sentence.
 
 use crate::{
-    api::status::Problem, engine::ZEROED, env::ReadFault, health::code_by_words, store::BLAME, types::ShardId,
-    wire::ProblemCode,
+    api::status::Problem, engine::ZEROED, env::ReadFault, health::code_by_words, lifecycle::FileFault, store::BLAME,
+    types::ShardId, wire::ProblemCode,
 };
 
 /// Stands in the text of each error of the system.
 const OS_ERROR: &str = "(os error ";
 
-/// A line of the file `store.damaged`: an error that has ended a run of the node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FileFault {
-    pub line: String,
-    pub fault: ReadFault,
-    /// Whether a block had only zeros.
-    pub is_zeroed: bool,
-    /// The shard whose turn has met the error, if one has.
-    pub shard: Option<ShardId>,
+/// An error of this run, as a line of the file `store.damaged` that each release reads as this `fault`.
+pub(crate) fn file_fault(fault: ReadFault, why: &str) -> FileFault {
+    let found = parse_file_fault(why);
+    if fault == ReadFault::WrongBytes || found.fault == ReadFault::Unreadable {
+        return found;
+    }
+    // In front, since the shard must stay at the end.
+    parse_file_fault(&format!("{OS_ERROR}possible) {why}"))
 }
 
-impl FileFault {
-    /// An error of this run, with a line that each release reads as this `fault`.
-    pub fn new(fault: ReadFault, why: &str) -> FileFault {
-        let found = FileFault::parse(why);
-        if fault == ReadFault::WrongBytes || found.fault == ReadFault::Unreadable {
-            return found;
-        }
-        // In front, since the shard must stay at the end.
-        FileFault::parse(&format!("{OS_ERROR}possible) {why}"))
-    }
-
-    pub fn parse(line: &str) -> FileFault {
-        FileFault {
-            line: line.to_owned(),
-            fault: if line.contains(OS_ERROR) { ReadFault::Unreadable } else { ReadFault::WrongBytes },
-            is_zeroed: line.contains(ZEROED),
-            shard: line.rsplit_once(BLAME).and_then(|(_, shard)| shard.parse().ok()).map(ShardId),
-        }
+pub(crate) fn parse_file_fault(line: &str) -> FileFault {
+    FileFault {
+        line: line.to_owned(),
+        fault: if line.contains(OS_ERROR) { ReadFault::Unreadable } else { ReadFault::WrongBytes },
+        is_zeroed: line.contains(ZEROED),
+        shard: line.rsplit_once(BLAME).and_then(|(_, shard)| shard.parse().ok()).map(ShardId),
     }
 }
 
@@ -59,7 +46,7 @@ mod tests {
     #[test]
     fn the_sentences_of_releases_are_read_and_written() {
         let fields = |line| {
-            let FileFault { fault, is_zeroed, shard, .. } = FileFault::parse(line);
+            let FileFault { fault, is_zeroed, shard, .. } = parse_file_fault(line);
             (fault, is_zeroed, shard)
         };
         let error =
@@ -69,5 +56,13 @@ mod tests {
             fields("block 7 of the file has only zeros: the disk is damaged"),
             (ReadFault::WrongBytes, true, None)
         );
+    }
+
+    /// A read error makes a value count as damaged too, and the text of that error does not name the system's.
+    #[test]
+    fn a_damaged_value_is_no_proof_after_a_restart_either() {
+        let written = file_fault(ReadFault::Unreadable, "a value is damaged, in a turn of shard-2");
+        let read = parse_file_fault(&written.line);
+        assert_eq!((read.fault, read.shard), (ReadFault::Unreadable, Some(ShardId(2))));
     }
 }

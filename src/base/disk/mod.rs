@@ -13,7 +13,7 @@ pub const DAMAGED: &str = "the disk is damaged";
 
 /// The reason why a file has not given the bytes that were written to it.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReadFault {
     /// It has other bytes, or ends before them. Only this proves damage.
     WrongBytes,

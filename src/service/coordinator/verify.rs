@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, join_all};
 use crate::{
     env::{Channel, Env},
     router::Router,
-    types::{ClusterVersion, ShardId},
+    types::{ClusterVersion, ShardId, StoreId},
     wire::{DiskReply, DiskReport, DiskRequest, ReplicaHashes, Request, Response, StoreInfo},
 };
 
@@ -78,11 +78,12 @@ impl<E: Env> Verifier<E> {
         })
     }
 
-    /// Waits until all stores that answer have read their data, except for those with a damaged file. Fails if one of
-    /// them stops answering, or finds damage that it cannot repair.
-    pub async fn verify_all(&self) -> Result<(), String> {
+    /// Waits until all stores that answer have read their data, except for those with a damaged file, and gives them.
+    /// Fails if one of them stops answering, or finds damage that it cannot repair.
+    pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, String> {
         let begun = self.reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
-        let awaited: Vec<_> = begun.filter(|report| report.damaged_file.is_none()).map(|report| report.store).collect();
+        let awaited: BTreeSet<_> =
+            begun.filter(|report| report.damaged_file.is_none()).map(|report| report.store).collect();
         let mut polls_left = REPAIR_POLLS;
         loop {
             self.router.env().sleep(POLL_EVERY).await;
@@ -95,12 +96,12 @@ impl<E: Env> Verifier<E> {
                 let (values, progress) = found.ok_or_else(|| format!("{store} has not read all its data"))?;
                 is_done &= progress.is_done;
                 if values > 0 || !progress.miscounted.is_empty() {
-                    damaged = Some(store);
+                    damaged = Some(*store);
                 }
             }
             match damaged {
                 _ if !is_done => {}
-                None => return Ok(()),
+                None => return Ok(awaited),
                 Some(store) if polls_left == 0 => return Err(format!("{store} has damage that it cannot repair")),
                 Some(_) => polls_left -= 1,
             }

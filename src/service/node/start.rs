@@ -1,18 +1,23 @@
 //! Starts the tasks of a node in order, and stops them.
 
 use std::{
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::future::{join, join3};
 use matrixkv_etcd::Layer;
-use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
+use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
 use super::{
     NodeError, NodeOptions, Stop,
     context::Context,
-    damage::{disk_requests::DiskRequests, disk_state::DiskState, opening, refill},
+    damage::{
+        disk_requests::DiskRequests,
+        disk_state::DiskState,
+        keeper::{self, Keeper},
+    },
     data::{
         damaged_files::DamagedFiles,
         folder::{Folder, Membership, SharedFolder},
@@ -75,18 +80,25 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     let (fatal, mut failed) = mpsc::channel(16);
     let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
-    let Some(folder) = opening::open(&env, &options, &stop).await? else { return Ok(()) };
-    let mut node = Node::start(env, options, folder, closing, fatal).await?;
+    let mut keeper = Keeper::new(&env, &options.config);
+    let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
+    let mut node = Node::start(env, options, folder, &keeper, closing, fatal).await?;
+    let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
+    let (report_failure, failure) = oneshot::channel();
+    let mut keeping = pin!(keeper.run(&context, &disk_state, failure));
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
-            copies::save_refusal(&node.context, &node.versions, &error).await;
+            copies::save_refusal(&context, &node.versions, &error).await;
+            // Damage takes a while to judge, in which the node still passes requests on.
+            let _ = report_failure.send(keeper::failure(&context, &disk_state, error)?);
             tokio::select! {
                 biased;
-                error = refill::judge(&node.context, &node.disk_state, error) => Err(error),
+                error = &mut keeping => Err(error),
                 () = stop.raised() => Ok(()),
             }
         }
+        error = &mut keeping => Err(error),
         () = stop.raised() => {
             node.context.status().begin_shutdown();
             if !delay.is_zero() {
@@ -119,6 +131,7 @@ impl<E: Env> Node<E> {
         env: E,
         options: NodeOptions,
         mut folder: Folder,
+        keeper: &Keeper<E>,
         stop: Stop,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {
@@ -170,6 +183,8 @@ impl<E: Env> Node<E> {
         let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
         let context = Arc::new(Context { env, config, build, identity, engine, network, router, metrics, fatal });
+        // Before any task runs: a scrub must not meet the page that the mark is about.
+        keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {
             context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
@@ -240,6 +255,7 @@ impl<E: Env> Node<E> {
             checkups,
             transactions,
             disk_state: disk_state.clone(),
+            mark: keeper.mark().cloned(),
             may_start: may_start.clone(),
         };
         context.spawn("store", run_store(task));

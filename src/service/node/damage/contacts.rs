@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use super::refill::LOOK_EVERY;
 use crate::{
     env::{Env, Identity},
     health::REDUNDANT,
+    lifecycle::LOOK_EVERY,
     node::{
         NodeError,
         context::Context,

@@ -22,6 +22,7 @@ pub(in crate::node) struct DiskState {
     pub(super) wake_repair: Notify,
     /// Whether an administrator has given up the lost values.
     pub(super) must_discard: AtomicBool,
+    pub(super) store_started: Notify,
     /// Begins a scrub at full speed.
     pub(super) wake_scrub: Notify,
     pub(super) must_verify: AtomicBool,
@@ -42,6 +43,11 @@ impl DiskState {
     /// A read has met a damaged value, which the engine lists now.
     pub fn begin_repair(&self) {
         self.wake_repair.notify_one();
+    }
+
+    /// The store runs, and can answer for its replicas.
+    pub fn note_start_of_store(&self) {
+        self.store_started.notify_one();
     }
 
     pub fn has_damaged_file(&self) -> bool {

@@ -1,14 +1,13 @@
 //! Finds damage of the disk, and repairs it: single values from other replicas, and whole files by a refill.
+//! [`crate::lifecycle`] decides about whole files, and the [`keeper`] acts for it.
 
-pub(super) mod aside;
 mod aside_values;
 pub(super) mod contacts;
 pub(super) mod disk_requests;
 pub(super) mod disk_state;
-pub(super) mod opening;
+pub(super) mod keeper;
 mod outside;
 mod recheck;
-pub(super) mod refill;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod take_back;

@@ -1,4 +1,4 @@
-//! Checks whether the [`Mark`] of a folder still holds.
+//! Reads the files of a marked folder again, to see whether their errors have passed.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::disk_state::DiskState;
 use crate::{
     engine::{Blocks, Engine},
     env::{Disk, Env, File, ReadFault},
-    node::{NodeError, context::Context, data::mark::Mark},
+    node::{NodeError, context::Context},
 };
 
 /// Bytes that are read at once.
@@ -14,15 +14,12 @@ const STEP_BYTES: u64 = 1 << 20;
 
 /// Reads all files again, past the engines, which an error would end. Gives the fault that is still there.
 pub(super) async fn fault_left<E: Env>(
-    mark: &Mark,
     context: &Context<E>,
     disk_state: &DiskState,
+    counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
-    if mark.has_zeroed_block() {
-        return Ok(Some(ReadFault::WrongBytes));
-    }
     for (name, engine) in disk_state.engines(&context.engine) {
-        if let Some(fault) = check_blocks(mark, context, engine, name).await? {
+        if let Some(fault) = check_blocks(context, engine, name, counts_wrong_bytes).await? {
             return Ok(Some(fault));
         }
         if engine.is_format_raised() && !are_values_readable(context, name).await? {
@@ -33,10 +30,10 @@ pub(super) async fn fault_left<E: Env>(
 }
 
 async fn check_blocks<E: Env>(
-    mark: &Mark,
     context: &Context<E>,
     engine: &Engine,
     name: &str,
+    counts_wrong_bytes: bool,
 ) -> Result<Option<ReadFault>, NodeError> {
     let mut offset = Some(0);
     while let Some(at) = offset {
@@ -44,8 +41,7 @@ async fn check_blocks<E: Env>(
         let read = context.env.disk().offload(move || engine.read_blocks(&disk, &path, at, STEP_BYTES));
         let Blocks { next, fault } = read.await?;
         match fault.as_ref().and_then(ReadFault::of) {
-            // A run that ends in a flush leaves free blocks without their checksums.
-            Some(ReadFault::WrongBytes) if !mark.has_proof() => {}
+            Some(ReadFault::WrongBytes) if !counts_wrong_bytes => {}
             Some(fault) => return Ok(Some(fault)),
             None => {}
         }

@@ -8,10 +8,11 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{disk_state::DiskState, refill::LOOK_EVERY};
+use super::disk_state::DiskState;
 use crate::{
     engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
     env::{Disk, Env, within},
+    lifecycle::LOOK_EVERY,
     node::{
         NodeError,
         context::Context,

@@ -15,13 +15,13 @@ use crate::{
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, Env, Identity},
+    lifecycle::{Action, Event, Lifecycle},
     node::data::{
         damaged_files::DamagedFiles,
         folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
         refusal,
         versions::holds,
     },
-    planted::{Bug, planted},
     store::Scrub,
     types::{ClusterVersion, StoreId},
     wire::{Knowledge, Request, Response, StoreInfo},
@@ -53,7 +53,11 @@ pub async fn take_back<E: Env>(
     // The lock would create the folder.
     env.disk().list(folder).map_err(text)?;
     let _lock = folder::lock(env.disk(), folder).map_err(text)?;
-    files.set_aside().await.map_err(text)?;
+    let mut lifecycle = Lifecycle::default();
+    // The node may have given its files up, and not have started since.
+    if let Action::SetAside(proof) = lifecycle.step(env.now(), Event::Done, &files.look().map_err(text)?) {
+        files.set_aside(proof).await.map_err(text)?;
+    }
     let number = files.numbers_aside().map_err(text)?.pop_last();
     let number = number.ok_or_else(|| format!("{} has no files that were set aside", folder.display()))?;
     let path = |name| files.path_aside(number, name);
@@ -81,13 +85,12 @@ pub async fn take_back<E: Env>(
     for store in book.stores.into_values() {
         learn(&mut known, store, record.store);
     }
-    let allowed = match check_present_files(reader, folder) {
+    let consent = match check_present_files(reader, folder) {
         Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, known, stopped).await,
         refused => refused,
     };
-    let allowed = if planted(Bug::TakeBackUnchecked) { Ok::<(), String>(()) } else { allowed };
-    allowed?;
-    Ok(TakenBack { store: record.store, displaced: files.take_back(number).await.map_err(text)? })
+    let proof = lifecycle.take_back(number, consent)?;
+    Ok(TakenBack { store: record.store, displaced: files.take_back(proof).await.map_err(text)? })
 }
 
 fn text(error: impl ToString) -> String {

@@ -9,20 +9,23 @@
 //! | `damaged-N.*` | These files were set aside. `damaged-N.txt` has the error. |
 //! | `displaced-N.*` | These files made room for those that were taken back. |
 //!
-//! Invariant: `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power
-//! cut never leaves a part of the old files in use.
+//! Invariants:
+//! - a file with data is renamed or removed only with a [`Proof`] of [`crate::lifecycle`];
+//! - `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power cut never
+//!   leaves a part of the old files in use.
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::mark::Mark;
 use crate::{
     config::Config,
     env::{Disk, Env, File},
+    lifecycle::{GiveUp, Local, Mark, Proof, Remove, SetAside, TakeBack, Unmark},
     log,
     node::NodeError,
     probe::probe,
+    released::parse_file_fault,
     types::{ClusterId, StoreId},
 };
 
@@ -78,6 +81,17 @@ impl<D: Disk> DamagedFiles<D> {
         Ok(self.disk.list(&self.folder).map_err(NodeError::disk)?.iter().any(|name| is_sought(name)))
     }
 
+    /// What the names of the files say. The other fields are false.
+    pub fn look(&self) -> Result<Local, NodeError> {
+        let names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
+        Ok(Local {
+            is_given_up: names.iter().any(|name| name == GIVEN_UP),
+            has_peers: names.iter().any(|name| name == PEERS),
+            has_files_aside: names.iter().any(|name| name.starts_with(ASIDE)),
+            ..Local::default()
+        })
+    }
+
     pub fn has_peers(&self) -> Result<bool, NodeError> {
         self.has(|name| name == PEERS)
     }
@@ -117,7 +131,7 @@ impl<D: Disk> DamagedFiles<D> {
     pub fn mark(&self) -> Result<Option<Mark>, NodeError> {
         let read = || self.disk.read(&self.folder.join(DAMAGED)).map_err(NodeError::disk);
         let text = self.has(|name| name == DAMAGED)?.then(read).transpose()?;
-        Ok(text.map(|text| Mark::parse(&String::from_utf8_lossy(&text))))
+        Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(parse_file_fault).collect()))
     }
 
     async fn change(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) -> Result<(), NodeError> {
@@ -161,7 +175,7 @@ impl<D: Disk> DamagedFiles<D> {
         self.change(move |files| files.write(DAMAGED, &mark.text())).await
     }
 
-    pub async fn remove_mark(&self) -> Result<(), NodeError> {
+    pub async fn remove_mark(&self, _: Proof<Unmark>) -> Result<(), NodeError> {
         self.change(|files| files.disk.remove(&files.folder.join(DAMAGED))).await
     }
 
@@ -169,18 +183,13 @@ impl<D: Disk> DamagedFiles<D> {
         self.disk.rename(&self.folder.join(from), &self.folder.join(to))
     }
 
-    /// Lets the next start set the files aside. Gives the error with which the node ends.
-    pub async fn give_up(&self, why: String) -> NodeError {
-        let text = why.clone();
-        let written = self.change(move |files| files.write(GIVEN_UP, &text)).await;
-        written.err().unwrap_or(NodeError::Damaged { why, is_given_up: true })
+    /// Lets the next start set the files aside.
+    pub async fn give_up(&self, proof: Proof<GiveUp>) -> Result<(), NodeError> {
+        self.change(move |files| files.write(GIVEN_UP, &proof.why)).await
     }
 
-    /// Renames the files of both engines, if they were given up.
-    pub async fn set_aside(&self) -> Result<(), NodeError> {
-        if !self.has(|name| name == GIVEN_UP)? {
-            return Ok(());
-        }
+    /// Renames the files of both engines, which were given up.
+    pub async fn set_aside(&self, _: Proof<SetAside>) -> Result<(), NodeError> {
         self.change(|files| {
             let names = files.disk.list(&files.folder)?;
             let number = next_number(&names, ASIDE);
@@ -195,9 +204,10 @@ impl<D: Disk> DamagedFiles<D> {
         .await
     }
 
-    /// Puts the last set that was set aside, `number`, in the place of the present files. Gives the pattern of their
+    /// Puts the last set that was set aside in the place of the present files. Gives the pattern of their
     /// new names. After a power cut it can be repeated, and a start in between sets the files aside again.
-    pub async fn take_back(&self, number: u32) -> Result<String, NodeError> {
+    pub async fn take_back(&self, proof: Proof<TakeBack>) -> Result<String, NodeError> {
+        let number = proof.number;
         let mut names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
         let (aside, displaced) =
             (format!("{ASIDE}{number}."), format!("{DISPLACED}{}.", next_number(&names, DISPLACED)));
@@ -220,8 +230,19 @@ impl<D: Disk> DamagedFiles<D> {
         Ok(pattern)
     }
 
-    /// Removes one set of files that were set aside.
-    pub async fn remove_aside(&self, number: u32) -> Result<(), NodeError> {
+    /// Removes each set of files that were set aside and name the cluster of the `proof`.
+    pub async fn remove_aside(&self, proof: Proof<Remove>) -> Result<(), NodeError> {
+        for number in self.numbers_aside()? {
+            if self.contacts_aside(number).is_some_and(|contacts| contacts.cluster == proof.cluster) {
+                probe!(Refills, "a node removes its damaged files after it is refilled");
+                log::info!(target: "matrixkv::node::aside", "all data are verified: the damaged files that were set aside are removed");
+                self.remove_set(number).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_set(&self, number: u32) -> Result<(), NodeError> {
         self.change(move |files| {
             let (prefix, peers) = (format!("{ASIDE}{number}."), files.path_aside(number, PEERS));
             let names = files.disk.list(&files.folder)?;

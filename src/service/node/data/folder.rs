@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::{ballast, damaged_files::DamagedFiles, refusal, versions};
+use super::{ballast, refusal, versions};
 use crate::{
     config::Config,
     engine::{
@@ -107,8 +107,7 @@ impl Folder {
         lock: SharedLock,
     ) -> Result<Folder, NodeError> {
         let (disk, folder) = (env.disk(), &config.dir_data);
-        ballast::give_up(disk, folder, config.limits.disk_reserve).map_err(NodeError::disk)?;
-        DamagedFiles::new(env, config).set_aside().await?;
+        make_room(env, config)?;
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
         let names = disk.list(folder).map_err(NodeError::disk)?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
@@ -152,6 +151,11 @@ impl Folder {
         let durable = engines.into_iter().flatten().map(Engine::durable).collect();
         SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable)
     }
+}
+
+/// Frees the space that was reserved for a start, if the disk has no other.
+pub(in crate::node) fn make_room<E: Env>(env: &E, config: &Config) -> Result<(), NodeError> {
+    ballast::give_up(env.disk(), &config.dir_data, config.limits.disk_reserve).map_err(NodeError::disk)
 }
 
 /// Opens an engine of the folder, or creates it. Migrates the folder first if the file has format 6.

@@ -3,6 +3,5 @@
 pub(super) mod ballast;
 pub(super) mod damaged_files;
 pub(super) mod folder;
-pub(super) mod mark;
 pub(super) mod refusal;
 pub(super) mod versions;

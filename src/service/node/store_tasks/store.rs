@@ -9,11 +9,12 @@ use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, Live},
     env::{Env, Signal, Space},
+    lifecycle::Mark,
     node::{
         NodeError,
         context::Context,
-        damage::{aside, contacts, disk_requests::DiskRequests, disk_state::DiskState, refill, repair, scrub},
-        data::{damaged_files::DamagedFiles, folder::STORE_FILE},
+        damage::{contacts, disk_requests::DiskRequests, disk_state::DiskState, repair, scrub},
+        data::folder::STORE_FILE,
         driver::{
             drive::{Driven, DriverSetup, Turn, drive},
             flusher::Flusher,
@@ -37,13 +38,15 @@ pub(in crate::node) struct StoreTask<E: Env> {
     pub checkups: Checkups<E>,
     pub transactions: Arc<Transactions<E>>,
     pub disk_state: Arc<DiskState>,
+    /// The errors with which earlier runs have ended.
+    pub mark: Option<Mark>,
     /// Raised when the data folder is known to be no old copy.
     pub may_start: Signal,
 }
 
 /// Registers the store, opens its replicas and drives them.
 pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(), NodeError> {
-    let StoreTask { client, disk_requests, checkups, transactions, disk_state, may_start } = task;
+    let StoreTask { client, disk_requests, checkups, transactions, disk_state, mark, may_start } = task;
     let (context, mailbox) = (client.context.clone(), client.store.clone());
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
@@ -51,8 +54,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     let config = StoreConfig::new(&context.config, last_settings(&context));
     let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
-    let mark = DamagedFiles::new(&context.env, &context.config).mark()?;
-    if let Some(mark) = mark.as_ref().filter(|mark| mark.needs_witnesses()) {
+    if let Some(mark) = mark.filter(Mark::needs_witnesses) {
         store.avoid_damaged_pages(mark.shards());
     } else {
         // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
@@ -92,10 +94,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
     context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.folder.clone()));
     context.spawn("keep contacts", contacts::keep(context.clone()));
-    context.spawn("remove files that were set aside", aside::remove_when_replaced(context.clone(), disk_state.clone()));
-    if let Some(mark) = mark {
-        context.spawn("mend damaged files", refill::mend(context.clone(), disk_state.clone(), mark));
-    }
+    disk_state.note_start_of_store();
     let (measured, reported) = mpsc::channel(1);
     context.env.spawn("measure delays", condition::measure(context.clone(), disk_state.clone(), measured));
     context.env.spawn("report delays", condition::report(context.clone(), reported));

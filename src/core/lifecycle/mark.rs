@@ -1,0 +1,94 @@
+//! The mark of a folder whose node has met a bad page.
+
+use crate::{
+    env::{DAMAGED, ReadFault},
+    types::ShardId,
+};
+
+/// A read error counts as lasting when so many runs of the node, or so many checks of its files, have met one.
+pub(super) const TRIES: usize = 3;
+/// Errors that a mark keeps.
+const ERRORS_MAX: usize = 256;
+
+/// A line of the file `store.damaged`: an error that has ended a run of the node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FileFault {
+    /// Its text, which is all that the file has.
+    pub line: String,
+    /// Whether it proves damage.
+    pub fault: ReadFault,
+    /// Whether a block had only zeros.
+    pub is_zeroed: bool,
+    /// The shard whose turn has met the error, if one has.
+    pub shard: Option<ShardId>,
+}
+
+/// The content of `store.damaged`: the errors that have ended runs of the node, a line each, the last one first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Mark(Vec<FileFault>);
+
+impl FromIterator<FileFault> for Mark {
+    fn from_iter<T: IntoIterator<Item = FileFault>>(lines: T) -> Mark {
+        Mark(Vec::from_iter(lines))
+    }
+}
+
+impl Mark {
+    /// The text of the file.
+    pub fn text(&self) -> String {
+        Vec::from_iter(self.0.iter().map(|fault| fault.line.as_str())).join("\n")
+    }
+
+    /// The last error. On a full disk the mark may have no text.
+    pub(super) fn why(&self) -> &str {
+        self.0.first().map_or(DAMAGED, |fault| &fault.line)
+    }
+
+    /// This mark after one more run that has ended with `last`.
+    pub(super) fn with(&self, last: FileFault) -> Mark {
+        // Repeats count as runs, but must not push the errors of other shards out.
+        let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
+        same.into_iter().take(TRIES).chain(others).take(ERRORS_MAX).cloned().collect()
+    }
+
+    pub(super) fn runs(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether a run has met wrong bytes, and not only errors of the system.
+    pub(super) fn has_proof(&self) -> bool {
+        self.0.is_empty() || self.0.iter().any(|line| line.fault == ReadFault::WrongBytes)
+    }
+
+    /// The shards whose turns have met the errors.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.0.iter().filter_map(|fault| fault.shard)
+    }
+
+    /// Whether the replicas that have met the errors must stop applying. Not after a single read error: it may have
+    /// come to all replicas of a shard, and then none would serve.
+    pub fn needs_witnesses(&self) -> bool {
+        self.has_proof() || self.runs() > 1
+    }
+
+    /// Whether a run has met a zeroed block.
+    pub(super) fn has_zeroed_block(&self) -> bool {
+        self.0.iter().any(|fault| fault.is_zeroed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_read_error_makes_no_witness_and_wrong_bytes_do() {
+        let line = |fault| FileFault { line: format!("{fault:?}"), fault, is_zeroed: false, shard: None };
+        let (error, wrong) = (|| line(ReadFault::Unreadable), || line(ReadFault::WrongBytes));
+        let once = Mark::default().with(error());
+        assert!(!once.needs_witnesses() && once.with(error()).needs_witnesses() && !once.with(error()).has_proof());
+        assert!(Mark::default().with(wrong()).needs_witnesses() && once.with(wrong()).has_proof());
+        let often = (0..1000).fold(once, |mark, _| mark.with(wrong()));
+        assert_eq!((often.runs(), often.why()), (TRIES + 1, "WrongBytes"));
+    }
+}
