@@ -389,7 +389,6 @@ impl Lifecycle {
             }
             (Phase::Waiting, Event::Done) => return self.try_to_leave(cause),
             (Phase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
-                Ok(()) if cause == Cause::Unreadable => return self.give_up(),
                 // The majority that is left may have damage that no read has met yet.
                 Ok(()) => {
                     self.state = State::Leaving(cause, Phase::Verifying);
