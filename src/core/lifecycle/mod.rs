@@ -34,7 +34,7 @@ mod io;
 mod mark;
 mod survey;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use self::mark::TRIES;
 pub use self::{
@@ -47,7 +47,7 @@ use crate::{
     log,
     planted::{Bug, planted},
     probe::probe,
-    types::Instant,
+    types::{Instant, StoreId},
 };
 
 /// The interval at which a node looks at its files and its peers.
@@ -157,6 +157,8 @@ pub struct Lifecycle {
     why: String,
     /// Why the node keeps its damaged files, or those that lie aside.
     obstacle: Option<String>,
+    /// The stores that have read all their data in the last verification.
+    verified: BTreeSet<StoreId>,
     checks: Backoff,
     verifications: Backoff,
 }
@@ -168,6 +170,7 @@ impl Default for Lifecycle {
             mark: None,
             why: String::new(),
             obstacle: None,
+            verified: BTreeSet::new(),
             checks: Backoff::default(),
             verifications: Backoff::default(),
         }
@@ -398,15 +401,17 @@ impl Lifecycle {
             },
             // From this state on the report announces the leave. So of two nodes that get here, the one that surveys
             // last sees the other.
-            (Phase::Verifying, Event::Verified(Ok(_))) => {
-                self.state = State::Leaving(cause, Phase::Confirming);
+            (Phase::Verifying, Event::Verified(Ok(stores))) => {
+                (self.state, self.verified) = (State::Leaving(cause, Phase::Confirming), stores);
                 return Action::Survey;
             }
             (Phase::Verifying, Event::Verified(Err(obstacle))) => obstacle,
-            (Phase::Confirming, Event::Surveyed(survey)) => match survey.can_spare_node() {
-                Ok(()) => return self.give_up(),
-                Err(obstacle) => obstacle,
-            },
+            (Phase::Confirming, Event::Surveyed(survey)) => {
+                match survey.can_spare_node().and_then(|()| survey.is_covered_by(&self.verified)) {
+                    Ok(()) => return self.give_up(),
+                    Err(obstacle) => obstacle,
+                }
+            }
             (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
         };
         self.stay(now, cause, phase, obstacle)
@@ -460,14 +465,20 @@ impl Lifecycle {
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Surveying, Event::Surveyed(_)) => (Phase::Verifying, Action::Verify),
-            (Phase::Verifying, Event::Verified(Ok(_))) => (Phase::Confirming, Action::Survey),
+            (Phase::Verifying, Event::Verified(Ok(stores))) => {
+                self.verified = stores;
+                (Phase::Confirming, Action::Survey)
+            }
             (Phase::Verifying, Event::Verified(Err(_))) => {
                 probe!(Refills, "a verification fails before files that were set aside are removed");
                 self.verifications.postpone(now);
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Confirming, Event::Surveyed(survey)) => {
-                return self.remove(&survey, local);
+                if survey.is_covered_by(&self.verified).is_ok() {
+                    return self.remove(&survey, local);
+                }
+                (Phase::Waiting, Action::Look)
             }
             (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
         };

@@ -1,5 +1,7 @@
 //! The evidence that a node has of the other copies of its data.
 
+use std::collections::BTreeSet;
+
 use crate::{
     health::{Diagnosis, REDUNDANT},
     types::{ClusterId, StoreId},
@@ -70,5 +72,15 @@ impl Survey {
         // The old files may take the space that the new replicas need, and then the cluster cannot get healthy.
         let needs_space = is_short_of_space && self.can_spare_node().is_ok();
         self.blindness.is_none() && self.serves && (self.is_healthy || needs_space)
+    }
+
+    /// Whether each store that this survey counts as sound is among the `verified`. A verification passes over a store
+    /// that is silent when it begins, and that store may be back by now.
+    pub(super) fn is_covered_by(&self, verified: &BTreeSet<StoreId>) -> Result<(), String> {
+        let mut sound = self.others.iter().filter(|other| other.damaged_file.is_none());
+        match sound.find(|other| !verified.contains(&other.store)) {
+            Some(other) => Err(format!("{} has not read all its data", other.store)),
+            None => Ok(()),
+        }
     }
 }
