@@ -7,6 +7,7 @@ mod engine;
 mod garble;
 mod health;
 mod instructions;
+mod lifecycle;
 mod planted;
 mod prophet;
 mod raft_messages;

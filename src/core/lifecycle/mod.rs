@@ -458,10 +458,9 @@ impl Lifecycle {
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Waiting, Event::Done) => (Phase::Surveying, Action::Survey),
-            (Phase::Confirming, Event::Surveyed(survey)) if survey.blindness.is_some() || !survey.serves => {
-                (Phase::Waiting, Action::Look)
-            }
-            (Phase::Surveying, Event::Surveyed(survey)) if !survey.shows_refill(local.is_short_of_space) => {
+            (Phase::Surveying | Phase::Confirming, Event::Surveyed(survey))
+                if !survey.shows_refill(local.is_short_of_space) =>
+            {
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Surveying, Event::Surveyed(_)) => (Phase::Verifying, Action::Verify),
