@@ -152,6 +152,12 @@ impl AtMoment {
         AtMoment { moment: Moment::ReceivingMore, delay: Duration::ZERO, victim: None, harm, lasts }
     }
 
+    /// The shard gets another leader while its follower still needs the rest of the snapshot.
+    fn draw_at_sender(rng: &mut Rng, lasts: Duration) -> Self {
+        let harm = pick(rng, &[Harm::Kill, Harm::Pause, Harm::Isolate, Harm::Stop]);
+        AtMoment { moment: Moment::Sending, delay: Duration::ZERO, victim: None, harm, lasts }
+    }
+
     /// A commit has a record, its sync, and the head of the journal. Later operations belong to the next one.
     fn draw_at_vote(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = Harm::ArmedCrash(rng.between(1, 4));
@@ -167,7 +173,7 @@ impl FaultType for AtMoment {
         match self.moment {
             Moment::Voting => "at-vote",
             Moment::Transferring => "at-transfer",
-            Moment::ReceivingMore => "at-chunk",
+            Moment::ReceivingMore | Moment::Sending => "at-chunk",
             _ => "at-moment",
         }
     }
@@ -176,6 +182,9 @@ impl FaultType for AtMoment {
         match name {
             "at-vote" => AtMoment::draw_at_vote(rng, down),
             "at-transfer" => AtMoment::draw_at_transfer(rng, lasts),
+            "at-chunk" if seeded_rng(knobs.seed, "faults at senders").chance(0.4) => {
+                AtMoment::draw_at_sender(rng, down)
+            }
             "at-chunk" => AtMoment::draw_at_chunk(rng, down),
             _ => AtMoment::draw_any(knobs, rng),
         }

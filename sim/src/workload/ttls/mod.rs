@@ -1,5 +1,5 @@
-//! A key goes when its TTL is over, and not before. In the end no key of any workload outlives a short TTL, and a trial
-//! watches the end of a TTL closely.
+//! A key goes when its TTL is over, and not before, so the time of a shard never runs ahead of the true one. In the end
+//! no key of any workload outlives a short TTL, and a trial watches the end of a TTL closely.
 
 mod ageing;
 mod lease;
@@ -20,6 +20,7 @@ use crate::{
     client::{
         Client,
         asker::{Job, asking},
+        fast_clocks,
         scan::read_group,
     },
     cluster::{Cluster, probe::eventually},
@@ -72,9 +73,12 @@ impl Workload for Ttls {
         read_group(reader, Clients::Leases, until).await
     }
 
-    async fn simulate(self, world: World, _: Plan, phases: Phases) {
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         let (record, number) = (world.record(), world.knobs().clients);
         phases.wait_for(Phase::Healed).await;
+        if let Some(why) = record.observer.hasty_shard(&fast_clocks(&plan)) {
+            record.violation(Invariant::Keys, world.now(), why);
+        }
         // A frozen shard removes no key.
         eventually(&world, async || match record.observer.expiring_key(AWAITED_MAX, &witness_keys()) {
             Some(key) if !world.has_stuck_merge() => Err(format!("key {key} outlives its TTL")),

@@ -168,6 +168,8 @@ struct Inner {
     /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
     /// Prophet's group has none.
     leader_changes: Vec<(Duration, Option<KeyRange>)>,
+    /// The most by which the time of a shard was ahead of the simulator's, and that shard.
+    clock_lead: (Duration, ShardId),
     removals: removals::Removals,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
@@ -197,6 +199,9 @@ impl Observer {
         if inner.stops_a_clock(fact) {
             let keys = inner.keys_of(fact);
             inner.leader_changes.push((at, keys));
+        }
+        if let Fact::Wrote { shard, change, .. } = fact {
+            inner.clock_lead = inner.clock_lead.max((Duration::from_millis(change.time).saturating_sub(at), *shard));
         }
         inner.histories.fact(node, at, fact);
         inner.removals.fact(node, at, fact);
@@ -494,7 +499,15 @@ impl Observer {
         self.lock().timing(clocks, |_| true)
     }
 
-    /// The same for these keys, whose lifetimes the changes of other shards do not delay.
+    /// A shard that has counted more time than has passed since the run began, although these clocks run ahead, in
+    /// words. Its keys would expire early.
+    pub fn hasty_shard(&self, clocks: &model::FastClocks) -> Option<String> {
+        let (lead, shard) = self.lock().clock_lead;
+        let is_hasty = lead > clocks.gain(Duration::ZERO, Duration::MAX);
+        is_hasty.then(|| format!("the time of {shard} has run {lead:?} ahead of the true one"))
+    }
+
+    /// The bounds of the lifetimes of these keys, which the changes of other shards do not delay.
     pub fn timing_of(&self, keys: &[&[u8]], clocks: model::FastClocks) -> model::Timing {
         self.lock().timing(clocks, |range| range.is_some_and(|range| keys.iter().any(|key| range.contains(key))))
     }
@@ -698,6 +711,16 @@ impl Inner {
 
     fn report_moment(&mut self, node: usize, fact: &Fact) {
         let Some(now) = Moment::of(fact, |shard| self.ranges.newest(shard)) else { return };
+        self.wake(now, node);
+        if let (Moment::ReceivingMore, Fact::Staged { shard, .. }) = (now, fact) {
+            let sender = self.elections.leaders().find(|(led, _)| led == shard).map(|(_, leader)| leader.node);
+            if let Some(sender) = sender {
+                self.wake(Moment::Sending, sender);
+            }
+        }
+    }
+
+    fn wake(&mut self, now: Moment, node: usize) {
         for (_, waiting) in self.waiting.extract_if(.., |(moment, _)| *moment == now) {
             // A fault that everything was healed before has left.
             let _ = waiting.send(node);

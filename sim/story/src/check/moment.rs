@@ -39,6 +39,8 @@ pub enum Moment {
     Absorbing,
     /// The first replica has applied a merge.
     Merged,
+    /// A later part of a snapshot has arrived. The moment comes at the leader of that shard, which sends the snapshot.
+    Sending,
 }
 
 impl Moment {
@@ -79,6 +81,7 @@ impl fmt::Display for Moment {
             Moment::Applied => "a split is applied",
             Moment::Receiving => "a snapshot begins to arrive",
             Moment::ReceivingMore => "a later part of a snapshot arrives",
+            Moment::Sending => "a leader has sent a part of a snapshot",
             Moment::Installing => "a snapshot begins to replace data",
             Moment::Held => "a key is held",
             Moment::Settled => "a transaction writes a key",
