@@ -344,7 +344,12 @@ impl World {
 
     /// Its Env, to be made on it.
     pub fn watcher_env(&self) -> SimEnv {
-        self.env(FIRST_CLIENT + self.0.knobs.clients + READERS)
+        self.env(self.watcher_number())
+    }
+
+    /// Its number in the network.
+    pub fn watcher_number(&self) -> usize {
+        FIRST_CLIENT + self.0.knobs.clients + READERS
     }
 
     /// An empty disk, and the trace of the run, for a machine that is no node of the cluster.

@@ -2,6 +2,7 @@
 
 mod counter;
 mod holders;
+mod progress;
 
 use futures_util::future::join;
 use matrixkv::{probe::Area, types::ClusterVersion};
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     family::{Family, Workload},
-    phases::Phases,
+    phases::{Phase, Phases},
 };
 use crate::{knobs::Knobs, plan::Plan, world::World};
 
@@ -35,10 +36,19 @@ impl Workload for Locks {
         if is_early { Err("takes-locks: builds before cluster version 14 have no locks".into()) } else { Ok(()) }
     }
 
-    async fn simulate(self, world: World, plan: Plan, _: Phases) {
-        if self.takes_locks {
-            let both = join(holders::compete(world.clone(), plan.clone()), counter::count(world.clone(), plan));
-            world.watcher().spawn(both).await.expect("clients do not die");
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if !self.takes_locks {
+            return;
+        }
+        let waiter = world.watcher().spawn(progress::wait(world.clone()));
+        let both = join(holders::compete(world.clone(), plan.clone()), counter::count(world.clone(), plan));
+        world.watcher().spawn(both).await.expect("clients do not die");
+        phases.wait_for(Phase::Healed).await;
+        progress::release(&world, || waiter.is_finished()).await;
+        waiter.abort();
+        phases.wait_for(Phase::Read).await;
+        if world.record().observer.is_calm_since(world.now()) {
+            world.watcher().spawn(progress::outlast_outage(world.clone())).await.expect("clients do not die");
         }
     }
 }

@@ -1,0 +1,93 @@
+//! Locks are of use, and not only safe: a waiter gets a lock that is released, and a holder keeps its lock through an
+//! outage that is shorter than its TTL.
+
+use std::time::Duration;
+
+use matrixkv::{client::Client, env::within};
+
+use super::has_lost_writes;
+use crate::{
+    check::Invariant,
+    client::BACK_OFF,
+    cluster::{
+        Cluster,
+        call::{Call, encoded},
+        probe::eventually,
+    },
+    env::SimEnv,
+    world::World,
+};
+
+const AWAITED: &str = "mutex/awaited";
+/// Longer than any run, so only a release can end the wait.
+const ENDLESS_TTL: Duration = Duration::from_secs(3600);
+const WAITER_TTL: Duration = Duration::from_secs(10);
+
+const RENEWED: &str = "mutex/renewed";
+const RENEWED_TTL: Duration = Duration::from_secs(15);
+/// The outage covers the first renewal, which is due after a third of the TTL, and outlasts its retries.
+const OUTAGE_AFTER: Duration = Duration::from_secs(4);
+const OUTAGE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+fn client(world: &World) -> Client<SimEnv> {
+    let addresses = (0..world.knobs().nodes).map(|node| world.client_address(node));
+    Client::with_env(world.watcher_env(), addresses).with_retries(TIMEOUT)
+}
+
+/// Takes a lock that no run outlasts, and waits for it with a second program, through all faults. Ends when that
+/// program has had the lock.
+pub async fn wait(world: World) {
+    let client = client(&world);
+    let held = loop {
+        // Without an answer the lock may be taken all the same, and then the next try finds it held.
+        match client.try_lock(AWAITED, ENDLESS_TTL).await {
+            Ok(held) => break held,
+            Err(_) => world.sleep(BACK_OFF.1).await,
+        }
+    };
+    let lock = loop {
+        match client.lock(AWAITED, WAITER_TTL).await {
+            Ok(lock) => break lock,
+            Err(_) => world.sleep(BACK_OFF.1).await,
+        }
+    };
+    world.record().count("waiters that got a released lock", 1);
+    drop(held);
+    let _ = lock.unlock().await;
+}
+
+/// Releases the lock of [`wait`] in the healed cluster, and demands that the wait ends.
+pub async fn release(world: &World, has_ended: impl Fn() -> bool) {
+    let (delete, mut turns) = (Call::new("DELETE", format!("/kv/{}", encoded(AWAITED)), ""), 0..);
+    eventually(world, async || {
+        if has_ended() || has_lost_writes(world) || world.has_stuck_merge() {
+            return Ok(());
+        }
+        // Only the first deletion that finds the key gives an event, so the waiter cannot count on a later one.
+        let called = delete.to_any(world, turns.next().expect("it has no end")).await;
+        Err(format!("a waiter does not get the lock {AWAITED}, whose deletion gets {called}"))
+    })
+    .await;
+}
+
+/// Cuts a holder off from all nodes of a calm cluster.
+pub async fn outlast_outage(world: World) {
+    let client = client(&world).with_timeout(TIMEOUT);
+    let fail = |why: String| world.record().violation(Invariant::Converged, world.now(), format!("{RENEWED}: {why}"));
+    let lock = match client.lock(RENEWED, RENEWED_TTL).await {
+        Ok(lock) => lock,
+        Err(failure) => return fail(format!("a calm cluster does not grant it: {failure}")),
+    };
+    let (own, nodes) = (world.watcher_number(), 0..world.knobs().nodes);
+    world.sleep(OUTAGE_AFTER).await;
+    nodes.clone().for_each(|node| world.net().cut(own, node));
+    world.sleep(OUTAGE).await;
+    nodes.for_each(|node| world.net().mend(own, node));
+    // By then the TTL of the grant is over, so only a renewal after the outage can have kept the lock.
+    let is_lost = within(&world.watcher_env(), RENEWED_TTL - OUTAGE_AFTER - OUTAGE / 2, lock.lost()).await.is_some();
+    if is_lost || lock.unlock().await != Ok(true) {
+        return fail(format!("its holder loses it in an outage of {OUTAGE:?}, with a TTL of {RENEWED_TTL:?}"));
+    }
+    world.record().count("holders that outlasted an outage", 1);
+}
