@@ -1,6 +1,6 @@
-//! The end of a run with a [`LastingFault`]: the fault is never healed, and the cluster must cope with it under a
-//! steady load. Times and bytes are taken from the simulated clock, network and disks. Only the progress of replicas is
-//! what the nodes report.
+//! The end of a run with a [`LastingFault`]: the cluster must cope with it under a steady load. Only a slow node is
+//! healed afterwards, and must then lose its verdict. Times and bytes are taken from the simulated clock, network and
+//! disks. Only the progress of replicas is what the nodes report.
 
 mod administrator;
 mod damage;
@@ -86,7 +86,19 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         None => Ok(()),
     });
     if let Err((invariant, why)) = judged {
-        world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
+        return world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
+    }
+    match fault {
+        LastingFault::DistantNode { .. } => {
+            let others = (0..knobs.nodes).filter(|other| *other != node);
+            let heal = || others.for_each(|other| world.net().set_distance(node, other, Duration::ZERO));
+            service::demand_rehabilitation(&load, heal).await;
+        }
+        LastingFault::NarrowDisk { .. } => {
+            service::demand_rehabilitation(&load, || world.disk(node).set_bandwidth(None)).await;
+        }
+        LastingFault::SlowCpu { .. } => service::demand_rehabilitation(&load, || world.cpu(node).set_slowdown(1)).await,
+        _ => {}
     }
 }
 

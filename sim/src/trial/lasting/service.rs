@@ -3,13 +3,18 @@
 
 use std::time::Duration;
 
+use matrixkv::wire::ProblemCode;
+
 use super::{
     Broken,
     load::{Load, Sample},
 };
 use crate::{
     check::Invariant,
-    cluster::call::{Call, elements},
+    cluster::{
+        call::{Call, elements},
+        probe::eventually,
+    },
     knobs::Knobs,
     show,
 };
@@ -70,6 +75,24 @@ pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Resul
     } else {
         Err((Invariant::Recovery, format!("the status does not name its slow {cause}: {status}")))
     }
+}
+
+/// The node is quick again after `heal`. If it counts as slow, that verdict must end.
+pub(super) async fn demand_rehabilitation(load: &Load, heal: impl FnOnce()) {
+    heal();
+    let is_over = eventually(&load.world, async || {
+        let called = load.send(Call::get("/status"), 0).await.called;
+        let status = called.json();
+        match elements(&status["problems"])
+            .iter()
+            .find(|problem| problem["code"] == <&str>::from(ProblemCode::SlowStore))
+        {
+            Some(problem) => Err(format!("the status says that {}", problem["what"])),
+            None if status["problems"].is_array() => Ok(()),
+            None => Err(format!("the request for the status gets {called}")),
+        }
+    });
+    load.world.record().count("slow nodes that were healed", is_over.await.into());
 }
 
 /// All links get slow at once. Every request succeeds, and no leader moves.
