@@ -104,6 +104,8 @@ pub enum Keeper {
     Removed,
     /// A page of it is damaged, so that it has to be refilled.
     Refilled,
+    /// It sets its files aside, and only then the other copies are damaged.
+    SetAside,
 }
 
 impl LastingFault {
@@ -140,7 +142,9 @@ impl LastingFault {
             4 | 5 => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
             6 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
             8 => LastingFault::ColdDamage {},
-            _ => LastingFault::LastCopy { keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled]) },
+            _ => LastingFault::LastCopy {
+                keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside]),
+            },
         }
     }
 
@@ -270,6 +274,7 @@ impl fmt::Display for LastingFault {
             LastingFault::WrongBlock {} => f.write_str("a bit flips in a page of a nearly full disk"),
             LastingFault::LastCopy { keeper: Keeper::Away } => f.write_str("the last copy of a value is away"),
             LastingFault::LastCopy { keeper: Keeper::Removed } => f.write_str("the last copy of a value is to go"),
+            LastingFault::LastCopy { keeper: Keeper::SetAside } => f.write_str("the last copy of a value is set aside"),
             LastingFault::LastCopy { keeper: Keeper::Refilled } => {
                 f.write_str("the last copy of a value lies beside a damaged page")
             }

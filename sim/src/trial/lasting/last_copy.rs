@@ -1,6 +1,6 @@
 //! Damage that leaves nothing to spare, or that no request and no verification meets.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use madsim::time::sleep;
 use matrixkv::{
@@ -21,12 +21,20 @@ use crate::{
         Invariant,
         sums::{STORE, VALUES},
     },
-    cluster::{Cluster, call::Call, probe, verification},
+    cluster::{
+        Cluster,
+        call::{Call, elements},
+        probe, verification,
+    },
     env::KillKind,
     fault::store_of,
-    knobs::{Keeper, seeded_rng},
+    knobs::{Keeper, Knobs, seeded_rng},
     world::World,
 };
+
+const VALUES_ASIDE: &str = "/data/matrixkv/damaged-1.store.values";
+/// Shorter than a verification.
+const GLANCE: Duration = Duration::from_millis(200);
 
 /// A value is damaged on all nodes but the one after `first`, and that one is harmed. The value must come back.
 pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Broken> {
@@ -34,7 +42,9 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
     write(load, 0..COLD_VALUES).await?;
     let number = seeded_rng(world.knobs().seed, "last copy").below(COLD_VALUES / 4);
     let store = store_of(world, keeper).await.ok_or((Invariant::Converged, format!("node{keeper} has no store")))?;
-    destroy(world, number, (0..world.knobs().nodes).filter(|node| *node != keeper))?;
+    if harm != Keeper::SetAside {
+        destroy(world, number, (0..world.knobs().nodes).filter(|node| *node != keeper))?;
+    }
     match harm {
         Keeper::Away => {
             world.kill(keeper, KillKind::Process).await;
@@ -56,9 +66,63 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
             spoil_page(load, keeper, number).await;
             world.restart(keeper);
         }
+        Keeper::SetAside => outlast_damage(load, keeper, number).await?,
     }
     demand_whole(world).await?;
     read_everywhere(load, [number].into_iter()).await
+}
+
+/// The files that `keeper` sets aside must stay while the other copies are damaged: the value `number` on all other
+/// nodes, and one more value on each of them.
+async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), Broken> {
+    let world = &load.world;
+    let others: Vec<_> = (0..world.knobs().nodes).filter(|node| *node != keeper).collect();
+    let has_files_aside = || world.disk(keeper).has_file(VALUES_ASIDE);
+    spoil_page(load, keeper, number).await;
+    world.restart(keeper);
+    let is_set_aside = async {
+        while !has_files_aside() {
+            sleep(GLANCE).await;
+        }
+    };
+    // The verification leads the node to its page.
+    tokio::select! {
+        biased;
+        () = is_set_aside => {}
+        whole = demand_whole(world) => return whole,
+    }
+    destroy(world, number, others.iter().copied())?;
+    for (node, further) in others.iter().zip(1..) {
+        destroy(world, number + further, [*node].into_iter())?;
+    }
+    let (until, mut is_interrupted) = (world.now() + World::SETTLES_WITHIN, false);
+    while has_files_aside() {
+        if world.now() > until {
+            return Err((Invariant::Cost, format!("node{keeper} keeps the files that it has set aside")));
+        }
+        // A node that restarts forgets its part of the verification, which then proves nothing.
+        if !is_interrupted && is_verifying(world, keeper).await {
+            is_interrupted = true;
+            world.kill(others[0], KillKind::Process).await;
+            world.restart(others[0]);
+        }
+        sleep(GLANCE).await;
+    }
+    world.record().count("files that stayed aside until all values were repaired", 1);
+    match verification::damaged_value(world) {
+        Some((node, key)) => Err((
+            Invariant::Durable,
+            format!("node{keeper} removes its old files while {key} is damaged on node{node}"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Whether the newest store of `node` has been asked to verify its data.
+async fn is_verifying(world: &World, node: usize) -> bool {
+    let answer = Call::get("/verify").to(world, node).await.json();
+    let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == Knobs::host(node));
+    own.is_some_and(|own| own["state"] == "reading" || own["state"] == "done")
 }
 
 /// Values in each shard are damaged on `node`, twice, and then a row is missing. Only the slow scrub can notice.
