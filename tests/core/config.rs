@@ -386,11 +386,11 @@ fn row(key: &KeyInfo) -> String {
 
 #[test]
 fn the_reference_lists_every_key_as_the_code_has_it() {
-    let text = std::fs::read_to_string(project("docs/reference/configuration.md")).unwrap();
+    let text = std::fs::read_to_string(project("tests/snapshots/configuration.md")).unwrap();
     let is_row = |line: &&str| line.starts_with("| `[") || line.starts_with("|  |");
     let written: Vec<&str> = text.lines().filter(is_row).collect();
     let expected: Vec<String> = KEYS.iter().map(row).collect();
-    assert_eq!(written, expected, "docs/reference/configuration.md should have:\n{}\n", expected.join("\n"));
+    assert_eq!(written, expected, "tests/snapshots/configuration.md should have:\n{}\n", expected.join("\n"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! docs/testing/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the sources.
+//! tests/snapshots/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the sources.
 //! `BLESS=1 cargo test --test runs reference` writes them.
 
 use std::{fs, path::Path};
@@ -87,7 +87,7 @@ fn fields(sources: &str, name: &str, defaults: &Table) -> String {
 }
 
 fn compare(name: &str, made: &str) {
-    let path = Path::new(ROOT).join("docs/testing").join(name);
+    let path = Path::new(ROOT).join("tests/snapshots").join(name);
     if std::env::var_os("BLESS").is_some() {
         fs::write(&path, made).unwrap();
     }
@@ -102,8 +102,9 @@ fn plan_of(kind: &str) -> PlanFile {
 fn the_reference_of_faults_is_up_to_date() {
     let sources = sources();
     let mut page = format!(
-        "# Reference of faults\n\n{MADE}\n\nA `[[fault]]` of a [plan](simulation.md#write-a-plan) has a time `at`, one of \
-         these kinds as `fault`, and any of that\nkind's fields. A field `links` has those of [the knobs](knobs.md#links).\n"
+        "# Reference of faults\n\n{MADE}\n\nA `[[fault]]` of a [plan](../../docs/testing/simulation.md#write-a-plan) \
+         has a time `at`, one of these kinds as `fault`, and any of that\nkind's fields. A field `links` has those of \
+         [the knobs](knobs.md#links).\n"
     );
     for kind in Fault::kinds() {
         let (described, fault) = (kinds::find(kind.name).unwrap(), plan_of(kind.name).plan.faults.remove(0).fault);
@@ -124,8 +125,9 @@ fn the_reference_of_knobs_is_up_to_date() {
     let (sources, mut defaults) = (sources(), Table::try_from(Knobs::usual()).unwrap());
     let links = defaults.remove("links").unwrap();
     let mut page = format!(
-        "# Reference of knobs\n\n{MADE}\n\nThese are the keys of `[knobs]` in a [plan](simulation.md#write-a-plan). A name in \
-         brackets is a key of the\n[configuration](../reference/configuration.md). [Your own program](your-program.md) has \
+        "# Reference of knobs\n\n{MADE}\n\nThese are the keys of `[knobs]` in a \
+         [plan](../../docs/testing/simulation.md#write-a-plan). A name in brackets is a key of the\n\
+         [configuration](../../docs/reference/configuration.md). [Your own program](../../docs/testing/your-program.md) has \
          other defaults, and no use for the knobs\nof the simulator's clients.\n\n{}\n## Links\n\n{}",
         fields(&sources, "Knobs", &defaults),
         fields(&sources, "Links", links.as_table().unwrap()),

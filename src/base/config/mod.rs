@@ -5,7 +5,7 @@
 //! have passed.
 //!
 //! - [`Sources`] adds variables and flags to the file, or stands in for it.
-//! - [`KEYS`] is the only place with defaults and ranges. Tests compare `docs/reference/configuration.md` and
+//! - [`KEYS`] is the only place with defaults and ranges. Tests compare `tests/snapshots/configuration.md` and
 //!   [`default_toml()`] with it.
 //! - [`ClusterSettings`] belong to the cluster. A node's file only has the values with which it would found one.
 //! - Old words of existing files (container, resource, etcd) are known to this module alone.

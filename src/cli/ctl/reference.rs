@@ -1,4 +1,4 @@
-//! Generates `docs/reference/ctl.md` from the declaration of the command line. Only tests compile this module.
+//! Generates `tests/snapshots/ctl.md` from the declaration of the command line. Only tests compile this module.
 
 #[path = "../../../tests/support/generated.rs"]
 mod generated;
@@ -13,7 +13,7 @@ const HEAD: &str = "\
 
 # `matrixkv ctl`
 
-This page lists all commands of `matrixkv ctl` with their options, as `--help` does. [Operations](../operations.md) shows them at work, and
+This page lists all commands of `matrixkv ctl` with their options, as `--help` does. [Operations](../../docs/operations.md) shows them at work, and
 [the admin API](admin-api.md) has the fields of the JSON that `-o json` passes on. A STORE is the name of its node or the number of the store.
 ";
 
@@ -35,7 +35,7 @@ fn the_page_of_ctl_is_current() {
         let own = command.get_arguments().filter(|argument| !argument.is_global_set());
         page += &format!("\n## `{name}`\n\n{}\n\n```text\n{usage}\n```\n{}", about(command), table(own));
     }
-    keep_current("docs/reference/ctl.md", &page);
+    keep_current("tests/snapshots/ctl.md", &page);
 }
 
 /// Adds the commands below `parent` that can be run, each with its whole name.

@@ -1,4 +1,4 @@
-//! Generates `openapi.json` and `docs/reference/admin-api.md` from the types of the API. Only tests compile this
+//! Generates `openapi.json` and `tests/snapshots/admin-api.md` from the types of the API. Only tests compile this
 //! module, so the server carries the description and no generator. `BLESS=1 cargo test --lib reference` rewrites the
 //! files.
 
@@ -25,5 +25,5 @@ fn the_manual_explains_each_error_code() {
 
 #[test]
 fn the_page_of_the_admin_api_is_current() {
-    keep_current("docs/reference/admin-api.md", &page::page(&routes::describe()));
+    keep_current("tests/snapshots/admin-api.md", &page::page(&routes::describe()));
 }

@@ -1,4 +1,4 @@
-//! Writes the routes for administrators as a page of the manual, from the OpenAPI description alone.
+//! Writes the routes for administrators as a Markdown snapshot, from the OpenAPI description alone.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ const HEAD: &str = "\
 # Admin API
 
 This page lists the HTTP routes for administrators, with the fields of their requests and answers. [`matrixkv ctl`](ctl.md) uses them.
-[HTTP API](../api.md) has the routes for keys, and the [statuses of errors](../api.md#outcomes), whose bodies have the reason in `error`.
-Once the cluster has [users](../security.md#users), a request needs the token of a user with the role that its route names.
+[HTTP API](../../docs/api.md) has the routes for keys, and the [statuses of errors](../../docs/api.md#outcomes), whose bodies have the reason in `error`.
+Once the cluster has [users](../../docs/security.md#users), a request needs the token of a user with the role that its route names.
 
 Each node describes all its routes in OpenAPI 3.1 at `/openapi.json`, for generators of clients and for tools such as Swagger UI.
 Later releases may add fields to an answer.
