@@ -1,6 +1,6 @@
 //! Stories on a cluster that is turned by hand. Each text file of this folder has commands, and below each one the
 //! output of the stores. `STORY=split cargo test --test stories` runs those with that word in their name. `BLESS=1`
-//! records the output; read the difference before you accept it. `docs/testing/stories.md` lists the commands.
+//! records the output; read the difference before you accept it. `sim/story/README.md` lists the commands.
 
 #![allow(clippy::disallowed_methods, reason = "a test reads its stories")]
 

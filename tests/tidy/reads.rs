@@ -1,4 +1,4 @@
-//! No path reads keys past the guards of docs/internals/read-paths.md.
+//! No path reads keys past the guards of src/core/shard/README.md.
 
 use std::path::PathBuf;
 
@@ -61,5 +61,5 @@ fn rows_are_read_through_the_guard() {
         let place = raw.iter().position(|path| path.ends_with(name));
         raw.remove(place.unwrap_or_else(|| panic!("{name} needs its exception no more")));
     }
-    assert!(raw.is_empty(), "{raw:?}: use shard::ShardView, or add the path to docs/internals/read-paths.md and here");
+    assert!(raw.is_empty(), "{raw:?}: use shard::ShardView, or add the path to src/core/shard/README.md and here");
 }

@@ -2,7 +2,7 @@
 //!
 //! A client writes an event when it sends a request and another when it knows the result, each as one JSON object on a
 //! line of `history.jsonl`. The order of the events, not their time, says which came first. [`operations`] pairs
-//! requests with results for the checkers. `docs/testing/history.md` describes the format.
+//! requests with results for the checkers. `sim/checker/README.md` describes the format.
 //!
 //! Invariants:
 //! - A process has at most one open operation.

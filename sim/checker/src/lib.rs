@@ -1,5 +1,5 @@
 //! Checks the histories of Jepsen-style tests. The crate needs neither MatrixKV nor its simulator, so a test of any
-//! store can call it. `docs/testing/history.md` describes the formats and the models.
+//! store can call it. `sim/checker/README.md` describes the formats and the models.
 //!
 //! A test records an event when a client sends a request, and another when the client knows the result:
 //!
@@ -39,7 +39,7 @@ pub mod text;
 mod timeline;
 pub mod transactions;
 
-/// The history of a run, which `docs/testing/history.md` describes: its events and operations, and their files.
+/// The history of a run, which `sim/checker/README.md` describes: its events and operations, and their files.
 pub mod history {
     pub use crate::{
         events::*,

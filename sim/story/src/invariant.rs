@@ -98,7 +98,7 @@ impl Invariant {
         }
     }
 
-    /// Its letter in docs/testing/invariants.md, in plans and in tables; what has none there has a word.
+    /// Its letter in sim/src/run/README.md, in plans and in tables; what has none there has a word.
     pub fn letter(self) -> &'static str {
         match self {
             Invariant::Linearizable => "L",

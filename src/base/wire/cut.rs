@@ -1,4 +1,4 @@
-//! Requests to stores for a cut, which is one moment across all shards. See docs/internals/commit-protocol.md.
+//! Requests to stores for a cut, which is one moment across all shards. See src/service/txn/README.md.
 
 use std::{fmt, str::FromStr, time::Duration};
 

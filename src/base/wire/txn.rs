@@ -1,4 +1,4 @@
-//! The requests of transactions to shards. See docs/internals/commit-protocol.md.
+//! The requests of transactions to shards. See src/service/txn/README.md.
 //!
 //! The keys of a request ascend, and it goes to the shard of the first one. A shard takes as many as it has, or as fit
 //! into one command, and says how many. So no sender needs exact routes.

@@ -1,4 +1,4 @@
-//! The guard between stored rows and all reads. docs/internals/read-paths.md has the table of paths and guards.
+//! The guard between stored rows and all reads. src/core/shard/README.md has the table of paths and guards.
 //!
 //! A [`ShardView`] gives rows only of a shard that serves them, and only as [`Guarded`] rows. Their fields are private
 //! to this file, so a read gets a value in one of three ways, each of which deals with locks and TTLs:

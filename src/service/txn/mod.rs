@@ -1,4 +1,4 @@
-//! Transactions, as the node of their client coordinates them. docs/internals/commit-protocol.md has the protocol.
+//! Transactions, as the node of their client coordinates them. src/service/txn/README.md has the protocol.
 //!
 //! [`strategy`] chooses how a program commits, and [`run`] follows it: [`gather`] locks and reads the keys, [`commit`]
 //! sends the command that decides, and [`settle`] writes the secondary keys afterwards. [`resolve`] ends the

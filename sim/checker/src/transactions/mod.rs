@@ -1,5 +1,5 @@
 //! Checks the isolation of transactions on lists or registers, as Elle does (Kingsbury and Alvaro, 2020).
-//! `docs/testing/check-transactions.md` describes the consistency models and the anomalies.
+//! `sim/checker/transactions.md` describes the consistency models and the anomalies.
 //!
 //! Each value is written to its key once, so a read shows which transactions it follows (`versions`). `reads` and
 //! `internal` find reads that are impossible whatever the order of the transactions. `cycles` finds a transaction that

@@ -3,7 +3,7 @@
 //! A run collects violations instead of stopping at the first, since the second often explains it.
 //!
 //! Invariants of the checks themselves:
-//! - a violation names its invariant in words, and by the letter in docs/testing/invariants.md;
+//! - a violation names its invariant in words, and by the letter in sim/src/run/README.md;
 //! - the same facts give the same violations, in the same order.
 
 mod borders;

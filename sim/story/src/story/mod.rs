@@ -1,5 +1,5 @@
 //! Stories: stores that are turned by hand, without network or runtime. A story has a command on each line, and
-//! `docs/testing/stories.md` lists the commands. The files in `tests/stories` and the schedules of the explorer are
+//! `sim/story/README.md` lists the commands. The files in `tests/stories` and the schedules of the explorer are
 //! both run by [`Cluster::command`].
 //!
 //! Invariants:
