@@ -82,7 +82,6 @@ fn the_page_has_no_disaster_without_a_test() {
         "Keys were deleted by mistake",
         "All disks are lost",
         "A volume is restored from a copy",
-        "A restore drill",
         "Addresses have changed",
     ];
     assert_eq!(headings, played);
@@ -311,7 +310,9 @@ fn keys_were_deleted_by_mistake() {
 
 #[test]
 fn all_disks_are_lost() {
-    let [backup, restore] = commands("All disks are lost");
+    let [restore] = commands("All disks are lost");
+    let backup = "matrixkv ctl backup DIR";
+    assert!(include_str!("../../docs/backups.md").lines().any(|line| line == backup));
     let folder = Folder::new();
     let nodes = cluster(&folder, 3, 3);
     let pair = |n| (format!("{n:03}\t#\\"), format!("a\nb {}", "\u{e9}".repeat(n)));

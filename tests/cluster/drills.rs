@@ -1,4 +1,4 @@
-//! Copies of a cluster's folders run beside their original, as in the restore drill of `docs/disasters.md`.
+//! Copies of a cluster's folders run beside their original, as `docs/reference/copies.md` describes.
 
 use std::{io::ErrorKind, net::TcpListener};
 
