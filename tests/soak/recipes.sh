@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the locks of docs/reference/locks.md, and retries in a session, while real nodes are killed, paused and cut off. Needs
+# Runs the locks of docs/locks.md, and retries in a session, while real nodes are killed, paused and cut off. Needs
 # python3 with venv.
 #   tests/soak/recipes.sh [SIMULATOR SERVER]
 set -euo pipefail

@@ -95,7 +95,7 @@ def sell():
 
 def run_examples():
     """The programs of the page, as they stand there but for their ports."""
-    page = Path("docs/reference/locks.md").read_text(encoding="utf-8")
+    page = Path("docs/locks.md").read_text(encoding="utf-8")
     printed = []
     for program in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
         program = program.replace("2379", str(ETCD[0])).replace("6379", str(REDIS[0]))
