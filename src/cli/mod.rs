@@ -65,8 +65,8 @@ pub struct NodeArgs {
     /// The flags that stand in for a file.
     #[command(flatten)]
     pub keys: KeyFlags,
-    /// A shard splits once its keys and values exceed this size: 64MB unless the node that founds the cluster
-    /// is told otherwise. In a cluster that is there, `ctl config set shard-capacity` changes it
+    /// Size at which a shard splits, by default 64MB. It applies only when this node founds a cluster; change it later
+    /// with `ctl config set shard-capacity`
     #[arg(long, env = "MATRIXKV_SHARD_CAPACITY", value_name = "SIZE", value_parser = values::shard_capacity)]
     pub shard_capacity: Option<u64>,
     /// Log text, or one JSON object a line
@@ -75,7 +75,7 @@ pub struct NodeArgs {
     /// For chaos runs: any process that connects here may cut this node's connections; a loopback address only
     #[arg(long, value_name = "HOST:PORT")]
     pub fault_hook: Option<std::net::SocketAddr>,
-    /// Stop when the process that started this one is gone, however it went
+    /// Shut down when the parent process exits, even if it was killed
     #[arg(long, hide = true)]
     pub die_with_parent: bool,
 }
@@ -108,15 +108,15 @@ pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
 /// The other commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a cluster of four nodes on this machine, each a process of its own, and say what to try
+    /// Run a demo cluster of four nodes on this machine, and print commands to try
     Demo(demo::DemoArgs),
-    /// Ask a cluster, or fill it
+    /// Read and write keys, and administer a running cluster
     Ctl(ctl::CtlArgs),
-    /// Say what a stopped node's data folder holds, and whether it adds up
+    /// Show and check the contents of a stopped node's data folder
     Inspect(inspect::InspectArgs),
-    /// Use the files again that a stopped node has set aside as damaged, if they are sound after all
+    /// Put back the files that a stopped node has set aside as damaged, if they are intact after all
     TakeBack(take_back::TakeBackArgs),
-    /// Make certificates, with which all ports speak TLS
+    /// Create a CA, and certificates for nodes and clients
     Cert(cert::CertArgs),
     /// Print a script that completes commands in a shell, as in `matrixkv completions bash`
     Completions {
@@ -134,7 +134,8 @@ pub enum Command {
 /// Commands for configuration files.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Say whether a node would start with FILE, these flags and the environment, and where its values come from
+    /// Check whether a node would start with FILE, these flags and the environment, and show where each value comes
+    /// from
     Check {
         /// The file; without it the one that a node would read, if there is one
         file: Option<PathBuf>,

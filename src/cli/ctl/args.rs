@@ -14,14 +14,14 @@ use crate::cli::values;
                         4 there is no such key, shard, store or member, 5 the cluster is not healthy, 6 no node can be \
                         reached, 7 a lock was lost.")]
 pub struct CtlArgs {
-    /// HTTP addresses or URLs of nodes, with commas; the first that can be reached is asked. Without it, the node on
+    /// Comma-separated HTTP addresses or URLs of nodes; the first reachable one is used. The default is the node on
     /// this machine or in this container
     #[arg(long, global = true, env = "MATRIXKV_NODES", value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub node: Vec<String>,
-    /// Certificate of the cluster's authority, in PEM, for nodes that speak TLS
+    /// CA certificate of the cluster, in PEM, if the nodes use TLS
     #[arg(long, global = true, env = "MATRIXKV_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Certificate of this client, if the nodes want one
+    /// Client certificate, if the nodes require one
     #[arg(long, global = true, env = "MATRIXKV_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
     /// Private key of this certificate
@@ -54,10 +54,10 @@ pub enum CtlCommand {
     /// [`Self::Diagnose`] without its option, for programs that call [`super::ctl`].
     #[command(skip)]
     Status,
-    /// Say whether the cluster is healthy; if not, what is wrong and what to do. Exit code 5 if it is not
+    /// Show whether the cluster is healthy, and how to fix each problem. Exit code 5 if it is not healthy
     #[command(name = "status")]
     Diagnose {
-        /// Say instead whether this node may stop now, and all shards and Prophet keep a majority. Exit code 5 if not
+        /// Check instead whether all shards and Prophet keep a majority if NODE stops now. Exit code 5 if not
         #[arg(long, value_name = "NODE")]
         can_stop: Option<String>,
     },
@@ -91,15 +91,15 @@ pub enum CtlCommand {
     },
     /// Show the shards, their replicas and leaders
     Shards {
-        /// Only those with a replica on the asked node
+        /// Show only the shards with a replica on the contacted node
         #[arg(long)]
         local: bool,
     },
-    /// Show one shard; with --explain, why it is as it is and why it is not being moved
+    /// Show one shard, and optionally explain its placement
     Shard {
-        /// Its number.
+        /// The id of the shard.
         id: u64,
-        /// Say why
+        /// Explain why its replicas are where they are, and why none is being moved
         #[arg(long)]
         explain: bool,
     },
@@ -113,7 +113,7 @@ pub enum CtlCommand {
         /// Keys at the most.
         limit: u64,
     },
-    /// Split the shard that holds KEY, so that KEY is the first one of the right part. Prophet never merges these two
+    /// Split a shard, so that KEY is the first key of the new shard. Prophet never merges these two by itself
     Split {
         /// The key.
         key: String,
@@ -121,7 +121,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Merge the small shard that begins at KEY into the one before it, also where `split` has made this boundary
+    /// Merge the small shard that begins at KEY into the preceding shard. This also undoes a `split`
     Merge {
         /// The first key of the shard.
         key: String,
@@ -129,7 +129,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let the replica on STORE lead SHARD
+    /// Transfer the leadership of SHARD to its replica on STORE
     TransferLeader {
         /// The shard.
         shard: u64,
@@ -139,7 +139,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Give SHARD a replica on STORE. Prophet takes one away again where there are too many
+    /// Add a replica of SHARD on STORE. If the shard then has too many, Prophet removes one
     AddReplica {
         /// The shard.
         shard: u64,
@@ -149,7 +149,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take SHARD's replica on STORE away. Prophet makes another one where there are too few
+    /// Remove the replica of SHARD from STORE. If the shard then has too few, Prophet adds one
     RemoveReplica {
         /// The shard.
         shard: u64,
@@ -159,7 +159,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Empty STORE and give it nothing new
+    /// Move all replicas off STORE, and place no new ones there
     Drain {
         /// The store.
         store: String,
@@ -167,7 +167,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Use STORE again
+    /// Let a drained STORE receive replicas again
     Undrain {
         /// The store.
         store: String,
@@ -175,7 +175,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take STORE out of the cluster for good; it must be empty
+    /// Remove an empty STORE from the cluster permanently
     RemoveStore {
         /// The store.
         store: String,
@@ -183,34 +183,35 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Give up the STOREs of nodes whose disks are lost for good, so that their shards go on without them. Says first
-    /// what is lost
+    /// Recover shards that have lost their majority, by giving up the lost STORES. This can lose acknowledged writes.
+    /// Without --yes it only shows what would be lost
     Recover {
         /// The stores.
         #[arg(required = true)]
         stores: Vec<String>,
-        /// Do it
+        /// Make the change, instead of only showing what would be lost
         #[arg(long)]
         yes: bool,
         /// The time limit.
         #[command(flatten)]
         wait: Wait,
     },
-    /// Wait until the cluster is healthy, every shard has its voters, shards and leaders are even, and nothing moves
+    /// Wait until the cluster is healthy, fully replicated and balanced, and no replica is moving
     Settled {
-        /// Voters of each shard; 0 for the cluster's max-replicas, or fewer with fewer stores, but at least three
+        /// Voting replicas that each shard must have. 0 means max-replicas, reduced to the number of stores but not
+        /// below three
         #[arg(long, default_value_t = 0)]
         replicas: u64,
-        /// Stores in use, if it matters how many
+        /// Also wait until this many stores are in use
         #[arg(long)]
         stores: Option<u64>,
-        /// How far from even a store's share may be, in percent
+        /// Allowed deviation of a store's replicas and leaders from an even share, in percent
         #[arg(long, default_value_t = 20.0)]
         even: f64,
         /// Seconds during which nothing may move
         #[arg(long, default_value_t = 10)]
         calm: u64,
-        /// Seconds within which that calm must begin
+        /// Seconds to wait for the start of that quiet period
         #[arg(long, default_value_t = 600)]
         wait: u64,
     },
@@ -219,22 +220,22 @@ pub enum CtlCommand {
     /// a `count`, and unless that is 0 `p50-ms`, `p99-ms`, `p999-ms` and `max-ms`. The `summary` has `clients`, `keys`,
     /// `value-bytes`, `requests-per-second`, `seconds`, `retries`, `shards-before`, `shards-after` and `splits`
     Bench {
-        /// Clients, each with one request under way
+        /// Number of concurrent clients, each with one request in flight
         #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=4096))]
         clients: u64,
-        /// Different keys, all of them new ones of the bench's own
+        /// Number of keys. The benchmark creates its own, and touches no others
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
         keys: u64,
-        /// Bytes of a value
+        /// Size of each value, in bytes
         #[arg(long, default_value_t = 1000, value_parser = values::size)]
         value_bytes: u64,
-        /// Seconds to go on
+        /// Duration of the benchmark, in seconds
         #[arg(long, default_value_t = 30, value_parser = values::seconds)]
         seconds: u64,
-        /// Requests a second of all clients; without it they ask as fast as they can
+        /// Total requests per second. Without it, the clients send as fast as they can
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         rate: Option<u64>,
-        /// Of a hundred requests so many are reads
+        /// Percentage of requests that are reads
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=100))]
         reads: u64,
     },
@@ -246,14 +247,15 @@ pub enum CtlCommand {
     },
     /// Show what Prophet is doing, what it did lately, and why
     Operators,
-    /// Show the recent events of all nodes, the oldest first. They are starts and silences of nodes, elections,
-    /// repairs, moves, Prophet's decisions such as on slow nodes, and commands
+    /// Show the recent events of all nodes, oldest first. These include outages, starts and failures of nodes,
+    /// elections, splits, repairs, moves and administrators' commands
     Timeline,
-    /// Show the stores as Prophet knows them
+    /// List the stores and their states
     Stores,
-    /// The busiest users, addresses and keys, and the latest slow requests. A terminal shows them anew until Ctrl-C
+    /// Show the busiest users, addresses and keys, and the latest slow requests. In a terminal, the display refreshes
+    /// until Ctrl-C
     Top {
-        /// Print them once, as into a pipe
+        /// Print once and exit
         #[arg(long)]
         once: bool,
     },
@@ -278,19 +280,19 @@ pub enum CtlCommand {
         #[command(subcommand)]
         command: EtcdCommand,
     },
-    /// Show Prophet's members and leader, or take one out
+    /// Show the members and the leader of Prophet, or remove a member
     Prophet {
         /// The command.
         #[command(subcommand)]
         change: Option<ProphetChange>,
     },
-    /// Whether the node lives (or, with --ready, can serve)
+    /// Check whether a node is alive, or with --ready whether it can serve
     #[command(name = "health")]
     Probe {
-        /// Ask whether it can serve
+        /// Check whether the node can serve requests
         #[arg(long)]
         ready: bool,
-        /// After each start, it is not ready until its peers reach it and no shard lacks a replica because of it
+        /// Also require that the node has rejoined since its start: its peers reach it, and its replicas have caught up
         #[arg(long, requires = "ready")]
         strict: bool,
     },
@@ -340,12 +342,12 @@ pub enum CtlCommand {
         /// Seconds after which a key is given up.
         give_up: u64,
     },
-    /// Copy all keys with their TTLs, the users and the settings into the folder DIR, all keys as of one moment.
-    /// If DIR has the beginning of a backup of this cluster, go on with it, or begin again if its moment is over
+    /// Write a consistent backup of all keys, TTLs, users and settings into the folder DIR. If DIR has an interrupted
+    /// backup of this cluster, resume it, or start over if its snapshot has expired
     #[command(name = "backup")]
     BackupWith(BackupArgs),
-    /// Write the users, settings and keys of a backup in DIR into an empty cluster, through all given nodes. With
-    /// --prefix, --start or --end, bring only those keys back into a cluster that is in use
+    /// Restore the users, settings and keys of the backup in DIR into an empty cluster. With --prefix, --start or
+    /// --end, restore only those keys, into a cluster that may be in use
     #[command(name = "restore")]
     RestoreWith(RestoreArgs),
     /// [`KeyCommand::Verify`] without a format, for programs that call [`super::ctl`].
@@ -380,7 +382,8 @@ pub enum ConfigCommand {
 /// Commands that change Prophet's members.
 #[derive(Debug, Subcommand)]
 pub enum ProphetChange {
-    /// Take MEMBER out for good. Refused where Prophet would lose its quorum; a leader hands over first
+    /// Remove MEMBER permanently. This is refused if Prophet would lose its quorum. A leader transfers its leadership
+    /// first
     Remove {
         /// Its name or its number.
         member: String,
@@ -393,7 +396,7 @@ pub enum ProphetChange {
 /// The time limit of a command.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Wait {
-    /// Seconds to wait until it is so
+    /// Seconds to wait for the change to take effect
     #[arg(long = "wait", default_value_t = 300, value_parser = values::seconds)]
     pub seconds: u64,
 }

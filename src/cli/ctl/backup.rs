@@ -19,17 +19,18 @@ use crate::{
 pub struct BackupArgs {
     /// The folder.
     pub(super) dir: PathBuf,
-    /// Megabytes a second at the most
+    /// Limit the speed, in megabytes per second
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(super) rate: Option<u64>,
-    /// Copy each shard as of a moment of its own. That can always go on, but may copy a part of a transaction
+    /// Read each shard at a different moment. Such a backup can always be resumed, but may contain part of a
+    /// transaction
     #[arg(long)]
     pub(super) per_shard: bool,
     /// Store only the changes since the backup in OLD, which may be an increment itself. If the folders of its chain
     /// were renamed, repeat the option for each, the oldest first
     #[arg(long, value_name = "OLD")]
     pub(super) since: Vec<PathBuf>,
-    /// Only check the backup in DIR and all on which it builds, without a cluster; exit code 1 if one is damaged
+    /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
     #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
 }

@@ -79,19 +79,19 @@ pub enum KeyCommand {
         #[arg(long, value_name = "VERSION", conflicts_with_all = ["prefix", "end"])]
         if_version: Option<u64>,
     },
-    /// Read and write several keys at one moment; exit code 1 if a condition does not hold
+    /// Run a transaction on several keys; exit code 1 if a condition does not hold
     Txn(TxnFile),
     /// Run a command while holding a lock, and exit with its code. If the lock is lost, end the command and exit with 7
     Lock(Locked),
     /// Read the keys from START on, in order, as rows that `load` reads back exactly
     Scan(Scan),
-    /// Print the changes of a key, a prefix or a range as they happen, until Ctrl-C. It goes on through the other given
-    /// nodes when one fails
+    /// Print the changes of a key, a prefix or a range as they happen, until Ctrl-C. If a node fails, the watch resumes
+    /// on another of the given nodes
     Watch(Watched),
-    /// Write the rows of FILE, each key TAB value or CSV, through all given nodes; 0 only when every key is in
+    /// Write the keys and values of a TSV or CSV file; exit code 0 only if every key is written
     Load(Bulk),
-    /// Let all nodes read their data, repair what is damaged, and compare the replicas; 0 only when all is sound. With
-    /// FILE: read every key of FILE through each given node and say what differs
+    /// Check and repair the data of all nodes, and compare the replicas. Exit code 0 only if no damage is left. With
+    /// FILE, read every key of FILE through each given node instead, and report the differences
     Verify(Verify),
 }
 
@@ -101,13 +101,13 @@ pub enum KeyCommand {
 pub struct Verify {
     #[command(flatten)]
     pub(super) file: Option<RowsFile>,
-    /// With FILE: requests at once
+    /// With FILE: number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096), requires = "file")]
     pub(super) in_flight: u64,
-    /// With FILE: seconds after which a key is given up
+    /// With FILE: seconds for which the read of a key is retried
     #[arg(long, default_value_t = 60, value_parser = values::seconds, requires = "file")]
     pub(super) give_up: u64,
-    /// Delete the keys whose values are damaged on all their replicas. A shard that has stopped at one goes on
+    /// Delete the keys whose values are damaged on all their replicas. A shard that has stopped at such a key resumes
     #[arg(long, conflicts_with = "file")]
     pub(super) delete_lost: bool,
 }
@@ -117,10 +117,10 @@ pub struct Verify {
 pub struct Bulk {
     #[command(flatten)]
     pub(super) file: RowsFile,
-    /// Requests at once
+    /// Number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
-    /// Seconds after which a key is given up
+    /// Seconds for which the write of a key is retried
     #[arg(long, default_value_t = 60, value_parser = values::seconds)]
     pub(super) give_up: u64,
 }

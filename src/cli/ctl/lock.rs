@@ -37,7 +37,7 @@ const OUTAGE_PAUSE: Duration = Duration::from_millis(250);
 pub struct Locked {
     /// The key of the lock
     name: String,
-    /// The lock is free this long after the death of its holder; a plain number is seconds
+    /// Time after which the lock is released if its holder dies; a plain number is seconds
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
     /// Exit with 1 if another program holds the lock, or the cluster is out of service, for this long; 0 does not wait.

@@ -29,26 +29,26 @@ pub struct RestoreArgs {
     /// Only the keys that begin with PREFIX. Without --overwrite, only those of them that the cluster lacks
     #[arg(long, group = "selection", conflicts_with_all = ["start", "end"])]
     pub(super) prefix: Option<String>,
-    /// Likewise, the keys from START on
+    /// Like --prefix, for the keys from START on
     #[arg(long, group = "selection")]
     pub(super) start: Option<String>,
-    /// Likewise, the keys before END
+    /// Like --prefix, for the keys before END
     #[arg(long, group = "selection")]
     pub(super) end: Option<String>,
     /// Write the keys with NEW in place of PREFIX, or with NEW in front of the keys of a range
     #[arg(long, value_name = "NEW", requires = "selection")]
     pub(super) to_prefix: Option<String>,
-    /// Only this keyspace of etcd's API, as `etcd list` names it; several times for several. With --overwrite it may be in
-    /// use, and loses its present keys
+    /// Restore only this keyspace of etcd's API, as `etcd list` names it; can be repeated. With --overwrite the
+    /// keyspace may be in use, and loses its present keys
     #[arg(long, value_name = "NAME", conflicts_with_all = ["selection", "dry_run"])]
     pub(super) keyspace: Vec<String>,
     /// Count the keys that are missing in the cluster or have another value there, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Requests at once
+    /// Number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub(super) in_flight: u64,
-    /// Seconds after which a key is given up
+    /// Seconds for which the write of a key is retried
     #[arg(long, default_value_t = 60, value_parser = values::seconds)]
     pub(super) give_up: u64,
 }

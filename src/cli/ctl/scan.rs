@@ -32,19 +32,19 @@ pub struct Scan {
     /// The first key; from the beginning if it is empty
     #[arg(default_value = "")]
     pub(super) start: String,
-    /// The first key beyond; to the end if it is empty
+    /// The end of the range, which is excluded; no end if it is empty
     #[arg(default_value = "")]
     pub(super) end: String,
     /// Only keys that begin with PREFIX; without a value, with START
     #[arg(long, conflicts_with = "end")]
     pub(super) prefix: Option<Option<String>>,
-    /// Keys at the most
+    /// Maximum number of keys
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS))]
     pub(super) limit: u64,
     /// All keys, without a limit
     #[arg(long, conflicts_with = "limit")]
     pub(super) all: bool,
-    /// Show one moment across all shards, and no part of a transaction alone
+    /// Read a consistent snapshot of all shards, which contains only whole transactions
     #[arg(long)]
     pub(super) consistent: bool,
     /// Print the keys alone, one in a line, with escapes for backslashes, control characters and a leading #

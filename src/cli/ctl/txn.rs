@@ -22,7 +22,7 @@ use crate::{
 pub struct TxnFile {
     /// The JSON of `POST /txn`, with the lists `if`, `then` and `else`; without it, or for -, standard input
     file: Option<PathBuf>,
-    /// A random name. For ten minutes, the same transaction under this name is not done again
+    /// A random name that makes a retry safe: for ten minutes, the same transaction with this name is not applied again
     #[arg(long, value_name = "NAME", value_parser = header_value)]
     idempotency_key: Option<String>,
 }

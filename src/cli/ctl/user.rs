@@ -23,20 +23,21 @@ const TOKEN_BYTES: usize = 32;
 /// The commands about users.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Add a user, or give one another token, and print the token. The first user must be an administrator
+    /// Add a user or replace its token, and print the token. The first user must be an administrator
     Add {
         /// Its name.
         name: String,
-        /// It may read the keys that begin with PREFIX; several times for several; "" for all keys
+        /// Allow reading the keys that begin with PREFIX, or all keys with ""; can be repeated
         #[arg(long, value_name = "PREFIX")]
         read: Vec<String>,
-        /// It may read and write the keys that begin with PREFIX
+        /// Allow reading and writing the keys that begin with PREFIX; can be repeated
         #[arg(long, value_name = "PREFIX")]
         write: Vec<String>,
-        /// Its other rights
+        /// The role of the user
         #[arg(long, value_enum, default_value_t)]
         role: RoleArg,
-        /// As a client of etcd it has the keyspace NAME of `ctl etcd list`, not one of its own. With any --write it may write all of it
+        /// For etcd's API, share the keyspace NAME of `ctl etcd list` instead of having a separate one. Any --write
+        /// allows writing the whole keyspace
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
     },

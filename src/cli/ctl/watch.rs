@@ -34,10 +34,10 @@ pub struct Watched {
     /// Print the present keys first, without a gap between them and their changes
     #[arg(long)]
     list: bool,
-    /// Go on behind the last line of an earlier watch, which has printed this token; file:PATH reads it from a file
+    /// Resume an earlier watch after the line that had this token; file:PATH reads it from a file
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with_all = ["key", "prefix", "end", "list"])]
     resume: Option<String>,
-    /// End after so many changes; listed keys do not count
+    /// Exit after this many changes; listed keys do not count
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 }

@@ -40,16 +40,16 @@ pub enum EtcdCommand {
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
-    /// Let USER inherit the keyspace "default", which was used before the cluster had users. That is for good
+    /// Give USER the keyspace "default", which was used before the cluster had users. This cannot be undone
     Give {
         /// The name of the user.
         user: String,
     },
-    /// Remove all keys, leases and revisions of KEYSPACE. Says first what is lost
+    /// Remove all keys, leases and revisions of KEYSPACE. Without --yes it only shows what would be lost
     Delete {
         /// Its name, as `etcd list` shows it
         keyspace: String,
-        /// Do it
+        /// Make the change, instead of only showing what would be lost
         #[arg(long)]
         yes: bool,
     },
