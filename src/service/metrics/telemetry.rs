@@ -342,7 +342,7 @@ fn describe(tally: Tally, count: u64, name: &str) -> Option<(EventKind, String)>
         }
         Tally::Burst(kind) if count > burst_max(kind) => {
             let more = counted(count - burst_max(kind), &format!("more {} event", kind.name()));
-            Some((kind, format!("{name} has counted {more}")))
+            Some((kind, format!("{name} had {more}, not listed here")))
         }
         Tally::Burst(_) => None,
     }
@@ -383,7 +383,7 @@ mod tests {
         }
         let events = telemetry.events();
         assert_eq!((events.len(), events[0].kind), (EVENTS_MAX + 1, EventKind::Node));
-        assert_eq!(events.last().unwrap().text, "node1 has counted 7 more move events");
+        assert_eq!(events.last().unwrap().text, "node1 had 7 more move events, not listed here");
         assert!(events.iter().all(|event| event.text.len() <= TEXT_BYTES_MAX + "…".len()));
         assert_eq!(telemetry.behind(&TelemetryCursor::new(), usize::MAX)[0].1.len(), events.len() + 720);
     }

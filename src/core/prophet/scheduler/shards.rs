@@ -98,7 +98,7 @@ fn give(
         return None;
     }
     let (shard, taker) = (&heartbeat.route.shard, best.taker);
-    let reason = format!("{giver} carries {load:.1}, {} carries {:.1}", taker.store, taker.load);
+    let reason = format!("{giver} has a load of {load:.1} average replicas, {} of {:.1}", taker.store, taker.load);
     let (add, remove) = (Some(taker.store), shard.peer_on(giver).map(|old| old.replica));
     Some((shard.id, OperatorDraft { add, remove, ..OperatorDraft::new(Kind::BalanceShards, reason) }))
 }
@@ -146,7 +146,9 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
         return "it has a replica on each store in use".into();
     };
     if uneven.is_empty() {
-        return format!("{giver} carries {heavy:.1}, {taker} carries {light:.1}, and they may differ by {gap:.1}");
+        return format!(
+            "{giver} has a load of {heavy:.1} average replicas, {taker} of {light:.1}, and they may differ by {gap:.1}"
+        );
     }
     let reasons = uneven.iter().map(|((giver, heavy), (taker, light))| {
         let why = obstacle(cluster, heartbeat, *giver, *taker, heavy - light);
