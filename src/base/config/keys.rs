@@ -111,7 +111,7 @@ configuration! {
         /// number was a copy's, and is given up
         disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
         /// bound for clients of Redis
-        redis_addr: Option<String> = "redis.addr", Found("none, and the Redis protocol is off"), Address;
+        redis_addr: Option<String> = "redis.addr", Found("port 6379, or off if the file gives a role"), Address;
         /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback
         /// address
         redis_advertise_addr: Option<String> = "redis.advertise-addr",
