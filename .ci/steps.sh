@@ -62,6 +62,9 @@ judge() {
     return 1
 }
 
+# STEP || fail_at_end: the later steps still run. `judge` has counted the failure, so `finish` exits with status 1.
+fail_at_end() { :; }
+
 finish() {
     printf '\n'
     [ "${#failures[@]}" -eq 0 ] || printf '%s\n' "${failures[@]}"
