@@ -87,17 +87,17 @@ configuration! {
         peers: Vec<String> = "peers", Value("[]"), Names;
         /// the interface on which a node with host listens
         bind: Option<String> = "bind", Found("host, or [::] in the image"), Name;
-        /// bound for raft messages and snapshots between stores
+        /// listen address for raft messages and snapshots between stores
         addr_raft: String = "addr-raft", Value(r#""127.0.0.1:20001""#), Address;
-        /// what other stores dial for raft
+        /// the address at which other nodes reach addr-raft
         addr_advertise_raft: String = "addr-advertise-raft", SameAs("addr-raft"), Address;
-        /// bound for requests that other nodes pass on to this one; programs use the HTTP address instead
+        /// listen address for requests that other nodes forward to this one; programs use the HTTP address instead
         addr_client: String = "addr-client", Value(r#""127.0.0.1:20002""#), Address;
-        /// what others dial for requests
+        /// the address at which other nodes reach addr-client
         addr_advertise_client: String = "addr-advertise-client", SameAs("addr-client"), Address;
         /// where data is kept; capacity and free space of its disk are reported to Prophet
         dir_data: PathBuf = "dir-data", Value(r#""/tmp/matrixkv""#), Directory;
-        /// what this store is labelled with, for placement
+        /// labels of this store, such as its zone, for the placement of replicas
         labels: Vec<(String, String)> = "labels", Value("[]"), Labels;
         /// what to report to Prophet instead of the disk's size
         capacity: Option<u64> = "capacity", Found("disk size"), Size(1, 1024 * 1024 * TB);
@@ -107,16 +107,16 @@ configuration! {
         /// keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade
         /// --finish`
         hold_upgrade: bool = "hold-upgrade", Value("false"), Flag;
-        /// for a node that is refused wrongly as an old copy: what other nodes remember of its incarnations up to this
-        /// number was a copy's, and is given up
+        /// for a node that is wrongly refused as an old copy: the number from that message. The other nodes then forget
+        /// what the copy did, which can lose writes
         disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
-        /// bound for clients of Redis
+        /// listen address for clients of Redis
         redis_addr: Option<String> = "redis.addr", Found("port 6379, or off if the file gives a role"), Address;
         /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback
         /// address
         redis_advertise_addr: Option<String> = "redis.advertise-addr",
             Found("redis.addr, with the advertised host for all interfaces"), Address;
-        /// bound for clients of etcd, with gRPC and the JSON gateway
+        /// listen address for clients of etcd, with gRPC and the JSON gateway
         etcd_addr: Option<String> = "etcd.addr", Found("none, and the API of etcd is off"), Address;
         /// the client URL of this node in the list of members
         etcd_advertise_addr: Option<String> = "etcd.advertise-addr",
@@ -176,7 +176,7 @@ configuration! {
 
     /// Section `[raft]`.
     struct RaftConfig {
-        /// raft's clock
+        /// length of a tick, the unit of raft's timeouts
         tick_interval: Duration = "raft.tick-interval", Value(r#""100ms""#), Duration(1, MINUTE);
         /// ticks between a leader's heartbeats
         heartbeat_ticks: usize = "raft.heartbeat-ticks", Value("2"), Count(1, 1000);
@@ -217,7 +217,7 @@ configuration! {
         max_concurrency_snap_chunks: usize = "snapshot.max-concurrency-snap-chunks", Value("8"), Count(1, 1024);
     }
     cluster {
-        /// a replica unreachable longer is held permanently failed and is replaced
+        /// a replica that is unreachable for longer than this is replaced
         max_peer_down_time = "replication.max-peer-down-time", Value(r#""30m""#), Duration(SECOND, 365 * DAY);
     }
 
@@ -238,9 +238,9 @@ configuration! {
     struct ProphetConfig {
         /// this node's name, unique in the cluster
         name: String = "prophet.name", Found("prophet-<hostname>"), Name;
-        /// bound on a Prophet node for heartbeats and look-ups
+        /// listen address of a member of Prophet for heartbeats and look-ups
         rpc_addr: String = "prophet.rpc-addr", Value(r#""127.0.0.1:10001""#), Address;
-        /// what stores dial for heartbeats and look-ups
+        /// the address at which other nodes reach rpc-addr
         rpc_advertise_addr: String = "prophet.rpc-advertise-addr", SameAs("prophet.rpc-addr"), Address;
         /// whether this node is a Prophet member
         prophet_node: bool = "prophet.prophet-node", Value("false"), Flag;
@@ -260,7 +260,7 @@ configuration! {
         initial_split_keys: Vec<String>;
     }
     cluster {
-        /// a store without heartbeat this long is Down and what it had is rebuilt elsewhere
+        /// a store that sends no heartbeat for this long counts as down, and its replicas are rebuilt elsewhere
         max_store_down_time = "prophet.schedule.max-container-down-time",
             Value(r#""30m""#), Duration(SECOND, 365 * DAY);
         /// leader moves under way at once; 0 is none
@@ -285,7 +285,7 @@ configuration! {
         prefer_leaders = "prophet.schedule.prefer-leaders", Value("[]"), Labels;
         /// a store fuller than this gets no more replicas; over high-space-ratio
         low_space_ratio = "prophet.schedule.low-space-ratio", Value("0.8"), Ratio;
-        /// up to here a store counts as having space enough
+        /// above this share of its disk, Prophet prefers other stores for new replicas
         high_space_ratio = "prophet.schedule.high-space-ratio", Value("0.7"), Ratio;
     }
 
@@ -296,14 +296,14 @@ configuration! {
         /// "existing" forbids to found a cluster: with an empty join and an empty folder the node waits for its old one
         initial_cluster_state: String = "prophet.embed-etcd.initial-cluster-state",
             Value(r#""new""#), OneOf(&["new", "existing"]);
-        /// bound on a Prophet node: where stores find Prophet, by HTTP with JSON, over TLS if the node has certificates
+        /// listen address at which a member of Prophet lists all members, over TLS if the node has certificates
         client_urls: String = "prophet.embed-etcd.client-urls", Value(r#""http://127.0.0.1:2379""#), Url;
-        /// what others dial to find Prophet
+        /// the address at which other nodes reach client-urls
         advertise_client_urls: String = "prophet.embed-etcd.advertise-client-urls",
             SameAs("prophet.embed-etcd.client-urls"), Url;
-        /// bound on a Prophet node for Prophet's own raft traffic
+        /// listen address of a member of Prophet for Prophet's own raft messages
         peer_urls: String = "prophet.embed-etcd.peer-urls", Value(r#""http://127.0.0.1:2380""#), Url;
-        /// what other Prophet members dial
+        /// the address at which other members reach peer-urls
         advertise_peer_urls: String = "prophet.embed-etcd.advertise-peer-urls",
             SameAs("prophet.embed-etcd.peer-urls"), Url;
     }
@@ -384,7 +384,7 @@ configuration! {
         /// memory for request bodies, logs, caches and queues; what the process uses beside them is not counted
         memory_max: Option<u64> = "limits.memory-max",
             Found("half of the memory of the machine or container, 4GB at most"), Size(64 * MB, 1024 * TB);
-        /// a read or a commit that takes longer ends the node, so that others lead what it led
+        /// the node exits if a read or a commit takes longer than this, so that other nodes take over its shards
         disk_stall_max: Duration = "limits.disk-stall-max", Value(r#""60s""#), Duration(SECOND, DAY);
         /// free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it
         /// the node also refuses deletions, and entries from leaders. The file `ballast` takes up to a quarter of this
