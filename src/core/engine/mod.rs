@@ -145,7 +145,7 @@ impl Default for Sizes {
     }
 }
 
-/// The disk failed. The node ends, because a disk that fails once is not trusted again.
+/// A failure of the disk or of the stored data. The node exits, unless it can repair what is damaged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum EngineError {
     /// An error of redb or of the disk.

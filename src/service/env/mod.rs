@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - an envelope may be lost, late, duplicated or reordered; [`NetworkEvent`] reports what the network knows;
-//! - time is monotonic within an incarnation, and no replicated value depends on it;
+//! - time is monotonic within an incarnation, and reaches replicated state only through a leader's log entries;
 //! - written data are durable after `sync`, names of files after `sync_dir`.
 
 mod allow_list;
