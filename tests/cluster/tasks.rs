@@ -38,7 +38,6 @@ fn each_task_is_done_with_the_commands_of_its_page() {
     let folder = Folder::new();
     let mut nodes = cluster(&folder, 4, 3);
     let left = cluster(&folder, 1, 1).remove(0).stop();
-    fs::write(folder.0.join("ROWS"), "a\t1\nz\t2\n").unwrap();
     fs::write(folder.0.join("TXN"), r#"{"then":[{"op":"add","key":"k4","by":1}]}"#).unwrap();
     let (mut run, removed) = (BTreeSet::new(), store_of(&nodes[3]));
     for command in commands() {

@@ -1,5 +1,5 @@
-//! tests/snapshots/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the sources.
-//! `BLESS=1 cargo test --test runs reference` writes them.
+//! tests/snapshots/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the
+//! sources. `BLESS=1 cargo test --test runs reference` writes them.
 
 use std::{fs, path::Path};
 
