@@ -4,8 +4,8 @@
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
 pub mod engine;
+pub mod folder_life;
 pub mod health;
-pub mod lifecycle;
 pub mod prophet;
 pub mod raft;
 pub mod shard;

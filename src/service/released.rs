@@ -2,7 +2,7 @@
 //! are their texts, which must stay byte for byte. No other module of the server decides by a sentence.
 
 use crate::{
-    api::status::Problem, engine::ZEROED, env::ReadFault, health::code_by_words, lifecycle::FileFault, store::BLAME,
+    api::status::Problem, engine::ZEROED, env::ReadFault, folder_life::FileFault, health::code_by_words, store::BLAME,
     types::ShardId, wire::ProblemCode,
 };
 

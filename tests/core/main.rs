@@ -3,11 +3,11 @@
 mod config;
 mod config_sources;
 mod engine;
+mod folder_life;
 #[path = "../support/garble.rs"]
 mod garble;
 mod health;
 mod instructions;
-mod lifecycle;
 mod planted;
 mod prophet;
 mod raft_messages;

@@ -48,7 +48,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("src/base", &["log", "planted", "probe", "threshold", "types", "text", "config", "wire", "disk"]),
-    ("src/core", &["health", "env", "lifecycle", "engine", "raft", "shard", "store", "prophet"]),
+    ("src/core", &["health", "env", "folder_life", "engine", "raft", "shard", "store", "prophet"]),
     // With the modules of the crates below, since `api` and `env` may not import all of those.
     (
         "src/service",
@@ -65,7 +65,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "health",
             "metrics",
             "env",
-            "lifecycle",
+            "folder_life",
             "engine",
             "raft",
             "shard",

@@ -1,4 +1,4 @@
-//! Limits the addresses that a node calls. `node::moves` decides when that is needed, and fills the list.
+//! Limits the addresses that a node calls. `node::join::moves` decides when that is needed, and fills the list.
 
 use std::{
     collections::BTreeSet,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::{
     env::{Env, Identity},
+    folder_life::LOOK_EVERY,
     health::REDUNDANT,
-    lifecycle::LOOK_EVERY,
     node::{
         NodeError,
         context::Context,

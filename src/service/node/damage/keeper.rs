@@ -1,4 +1,4 @@
-//! Performs the actions of the folder's [`Lifecycle`], one at a time, and tells it their results. It decides nothing.
+//! Performs the actions of the folder's [`FolderLife`], one at a time, and tells it their results. It decides nothing.
 //!
 //! The node's main task runs this, from before the engines are opened until the node ends.
 
@@ -12,7 +12,7 @@ use crate::{
     coordinator::{health::HealthChecker, verify::Verifier},
     engine::EngineError,
     env::{Disk, Env, Identity, SharedLock},
-    lifecycle::{Action, Event, Exit, LOOK_EVERY, Lifecycle, Local, Mark, Survey},
+    folder_life::{Action, Event, Exit, FolderLife, LOOK_EVERY, Local, Mark, Survey},
     node::{
         NodeError, Stop,
         context::Context,
@@ -31,7 +31,7 @@ pub(in crate::node) struct Keeper<E: Env> {
     env: E,
     config: Config,
     files: DamagedFiles<E::Disk>,
-    lifecycle: Lifecycle,
+    life: FolderLife,
     /// As of the last step.
     local: Local,
 }
@@ -45,13 +45,13 @@ struct Asker<E: Env> {
 
 impl<E: Env> Keeper<E> {
     pub fn new(env: &E, config: &Config) -> Self {
-        let (files, lifecycle, local) = (DamagedFiles::new(env, config), Lifecycle::default(), Local::default());
-        Keeper { env: env.clone(), config: config.clone(), files, lifecycle, local }
+        let (files, life, local) = (DamagedFiles::new(env, config), FolderLife::default(), Local::default());
+        Keeper { env: env.clone(), config: config.clone(), files, life, local }
     }
 
     /// The errors with which earlier runs have ended.
     pub fn mark(&self) -> Option<&Mark> {
-        self.lifecycle.mark()
+        self.life.mark()
     }
 
     /// The open folder; `None` if the node was stopped while its disk failed.
@@ -111,7 +111,7 @@ impl<E: Env> Keeper<E> {
 
     /// Puts the state of the folder into the node's report on its disk.
     pub fn publish(&self, context: &Context<E>, disk_state: &DiskState) {
-        let own = self.lifecycle.report();
+        let own = self.life.report();
         context.metrics.damaged_files(own.damaged_file.is_some());
         let mut report = disk_state.report();
         report.damaged_file = own.damaged_file;
@@ -125,7 +125,7 @@ impl<E: Env> Keeper<E> {
         let space = self.env.disk().space(&self.config.dir_data);
         let is_short_of_space = space.is_ok_and(|space| space.available < 2 * self.config.limits.disk_reserve);
         self.local = Local { has_failed_engine, is_short_of_space, ..self.files.look()? };
-        match self.lifecycle.step(self.env.now(), event, &self.local) {
+        match self.life.step(self.env.now(), event, &self.local) {
             Action::Exit(Exit::Disk(why)) => Err(NodeError::Disk(why)),
             Action::Exit(Exit::Restart(why)) => Err(NodeError::Damaged { why, is_given_up: false }),
             Action::Exit(Exit::GivenUp(why)) => Err(NodeError::Damaged { why, is_given_up: true }),
@@ -140,7 +140,7 @@ impl<E: Env> Keeper<E> {
                 .files
                 .save_mark(&mark)
                 .await
-                .map_err(|error| self.lifecycle.report().damaged_file.map_or(error, NodeError::Disk))?,
+                .map_err(|error| self.life.report().damaged_file.map_or(error, NodeError::Disk))?,
             Action::Unmark(proof) => self.files.remove_mark(proof).await?,
             Action::GiveUp(proof) => self.files.give_up(proof).await?,
             Action::SetAside(proof) => {

@@ -1,5 +1,5 @@
 //! Finds damage of the disk, and repairs it: single values from other replicas, and whole files by a refill.
-//! [`crate::lifecycle`] decides about whole files, and the [`keeper`] acts for it.
+//! [`crate::folder_life`] decides about whole files, and the [`keeper`] acts for it.
 
 mod aside_values;
 pub(super) mod contacts;

@@ -12,7 +12,7 @@ use super::disk_state::DiskState;
 use crate::{
     engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
     env::{Disk, Env, within},
-    lifecycle::LOOK_EVERY,
+    folder_life::LOOK_EVERY,
     node::{
         NodeError,
         context::Context,

@@ -15,7 +15,7 @@ use crate::{
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, Env, Identity},
-    lifecycle::{Action, Event, Lifecycle},
+    folder_life::{Action, Event, FolderLife},
     node::data::{
         damaged_files::DamagedFiles,
         folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
@@ -53,9 +53,9 @@ pub async fn take_back<E: Env>(
     // The lock would create the folder.
     env.disk().list(folder).map_err(text)?;
     let _lock = folder::lock(env.disk(), folder).map_err(text)?;
-    let mut lifecycle = Lifecycle::default();
+    let mut life = FolderLife::default();
     // The node may have given its files up, and not have started since.
-    if let Action::SetAside(proof) = lifecycle.step(env.now(), Event::Done, &files.look().map_err(text)?) {
+    if let Action::SetAside(proof) = life.step(env.now(), Event::Done, &files.look().map_err(text)?) {
         files.set_aside(proof).await.map_err(text)?;
     }
     let number = files.numbers_aside().map_err(text)?.pop_last();
@@ -89,7 +89,7 @@ pub async fn take_back<E: Env>(
         Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, known, stopped).await,
         refused => refused,
     };
-    let proof = lifecycle.take_back(number, consent)?;
+    let proof = life.take_back(number, consent)?;
     Ok(TakenBack { store: record.store, displaced: files.take_back(proof).await.map_err(text)? })
 }
 

@@ -10,7 +10,7 @@
 //! | `displaced-N.*` | These files made room for those that were taken back. |
 //!
 //! Invariants:
-//! - a file with data is renamed or removed only with a [`Proof`] of [`crate::lifecycle`];
+//! - a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`];
 //! - `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power cut never
 //!   leaves a part of the old files in use.
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     config::Config,
     env::{Disk, Env, File},
-    lifecycle::{GiveUp, Local, Mark, Proof, Remove, SetAside, TakeBack, Unmark},
+    folder_life::{GiveUp, Local, Mark, Proof, Remove, SetAside, TakeBack, Unmark},
     log,
     node::NodeError,
     probe::probe,

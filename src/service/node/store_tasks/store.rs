@@ -9,7 +9,7 @@ use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, Live},
     env::{Env, Signal, Space},
-    lifecycle::Mark,
+    folder_life::Mark,
     node::{
         NodeError,
         context::Context,

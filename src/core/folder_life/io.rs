@@ -1,4 +1,4 @@
-//! What a [`Lifecycle`](super::Lifecycle) hears, and what it orders.
+//! What a [`FolderLife`](super::FolderLife) hears, and what it orders.
 
 use std::{collections::BTreeSet, ops::Deref, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     types::{ClusterId, StoreId},
 };
 
-/// The permission to rename or remove files. Only a [`Lifecycle`](super::Lifecycle) can make one, and it is used once.
+/// The permission to rename or remove files. Only a [`FolderLife`](super::FolderLife) can make one, and it is used once.
 #[derive(Debug)]
 pub struct Proof<T>(pub(super) T);
 
@@ -89,7 +89,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Such an action is not interrupted, since the lifecycle could not tell what the folder has afterwards.
+    /// Such an action is not interrupted, since the machine could not tell what the folder has afterwards.
     pub fn changes_files(&self) -> bool {
         matches!(
             self,
@@ -155,7 +155,7 @@ pub struct Local {
     pub is_short_of_space: bool,
 }
 
-/// The lifecycle's part of the node's [`DiskReport`](crate::wire::DiskReport).
+/// The machine's part of the node's [`DiskReport`](crate::wire::DiskReport).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The error that shows that a file is damaged.

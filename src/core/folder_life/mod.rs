@@ -2,7 +2,7 @@
 //!
 //! A node with a damaged page or journal cannot tell which rows, entries or votes it has lost. So it *gives its files
 //! up*: the next start renames them (*sets them aside*), returns as a new store, and gets its replicas from the others
-//! (a *refill*), as after a swapped disk. [`Lifecycle`] makes all these decisions. It is a plain value: one task tells
+//! (a *refill*), as after a swapped disk. [`FolderLife`] makes all these decisions. It is a plain value: one task tells
 //! it what has happened, and performs the [`Action`] that it answers with.
 //!
 //! ```text
@@ -25,7 +25,7 @@
 //! | [`Remove`] | All shards serve, all stores have verified their data, and no shard has ever gone on without its majority. A healthy cluster alone proves nothing: a recovery makes it healthy by losing writes. |
 //! | [`TakeBack`] | An administrator asks for it, and no other node objects. |
 //!
-//! Invariants, which `tests/core/lifecycle.rs` checks for all orders of events on three nodes:
+//! Invariants, which `tests/core/folder_life.rs` checks for all orders of events on three nodes:
 //! - the last good copy is never given up;
 //! - of two nodes that want to give up at once, one at most does. Each announces it before its last survey;
 //! - files that were set aside stay while no other good copy is in use.
@@ -149,7 +149,7 @@ impl Backoff {
 
 /// The decisions about one data folder, for one run of its node.
 #[derive(Clone, Debug)]
-pub struct Lifecycle {
+pub struct FolderLife {
     state: State,
     /// The content of `store.damaged`.
     mark: Option<Mark>,
@@ -163,9 +163,9 @@ pub struct Lifecycle {
     verifications: Backoff,
 }
 
-impl Default for Lifecycle {
-    fn default() -> Lifecycle {
-        Lifecycle {
+impl Default for FolderLife {
+    fn default() -> FolderLife {
+        FolderLife {
             state: State::Closed,
             mark: None,
             why: String::new(),
@@ -177,7 +177,7 @@ impl Default for Lifecycle {
     }
 }
 
-impl Lifecycle {
+impl FolderLife {
     /// Takes the result of the last action, and gives the next one. A new value begins with [`Event::Done`].
     /// [`Event::Failed`] may come once, in place of the result of an action that [changes no file](Action::changes_files).
     pub fn step(&mut self, now: Instant, event: Event, local: &Local) -> Action {

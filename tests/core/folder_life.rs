@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::{
     env::ReadFault,
-    lifecycle::{Action, BACKOFF_MAX, Cause, Event, FileFault, Lifecycle, Local, Mark, State, Survey},
+    folder_life::{Action, BACKOFF_MAX, Cause, Event, FileFault, FolderLife, Local, Mark, State, Survey},
     planted::{Bug, CAN_PLANT, plant},
     types::{Instant, StoreId},
     wire::DiskReport,
@@ -53,19 +53,19 @@ struct Node {
     mark: Option<Mark>,
     is_given_up: bool,
     has_files_aside: bool,
-    life: Lifecycle,
+    life: FolderLife,
     next: Next,
     now: Instant,
     /// Whether its store has started in this run.
     is_started: bool,
     has_failed: bool,
-    /// The result of a verification that the lifecycle is about to use.
+    /// The result of a verification that the machine is about to use.
     verified: Option<BTreeSet<StoreId>>,
 }
 
 impl Node {
     fn new(files: Files, mark: Option<Mark>, is_given_up: bool, has_files_aside: bool) -> Node {
-        let (life, now) = (Lifecycle::default(), Instant::default());
+        let (life, now) = (FolderLife::default(), Instant::default());
         let (next, verified) = (Next::Start, None);
         Node {
             files,
