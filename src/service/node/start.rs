@@ -1,7 +1,6 @@
 //! Starts the tasks of a node in order, and stops them.
 
 use std::{
-    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -85,7 +84,10 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     let mut node = Node::start(env, options, folder, &keeper, closing, fatal).await?;
     let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
     let (report_failure, failure) = oneshot::channel();
-    let mut keeping = pin!(keeper.run(&context, &disk_state, failure));
+    let (report_end, mut ended) = mpsc::channel(1);
+    // A task of its own, since its calls may hang with the disk, and this task must then still end the node.
+    let keeping = keeper.run(context.clone(), disk_state.clone(), failure);
+    context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeping.await)) });
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
@@ -94,11 +96,11 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
             let _ = report_failure.send(keeper::failure(&context, &disk_state, error)?);
             tokio::select! {
                 biased;
-                error = &mut keeping => Err(error),
+                Some(error) = ended.recv() => Err(error),
                 () = stop.raised() => Ok(()),
             }
         }
-        error = &mut keeping => Err(error),
+        Some(error) = ended.recv() => Err(error),
         () = stop.raised() => {
             node.context.status().begin_shutdown();
             if !delay.is_zero() {

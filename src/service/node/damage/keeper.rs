@@ -1,8 +1,8 @@
 //! Performs the actions of the folder's [`FolderLife`], one at a time, and tells it their results. It decides nothing.
 //!
-//! The node's main task runs this, from before the engines are opened until the node ends.
+//! It opens the engines before the node starts, and then runs as one of its tasks.
 
-use std::future::pending;
+use std::{future::pending, sync::Arc};
 
 use tokio::sync::oneshot;
 
@@ -12,7 +12,7 @@ use crate::{
     coordinator::{health::HealthChecker, verify::Verifier},
     engine::EngineError,
     env::{Disk, Env, Identity, SharedLock},
-    folder_life::{Action, Event, Exit, FolderLife, LOOK_EVERY, Local, Mark, Survey},
+    folder_life::{Action, Event, Exit, FolderLife, LOOK_EVERY, Local, Mark, State, Survey},
     node::{
         NodeError, Stop,
         context::Context,
@@ -82,8 +82,8 @@ impl<E: Env> Keeper<E> {
     /// Ends only with the error that ends the node. `failure` brings the first error of a task that shows damage.
     pub async fn run(
         mut self,
-        context: &Context<E>,
-        disk_state: &DiskState,
+        context: Arc<Context<E>>,
+        disk_state: Arc<DiskState>,
         failure: oneshot::Receiver<Event>,
     ) -> NodeError {
         let (mut action, mut failure) = (Action::AwaitStore, Some(failure));
@@ -97,7 +97,7 @@ impl<E: Env> Keeper<E> {
                 tokio::select! {
                     biased;
                     event = take(&mut failure) => event,
-                    event = self.perform(action, context, disk_state) => event,
+                    event = self.perform(action, &context, &disk_state) => event,
                 }
             };
             action = match self.step(event, disk_state.first_error(&context.engine).is_some()) {
@@ -105,7 +105,7 @@ impl<E: Env> Keeper<E> {
                 Err(error) => return error,
             };
             // Before the action: a survey is safe only if the others can see that this node wants to leave.
-            self.publish(context, disk_state);
+            self.publish(&context, &disk_state);
         }
     }
 
@@ -124,7 +124,13 @@ impl<E: Env> Keeper<E> {
     fn step(&mut self, event: Event, has_failed_engine: bool) -> Result<Action, NodeError> {
         let space = self.env.disk().space(&self.config.dir_data);
         let is_short_of_space = space.is_ok_and(|space| space.available < 2 * self.config.limits.disk_reserve);
-        self.local = Local { has_failed_engine, is_short_of_space, ..self.files.look()? };
+        let names = match self.files.look() {
+            Ok(names) => names,
+            Err(error) if self.life.state() == State::Closed => return Err(error),
+            // A lack of file descriptors must not end a node that a majority may need. The names seldom change.
+            Err(_) => self.local,
+        };
+        self.local = Local { has_failed_engine, is_short_of_space, ..names };
         match self.life.step(self.env.now(), event, &self.local) {
             Action::Exit(Exit::Disk(why)) => Err(NodeError::Disk(why)),
             Action::Exit(Exit::Restart(why)) => Err(NodeError::Damaged { why, is_given_up: false }),
