@@ -15,20 +15,23 @@
 //! any state of a running node ───▶ Damaged      a read has failed in this run
 //! ```
 //!
-//! A file is renamed or removed only with a [`Proof`], which only this module can make. The rules are:
+//! A file is renamed or removed only with a [`Proof`], which only this module can make:
 //!
-//! | proof | given when |
-//! |---|---|
-//! | [`GiveUp`] | The files do not open because they have wrong bytes, so they help no majority. Or the damage has lasted, all shards and Prophet keep a majority without this node, and the other stores have verified their data. |
-//! | [`SetAside`] | An earlier run has given the files up. |
-//! | [`Unmark`] | All files were read again without an error. |
-//! | [`Remove`] | All shards serve, all stores have verified their data, and no shard has ever gone on without its majority. A healthy cluster alone proves nothing: a recovery makes it healthy by losing writes. |
-//! | [`TakeBack`] | An administrator asks for it, and no other node objects. |
+//! - [`GiveUp`] needs a cluster that is built to survive the loss of a node ([`Local::has_peers`]). Files that do not
+//!   open because of wrong bytes are then given up without a question, since they help no majority. All others need
+//!   lasting damage, a majority of each shard and of Prophet without this node, and a *verification*: each other store
+//!   that answers and knows of no damaged file has read all its data, and has no damage left.
+//! - [`SetAside`] follows at the next start.
+//! - [`Unmark`] needs a pass over all files without an error.
+//! - [`Remove`] needs a healthy cluster; on a disk that is short of space, one that serves and can spare this node. It
+//!   needs a verification too, and no shard may ever have gone on without its majority, since a recovery makes a cluster
+//!   healthy by losing writes. Only files that name this cluster are removed.
+//! - [`TakeBack`] needs an administrator, and no objection from another node.
 //!
 //! Invariants, which `tests/core/folder_life.rs` checks for all orders of events on three nodes:
-//! - the last good copy is never given up;
-//! - of two nodes that want to give up at once, one at most does. Each announces it before its last survey;
-//! - files that were set aside stay while no other good copy is in use.
+//! - the last good copy is never given up. Files with wrong bytes are no good copy;
+//! - no replica is given up that a majority needs, also if two nodes want to leave at once;
+//! - files that were set aside stay while no good copy is in use, and after a recovery.
 
 mod io;
 mod mark;
@@ -394,13 +397,14 @@ impl FolderLife {
             (Phase::Surveying, Event::Surveyed(survey)) => match survey.can_spare_node() {
                 // The majority that is left may have damage that no read has met yet.
                 Ok(()) => {
+                    log::info!(target: "matrixkv::node::refill", "this node waits until the others have verified their data");
                     self.state = State::Leaving(cause, Phase::Verifying);
                     return Action::Verify;
                 }
                 Err(obstacle) => obstacle,
             },
             // From this state on the report announces the leave. So of two nodes that get here, the one that surveys
-            // last sees the other.
+            // last sees the other. A node whose files do not open announces nothing, and the others count it as down.
             (Phase::Verifying, Event::Verified(Ok(stores))) => {
                 (self.state, self.verified) = (State::Leaving(cause, Phase::Confirming), stores);
                 return Action::Survey;
@@ -458,12 +462,10 @@ impl FolderLife {
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Waiting, Event::Done) => (Phase::Surveying, Action::Survey),
-            (Phase::Surveying | Phase::Confirming, Event::Surveyed(survey))
-                if !survey.shows_refill(local.is_short_of_space) =>
-            {
-                (Phase::Waiting, Action::Look)
+            (Phase::Surveying, Event::Surveyed(survey)) if survey.shows_refill(local.is_short_of_space) => {
+                (Phase::Verifying, Action::Verify)
             }
-            (Phase::Surveying, Event::Surveyed(_)) => (Phase::Verifying, Action::Verify),
+            (Phase::Surveying, Event::Surveyed(_)) => (Phase::Waiting, Action::Look),
             (Phase::Verifying, Event::Verified(Ok(stores))) => {
                 self.verified = stores;
                 (Phase::Confirming, Action::Survey)
@@ -474,9 +476,10 @@ impl FolderLife {
                 (Phase::Waiting, Action::Look)
             }
             (Phase::Confirming, Event::Surveyed(survey)) => {
-                if survey.is_covered_by(&self.verified).is_ok() {
+                if survey.shows_refill(local.is_short_of_space) && survey.is_covered_by(&self.verified).is_ok() {
                     return self.remove(&survey, local);
                 }
+                self.verifications.postpone(now);
                 (Phase::Waiting, Action::Look)
             }
             (phase, event) => unreachable!("no action of {phase:?} ends with {event:?}"),
