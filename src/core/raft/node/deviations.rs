@@ -2,12 +2,22 @@
 //! makes a message in its name. It asserts its preconditions, and says why it is safe.
 //!
 //! Messages also change on their way in and out, which touches no state of raft-rs:
-//! - `group::messages` drops those that raft-rs mishandles, and delays `MsgTimeoutNow`. Raft tolerates both;
-//! - `group::flow` and `group::stall` remove the entries of an append. What is left is a valid empty append;
+//! - `group::messages` drops those that raft-rs mishandles, and delays `MsgTimeoutNow`. A witness and a node that stops
+//!   drop that one too. Raft tolerates both;
+//! - `group::flow` removes the entries of an append that leaves, and `group::messages` those of one that arrives at a
+//!   replica which cannot apply. What is left is a valid empty append;
+//! - a heartbeat may say that its group goes quiet, and a quiet group does not tick. That only delays an election;
 //! - an append carries the index that all replicas have in its unused `reject_hint`, for the compaction of the log;
 //! - the ReadIndex of a follower gets a context of its own, so that a repeated one never joins an earlier round;
 //! - `group::fence` raises a read index, and holds it until it is committed. A later index is as linearizable;
 //! - `group::snapshot` fills raft-rs's empty snapshot from a later view, which only covers more of the log.
+//!
+//! `group::turn` handles a `Ready` otherwise than raft-rs's manual says, and gives the reason at each place:
+//! - a leader's messages wait for the commit while its own vote or a change of members is not durable;
+//! - a witness leaves committed entries unapplied;
+//! - a batch that only applies entries is not synced, and the sync of one that only appends may run beside later turns.
+//!   Nothing that depends on it leaves before;
+//! - during a recovery the durable commit index stays at the applied one, so that a restart forgets the recovery.
 
 use raft::{
     INVALID_ID, INVALID_INDEX, ProgressState, StateRole,

@@ -23,7 +23,8 @@ const UNCOMMITTED: u64 = 4;
 /// One replica in raft-rs.
 pub(super) struct Node(RawNode<Log>);
 
-/// There is no `DerefMut`, so the compiler keeps the list of deviations complete.
+/// There is no `DerefMut`, so the compiler keeps the list of deviations complete. The [`Log`] is ours, and asserts its
+/// own rules.
 impl Deref for Node {
     type Target = Raft<Log>;
 
