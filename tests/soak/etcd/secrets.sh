@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # An API server has 150 MB of secrets under one prefix, which it lists as one page. It restarts, outlasts a rolling restart of the
-# nodes, and serves again when a compaction has cured their full disks. Needs curl, and the right to mount a tmpfs.
+# nodes, and serves again when a compaction has cured their full disks, which get their space back. Needs curl, and the right to mount
+# a tmpfs.
 # Exit status 77: that right or the programs cannot be had.
 #   KUBERNETES=FOLDER   has kube-apiserver and kubectl; else micromamba gets them from conda-forge
 set -euo pipefail
@@ -62,9 +63,18 @@ stays_full() {
 }
 within 300 "the disks are full" stays_full
 has_all_secrets || fail "the secrets cannot be read from full disks"
+used_megabytes() { df --output=used -BM "$work/node$1" | tr -dc 0-9; }
+used_when_full=()
+for node in "${nodes[@]}"; do used_when_full[node]=$(used_megabytes "$node"); done
 etcdctl compact "$(etcdctl get none -w json | jq .header.revision)"
 within 120 "the API server writes again" writes
 within 60 "the API server is ready again" kubectl get --raw /readyz
+# Writes resume as soon as a little space is free. But the filler's history is most of each disk, and all of it must go.
+is_half_freed() { [ "$(used_megabytes "$1")" -le $((used_when_full[$1] / 2)) ]; }
+for node in "${nodes[@]}"; do
+    within 180 "node$node has freed half of its ${used_when_full[node]} MB" is_half_freed "$node"
+    say "node$node uses $(used_megabytes "$node") MB"
+done
 has_all_secrets || fail "the compaction has cost secrets"
 ctl "$(http 0)" etcd list
 kill_hard 10
