@@ -30,6 +30,8 @@ if [ "${1:-}" = soak ]; then
     command -v tclsh >/dev/null || missing+=(tcl)
     # Stores that the simulator finds stale, or not.
     command -v etcd >/dev/null || missing+=(etcd-server)
+    # Builds Rust's client of etcd.
+    for package in protobuf-compiler libprotobuf-dev; do dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package"); done
     # The database that Patroni runs, and a Python that its user can read.
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || missing+=(postgresql)
     /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
