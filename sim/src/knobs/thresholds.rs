@@ -8,7 +8,7 @@ use matrixkv::threshold;
 use super::{pick, seeded_rng};
 
 /// The threshold with which a cluster begins old.
-const FIRST_AGE: &str = "first-shard-age";
+pub(crate) const FIRST_AGE: &str = "first-shard-age";
 
 /// Revisions and milliseconds that lie just before the end of 32 bits, and some years of them.
 const AGES: [u64; 2] = [(1 << 32) - 100, 1 << 38];

@@ -25,7 +25,7 @@ use crate::{
     },
     cluster::{Cluster, probe::eventually},
     fault::witness_keys,
-    knobs::Clients,
+    knobs::{Clients, thresholds::FIRST_AGE},
     plan::Plan,
     world::World,
 };
@@ -76,7 +76,9 @@ impl Workload for Ttls {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         let (record, number) = (world.record(), world.knobs().clients);
         phases.wait_for(Phase::Healed).await;
-        if let Some(why) = record.observer.hasty_shard(&fast_clocks(&plan)) {
+        // The shards of a cluster that begins old have counted years before the run.
+        let begins_old = world.knobs().thresholds.contains_key(FIRST_AGE);
+        if let Some(why) = record.observer.hasty_shard(&fast_clocks(&plan)).filter(|_| !begins_old) {
             record.violation(Invariant::Keys, world.now(), why);
         }
         // A frozen shard removes no key.
