@@ -36,15 +36,22 @@ class TestFile:
                 self.lines[index] = ""
 
     def leave_out(self, index: int, message: str) -> None:
-        """Removes the import, or the body of the function, that has the line at this index."""
+        """Removes the import, the body or the whole function that has the line at this index."""
+        if not self.lines[index]:
+            return
         if re.search(r"imported (as \w+ )?and not used", message):
             self.lines[index] = ""
             return
-        starts = [at for at in range(index) if self.lines[at].startswith("func ")]
+        starts = [at for at in range(index + 1) if self.lines[at].startswith("func ")]
         if not starts or "}" in self.lines[starts[-1] : index]:
-            sys.exit(f"{self.path}:{index + 1}: {message}\nThis line is in no function's body, so a stand-in must offer what it needs.")
-        opening = next(at for at in range(starts[-1], index) if self.lines[at].endswith("{"))
+            sys.exit(f"{self.path}:{index + 1}: {message}\nThis line is in no function, so a stand-in must offer what it needs.")
+        start = starts[-1]
+        opening = next(at for at in range(start, len(self.lines)) if self.lines[at].endswith("{"))
         closing = self.lines.index("}", opening)
+        if index <= opening:
+            # The signature is at fault. The next round reports the callers.
+            self.lines[start : closing + 1] = [""] * (closing + 1 - start)
+            return
         self.lines[opening + 1 : closing] = [""] * (closing - opening - 1)
         self.lines[opening + 1] = f"\tpanic({json.dumps(LEFT_OUT + message)})"
 
