@@ -193,8 +193,13 @@ fn full_of_history(folder: &Folder) -> Option<(Node, Mounted)> {
     let plan = Plan::member(&folder.0, &next_host(), "", "[limits]\ndisk-reserve = \"64MB\"\n");
     let disk = Mounted::new(plan.data(), 192 * MB)?;
     let node = open_etcd_port(plan);
-    let client = etcd::Client::at(&etcd_address(&node), None);
     within("a lease is granted", || call(&etcd_address(&node), "lease/grant", json!({ "ID": 7, "TTL": 600 })).is_ok());
+    fill_with_history(&node);
+    Some((node, disk))
+}
+
+fn fill_with_history(node: &Node) {
+    let client = etcd::Client::at(&etcd_address(node), None);
     // The first refusals pass, when the raft log is compacted.
     let mut refusals = 0;
     within("the disk stays full", || {
@@ -202,7 +207,6 @@ fn full_of_history(folder: &Folder) -> Option<(Node, Mounted)> {
         refusals = if client.put("small", "1").is_err() { refusals + 1 } else { 0 };
         refusal == Some(Status::NO_SPACE) && refusals > 60
     });
-    Some((node, disk))
 }
 
 fn revision(node: &Node) -> Value {
@@ -220,7 +224,11 @@ fn a_compaction_cures_a_disk_that_is_full_of_history_also_after_a_restart() {
     within("the lease is kept", || {
         call(&address, "lease/timetolive", json!({ "ID": 7 })).is_ok_and(|lease| lease["grantedTTL"] == "600")
     });
-    assert!(call(&address, "maintenance/status", json!({})).unwrap()["errors"].to_string().contains("alarm:NOSPACE"));
+    // A start gives a little space back, after which the node rightly takes writes and has no alarm.
+    fill_with_history(&node);
+    within("a heartbeat raises the alarm", || {
+        call(&address, "maintenance/status", json!({})).unwrap()["errors"].to_string().contains("alarm:NOSPACE")
+    });
     assert_eq!(call(&address, "kv/deleterange", json!({ "key": "b25l" })).unwrap()["deleted"], "1");
     call(&address, "kv/compaction", json!({ "revision": revision(&node) })).unwrap();
     let client = etcd::Client::at(&address, None);
