@@ -349,6 +349,15 @@ pub fn done(node: &Node, arguments: &[&str]) -> String {
 /// Sends a signal, by `kill`'s name of it.
 pub fn signal(name: &str, pid: u32) {
     assert!(Command::new("kill").args([name, &pid.to_string()]).status().unwrap().success());
+    // `kill` returns before the signal is delivered, and on a busy machine the other threads go on serving meanwhile.
+    if name == "-STOP" {
+        let is_stopped = |thread: fs::DirEntry| {
+            fs::read_to_string(thread.path().join("status")).ok().is_none_or(|status| status.contains("State:\tT"))
+        };
+        within("all threads have stopped", || {
+            fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten().all(is_stopped)
+        });
+    }
 }
 
 /// Waits for a process that must end.
