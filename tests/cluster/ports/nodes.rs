@@ -109,7 +109,7 @@ pub fn exit_on_error(folder: &Folder) {
 /// Readiness fails, and clients that ask for it are refused at once.
 pub fn cut_off(folder: &Folder) {
     // A refusal that waited for this deadline would fail the test.
-    let patient = |plan: Plan| Plan { config: plan.config + "[limits]\nrequest-deadline = \"10m\"\n", ..plan };
+    let patient = |plan: Plan| Plan { config: plan.config + "[limits]\nrequest-deadline = \"1m\"\n", ..plan };
     let (node, other) = pair(folder, patient);
     let host = &node.plan.host;
     let mut keeper = etcd::Client::at(&etcd_address(&node), None);
@@ -119,13 +119,15 @@ pub fn cut_off(folder: &Folder) {
     keeper.0.block_on(renewals.next::<LeaseResponse>()).unwrap();
     other.kill();
     assert_eq!(keeper.0.block_on(renewals.next::<LeaseResponse>()), Err(Status::NO_LEADER));
+    // A stream ends some seconds before the node counts as cut off. A write in between would wait for its deadline.
+    within("the node counts as cut off", || TcpStream::connect(Column::Redis.address(host)).is_err());
     each_column(|column| match column {
         // A client of HTTP cannot ask to be refused. Its load balancer asks for it.
         Column::Http => {
             assert_eq!([probe(column, host, "/ready").status, probe(column, host, "/health").status], [503, 200])
         }
         // Clients of Sentinel look for another node only if their connection fails.
-        Column::Redis => within("the port closes", || TcpStream::connect(column.address(host)).is_err()),
+        Column::Redis => assert!(TcpStream::connect(column.address(host)).is_err()),
         Column::Grpc | Column::Gateway => {
             let mut client = Client::open(column, host);
             client.set_header(if column == Column::Grpc { "hasleader" } else { "grpc-metadata-hasleader" }, "true");
