@@ -102,7 +102,7 @@ pub(in crate::node) fn begin<E: Env>(context: &Context<E>) -> Result<Option<Move
     let row: Option<Row> = context.engine.view().get(Table::Meta, ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, before) = row.map(|row| (row.own, row.allowed)).unzip();
     let address_book = context.address_book();
-    let old = old.or_else(|| address_book.stores.get(&context.identity.get().store).map(store_addresses));
+    let old = old.or_else(|| saved_addresses(&address_book, context.identity.get()));
     // A copy that shared an address with its original could not run beside it.
     let has_moved = old.is_some_and(|old| old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new));
     if !has_moved {
@@ -111,6 +111,13 @@ pub(in crate::node) fn begin<E: Env>(context: &Context<E>) -> Result<Option<Move
     }
     allow(context, Some(BTreeSet::new()));
     Ok(Some(Move { before }))
+}
+
+/// The addresses that the address book has for this folder. A new store saves that book before it saves its own id, so
+/// until then the folder's token has to find them.
+fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
+    let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
+    address_book.stores.values().find(is_own).map(store_addresses)
 }
 
 /// Sets the allow-list. The addresses in the node's configuration are always part of it.
@@ -350,4 +357,40 @@ async fn end<E: Env>(context: &Context<E>, address_book: &AddressBook) -> Result
     context.network.allowed().set(None);
     log::info!("all nodes have been heard at their new addresses: the move is complete");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{Incarnation, StoreId},
+        wire::StoreState,
+    };
+
+    /// Otherwise a copy of that folder would not know that it has moved, and would call its original's cluster.
+    #[test]
+    fn a_folder_in_the_midst_of_its_registration_knows_its_addresses() {
+        let store = StoreInfo {
+            id: StoreId(7),
+            node: NodeToken(3),
+            incarnation: Incarnation(1),
+            name: "node".into(),
+            raft_address: "node:1".into(),
+            client_address: "node:2".into(),
+            build: ClusterVersion::BUILD,
+            folder: ClusterVersion::FIRST,
+            labels: Vec::new(),
+            capacity: 0,
+            available: 0,
+            shard_count: 0,
+            leader_count: 0,
+            heartbeat_ms: 1000,
+            state: StoreState::Up,
+            heard_ms_ago: None,
+        };
+        let mut address_book = AddressBook::default();
+        address_book.stores.insert(store.id, store);
+        let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
+    }
 }
