@@ -191,7 +191,7 @@ impl<E: Env> Node<E> {
             context.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
         let users = Users::new(context.clone(), access, policy);
-        let moved = moves::begin(&context)?;
+        let moved = moves::begin(&context, &folder).await?;
         sampler::start(&context);
         let (contact, contacted) = watch::channel(None);
         let (discovery, discovered) = watch::channel(Discovery::default());

@@ -95,16 +95,21 @@ pub(in crate::node) struct Move {
 }
 
 /// Restricts the network if the node has moved, now or earlier. No task may have called a node yet.
-pub(in crate::node) fn begin<E: Env>(context: &Context<E>) -> Result<Option<Move>, EngineError> {
+pub(in crate::node) async fn begin<E: Env>(
+    context: &Context<E>,
+    folder: &SharedFolder,
+) -> Result<Option<Move>, EngineError> {
     if planted(Bug::TalkToCopies) {
         return Ok(None);
     }
     let row: Option<Row> = context.engine.view().get(Table::Meta, ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, before) = row.map(|row| (row.own, row.allowed)).unzip();
-    let address_book = context.address_book();
-    let old = old.or_else(|| saved_addresses(&address_book, context.identity.get()));
+    let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));
     // A copy that shared an address with its original could not run beside it.
-    let has_moved = old.is_some_and(|old| old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new));
+    let has_moved = match old {
+        Some(old) => old.iter().zip(own_addresses(&context.config)).all(|(old, new)| *old != new),
+        None => has_member_moved(context, folder).await?,
+    };
     if !has_moved {
         allow(context, before);
         return Ok(None);
@@ -118,6 +123,26 @@ pub(in crate::node) fn begin<E: Env>(context: &Context<E>) -> Result<Option<Move
 fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
     let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
     address_book.stores.values().find(is_own).map(store_addresses)
+}
+
+/// A member of Prophet has the other members' addresses on disk before its store has registered.
+async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedFolder) -> Result<bool, EngineError> {
+    let (config, node) = (&context.config, context.identity.get().node);
+    Ok(known_members(context, folder).await?.iter().any(|member| {
+        member.node == node
+            && member.peer_address != config.peer_address()
+            && member.rpc_address != config.prophet.rpc_advertise_addr
+    }))
+}
+
+/// The part of `address_book` that may be saved. Without its own addresses a copy of the folder could not tell that it
+/// has moved, so it must not find those of other nodes either.
+pub(in crate::node) fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
+    if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
+        address_book.stores.clear();
+        address_book.members.clear();
+    }
+    address_book
 }
 
 /// Sets the allow-list. The addresses in the node's configuration are always part of it.
@@ -392,5 +417,7 @@ mod tests {
         address_book.stores.insert(store.id, store);
         let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
+        let saved_by = |node| safe_to_copy(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
     }
 }

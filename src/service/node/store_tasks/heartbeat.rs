@@ -201,6 +201,7 @@ impl<E: Env> HeartbeatClient<E> {
             has_risen.then(|| address_book.essence())
         };
         if let Some(known) = known {
+            let known = moves::safe_to_copy(known, self.context.identity.get());
             save_address_book(&self.context.env, &self.context.engine, &known).await?;
         }
         Ok(())
