@@ -89,3 +89,13 @@ fn the_plan_of_each_kind_can_be_saved_and_read() {
     }
     assert_eq!(kinds.len(), 15);
 }
+
+/// The commits of this disk are too quick for the verdict "slow", and its smallest flush outlasts an election timeout.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_flush_on_a_narrow_disk_causes_no_election() {
+    let fault = LastingFault::NarrowDisk { bytes_per_second: NonZeroU64::new(60_000).unwrap() };
+    let report = must_hold(Knobs { keys: 20, shards: 9, ..knobs(fault) }, Plan::empty(secs(8)));
+    assert_eq!(report.counters.get("leaders lost beside a lasting fault"), 0, "{report}");
+    assert!(report.counters.reaches("a store goes on while a sync waits behind its flush").runs > 0, "{report}");
+}

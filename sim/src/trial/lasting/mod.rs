@@ -78,6 +78,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. } | LastingFault::LastCopy { .. });
     let is_sound = |other| other != node && !harms_others;
     let lost = world.truth().tapped.wire.lost_leaders();
+    world.record().count("leaders lost beside a lasting fault", lost.difference(&lost_before).count() as u64);
     let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {
         Some((shard, term, leader)) => Err((
             Invariant::Service,

@@ -2,7 +2,7 @@
 //!
 //! A batch with nothing but entries and applied rows is staged, and the store goes on while it is
 //! [synced](super::syncs). For all other batches the driver waits. It also waits for a sync that has taken a whole
-//! tick, so a node whose disk stalls falls silent, and others take over.
+//! tick, so a node whose disk stalls falls silent, and others take over. Beside a flush a sync may take longer.
 
 use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
@@ -33,6 +33,10 @@ const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20)
 /// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
+
+/// A sync that queues behind the engine's own flush shows a busy disk, not a stalled one, and an election would only
+/// fail the writes in flight. So the driver goes on for this many ticks, in which its shards commit with the followers.
+const SYNC_TICKS_BESIDE_FLUSH: u32 = 30;
 
 /// A state machine: Store or Prophet.
 pub(in crate::node) trait Driven: Send + 'static {
@@ -128,6 +132,7 @@ pub(in crate::node) async fn drive<E: Env, M: Driven>(
         deliver,
         steady,
         next_tick,
+        last_flushing: Instant::default(),
         view: None,
         syncs,
         pace,
@@ -149,6 +154,8 @@ struct Driver<E, M: Driven, D> {
     deliver: D,
     steady: Steady,
     next_tick: Instant,
+    /// The last tick at which the flusher had something to write.
+    last_flushing: Instant,
     /// The engine's state, if it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta),
     /// which no machine reads.
     view: Option<View>,
@@ -204,7 +211,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// All that is due after the inputs.
     async fn work(&mut self) -> Result<(), EngineError> {
         let is_tick = self.env.now() >= self.next_tick;
-        if is_tick && self.syncs.began().is_some_and(|began| self.env.now().since(began) >= self.setup.tick_interval) {
+        if is_tick && self.is_sync_overdue() {
             probe!(Commits, "a store waits for a sync that has taken a whole tick");
             let _underway = self.setup.watch.begin();
             self.syncs.ended().await;
@@ -232,6 +239,19 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             tokio::task::yield_now().await;
         }
         Ok(())
+    }
+
+    /// At a tick: whether the sync under way has taken so long that the disk may have stalled.
+    fn is_sync_overdue(&mut self) -> bool {
+        let (now, tick) = (self.env.now(), self.setup.tick_interval);
+        if self.setup.flush.is_writing(&self.engine) {
+            self.last_flushing = now;
+        }
+        let Some(began) = self.syncs.began().filter(|began| now.since(*began) >= tick) else { return false };
+        // The flush may have ended since, with this sync still queued behind its last part.
+        let is_beside_flush = self.last_flushing >= began && now.since(began) < tick * SYNC_TICKS_BESIDE_FLUSH;
+        probe!(Commits, is_beside_flush, "a store goes on while a sync waits behind its flush");
+        !is_beside_flush
     }
 
     fn tick(&mut self) -> Result<(), EngineError> {

@@ -69,6 +69,11 @@ impl Flusher {
         }
     }
 
+    /// Whether a flush or a shrinking of the files is under way.
+    pub fn is_writing(&self, engine: &Engine) -> bool {
+        engine.must_flush() || lock(&self.state).shrinking.is_some()
+    }
+
     /// At a tick: measures the slack of the files now and then, and gives space back. Gives each new figure once.
     pub fn look<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<Live>) -> Option<u64> {
         let mut state = lock(&self.state);
