@@ -141,6 +141,10 @@ fn single_copies_find_that_their_originals_run() {
     let mut originals = start_all(&plans[1..]);
     let mut alone = first.start();
     alone.wait_for_log("it calls no node at an address from before");
+    within("the copy counts itself among the nodes that answer", || {
+        let (_, status, _) = ctl(&alone, &["status", "-o", "json"]);
+        serde_json::from_str::<serde_json::Value>(&status).is_ok_and(|status| status["stores-silent"] == 2)
+    });
     originals.extend(start_all(&plans[..1]));
     for _ in 0..3 {
         let log = second.start_expecting_failure();

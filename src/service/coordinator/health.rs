@@ -221,6 +221,10 @@ impl<E: Env> HealthChecker<E> {
             }
         };
         stores.retain(|store| !store.state.is_gone());
+        // A node that has moved is listed at its old address until Prophet has its heartbeat.
+        if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.store()) {
+            own.client_address = self.router.rpc().own_address().into();
+        }
         let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
             let silence = silent.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
             let answer = self.call_member(&member, silence.is_some()).await;
