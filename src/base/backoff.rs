@@ -5,8 +5,8 @@ use std::time::Duration;
 /// The delays between the tries of one operation: each is twice the one before, up to a limit.
 ///
 /// Invariant: `min <= delay <= max`.
-#[derive(Debug)]
-pub(crate) struct Backoff {
+#[derive(Clone, Debug)]
+pub struct Backoff {
     min: Duration,
     max: Duration,
     delay: Duration,
@@ -21,7 +21,6 @@ impl Backoff {
     }
 
     /// The current delay.
-    #[cfg_attr(not(feature = "server"), allow(dead_code))]
     pub fn delay(&self) -> Duration {
         self.delay
     }

@@ -2,6 +2,7 @@
 //!
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
+pub mod backoff;
 pub mod config;
 pub mod disk;
 pub mod log;

@@ -39,6 +39,8 @@ mod survey;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use matrixkv_base::backoff::Backoff;
+
 use self::mark::TRIES;
 pub use self::{
     io::{Action, Event, Exit, GiveUp, Local, Proof, Remove, Report, SetAside, TakeBack, Unmark},
@@ -132,21 +134,20 @@ pub enum Phase {
 
 /// When a try that reads much data may be repeated.
 #[derive(Clone, Debug)]
-struct Backoff {
+struct Retry {
     due: Instant,
-    delay: Duration,
+    backoff: Backoff,
 }
 
-impl Default for Backoff {
-    fn default() -> Backoff {
-        Backoff { due: Instant::default(), delay: LOOK_EVERY }
+impl Default for Retry {
+    fn default() -> Retry {
+        Retry { due: Instant::default(), backoff: Backoff::new(LOOK_EVERY, BACKOFF_MAX) }
     }
 }
 
-impl Backoff {
+impl Retry {
     fn postpone(&mut self, now: Instant) {
-        self.due = now + self.delay;
-        self.delay = BACKOFF_MAX.min(self.delay * 2);
+        self.due = now + self.backoff.next_delay();
     }
 }
 
@@ -162,8 +163,8 @@ pub struct FolderLife {
     obstacle: Option<String>,
     /// The stores that have read all their data in the last verification.
     verified: BTreeSet<StoreId>,
-    checks: Backoff,
-    verifications: Backoff,
+    checks: Retry,
+    verifications: Retry,
 }
 
 impl Default for FolderLife {
@@ -174,8 +175,8 @@ impl Default for FolderLife {
             why: String::new(),
             obstacle: None,
             verified: BTreeSet::new(),
-            checks: Backoff::default(),
-            verifications: Backoff::default(),
+            checks: Retry::default(),
+            verifications: Retry::default(),
         }
     }
 }
@@ -277,7 +278,7 @@ impl FolderLife {
     /// The files in use are sound, as far as the node knows.
     fn trust(&mut self, local: &Local) -> Action {
         assert!(self.mark.is_none(), "a marked folder is not trusted");
-        (self.obstacle, self.verifications) = (None, Backoff::default());
+        (self.obstacle, self.verifications) = (None, Retry::default());
         if local.has_files_aside {
             self.state = State::Refilling(Phase::Waiting);
             return Action::Look;

@@ -7,7 +7,6 @@
 //! - written data are durable after `sync`, names of files after `sync_dir`.
 
 mod allow_list;
-mod backoff;
 pub mod failures;
 pub mod link;
 mod names;
@@ -25,7 +24,7 @@ use tokio::{
 };
 
 pub use allow_list::{AllowList, Restricted};
-pub(crate) use backoff::Backoff;
+pub(crate) use matrixkv_base::backoff::Backoff;
 #[doc(hidden)]
 pub use matrixkv_base::disk::{DAMAGED, ReadFault};
 pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
