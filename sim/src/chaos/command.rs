@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    INTERRUPTED, Options, cluster::ProcessCluster, control, front, keeper::Keeper, nemesis::Tasks, report, with_cluster,
+    INTERRUPTED, Options, cluster::ProcessCluster, control, front, reaper::Reaper, nemesis::Tasks, report, with_cluster,
 };
 use crate::{
     check::Invariant,
@@ -54,9 +54,9 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
         |line| eprintln!("chaos: {}", line.trim_start()),
         async |cluster| {
             let run = format!("{}-{}", std::process::id(), cluster.seed());
-            let keeper = Keeper::start(&format!("{MARK}={run}"))?;
+            let reaper = Reaper::start(&format!("{MARK}={run}"))?;
             let status = course(cluster, &options.plan, command, &run).await;
-            keeper.finish().await;
+            reaper.finish().await;
             let status = status?;
             if !status.success() {
                 let message = format!("{} ended with {status}", command[0].display());

@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::env::{Disk, Env};
 
-use super::{Options, cluster::ProcessCluster, keeper::Keeper, nemesis, proxies, proxies::CONNECTIONS, report};
+use super::{Options, cluster::ProcessCluster, reaper::Reaper, nemesis, proxies, proxies::CONNECTIONS, report};
 use crate::{
     cluster::Cluster,
     foreign::ForeignStore,
@@ -33,7 +33,7 @@ const GLANCE: Duration = Duration::from_millis(50);
 
 /// Runs the plan on `store`. No process of it is left then.
 pub async fn course(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<Report, String> {
-    let keeper = Keeper::start(&store.mark())?;
+    let reaper = Reaper::start(&store.mark())?;
     let harmed = tokio::select! {
         biased;
         why = nonsense(cluster, store) => Err(why),
@@ -41,7 +41,7 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
         harmed = harm(cluster, options, store) => harmed,
     };
     cluster.kill_all().await;
-    keeper.finish().await;
+    reaper.finish().await;
     let takes_writes = harmed?;
     let report = report(cluster, options);
     // Reads that never find a value show a wrong target file rather than a wrong store.

@@ -13,7 +13,7 @@ mod command;
 mod control;
 mod foreign;
 mod front;
-mod keeper;
+mod reaper;
 mod leaders;
 mod mirror;
 mod nemesis;

@@ -25,15 +25,15 @@ done
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// A process that outlives this one for a moment.
-pub struct Keeper(Child);
+pub struct Reaper(Child);
 
-impl Keeper {
+impl Reaper {
     /// Keeps watch over the processes that have `mark` in their environment.
     pub fn start(mark: &str) -> Result<Self, String> {
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, mark]).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.spawn().map(Keeper).map_err(|error| format!("cannot start sh: {error}"))
+        command.spawn().map(Reaper).map_err(|error| format!("cannot start sh: {error}"))
     }
 
     /// Kills all that is left, and waits until it is gone.

@@ -15,7 +15,7 @@ use super::{
     damage::{
         disk_requests::DiskRequests,
         disk_state::DiskState,
-        keeper::{self, Keeper},
+        keeper::{self, FolderKeeper},
     },
     data::{
         damaged_files::DamagedFiles,
@@ -79,7 +79,7 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     let (fatal, mut failed) = mpsc::channel(16);
     let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
-    let mut keeper = Keeper::new(&env, &options.config);
+    let mut keeper = FolderKeeper::new(&env, &options.config);
     let Some(folder) = keeper.open(options.build, &stop).await? else { return Ok(()) };
     let mut node = Node::start(env, options, folder, &keeper, closing, fatal).await?;
     let (context, disk_state) = (node.context.clone(), node.disk_state.clone());
@@ -133,7 +133,7 @@ impl<E: Env> Node<E> {
         env: E,
         options: NodeOptions,
         mut folder: Folder,
-        keeper: &Keeper<E>,
+        keeper: &FolderKeeper<E>,
         stop: Stop,
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node<E>, NodeError> {

@@ -27,7 +27,7 @@ use crate::{
     types::{ClusterId, ClusterVersion, StoreId},
 };
 
-pub(in crate::node) struct Keeper<E: Env> {
+pub(in crate::node) struct FolderKeeper<E: Env> {
     env: E,
     config: Config,
     files: DamagedFiles<E::Disk>,
@@ -43,10 +43,10 @@ struct Asker<E: Env> {
     store: StoreId,
 }
 
-impl<E: Env> Keeper<E> {
+impl<E: Env> FolderKeeper<E> {
     pub fn new(env: &E, config: &Config) -> Self {
         let (files, life, local) = (DamagedFiles::new(env, config), FolderLife::default(), Local::default());
-        Keeper { env: env.clone(), config: config.clone(), files, life, local }
+        FolderKeeper { env: env.clone(), config: config.clone(), files, life, local }
     }
 
     /// The errors with which earlier runs have ended.
