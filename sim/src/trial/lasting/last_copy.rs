@@ -89,7 +89,11 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
     tokio::select! {
         biased;
         () = is_set_aside => {}
-        whole = demand_whole(world) => return whole,
+        whole = demand_whole(world) => {
+            // The page was rewritten or freed before it was read, so there is nothing to judge.
+            world.record().skip("set-aside");
+            return whole;
+        }
     }
     destroy(world, number, others.iter().copied())?;
     for (node, further) in others.iter().zip(1..) {
