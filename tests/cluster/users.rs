@@ -48,6 +48,10 @@ fn a_user_reaches_its_own_keys_alone() {
     let alice = add(Some(&admin), &node, &["alice", "--read", "app/", "--write", "app/own/"]);
 
     assert_eq!(node.get("app/1").status, 401, "without a token");
+    for command in [&["get", "app/1"][..], &["status"]] {
+        let (_, _, error) = crate::support::ctl(&node, command);
+        assert!(error.contains("MATRIXKV_TOKEN"), "{command:?}: {error}");
+    }
     assert!(status(&node, "/ui/", "").1.contains("www-authenticate: Basic"), "a browser asks for the token");
     for path in ["/health", "/ready"] {
         assert_eq!(status(&node, path, "").0, 200, "a load balancer has no token");

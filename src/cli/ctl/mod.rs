@@ -349,11 +349,15 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("this build cannot read the answer: {error}"))
 }
 
+/// The remedy for a request that no user has sent.
+const TOKEN_HINT: &str = "give a token with --token or MATRIXKV_TOKEN";
+
 /// The answer, if its status is 200. Otherwise the reason is printed.
 fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
     let (why, end) = match answer {
         Ok(answer @ Answer { status: 200, .. }) => return Ok(answer),
         Ok(Answer { status: 504, body, .. }) => (reason(504, &body), End::Unknown),
+        Ok(Answer { status: 401, body, .. }) => (format!("{}; {TOKEN_HINT}", reason(401, &body)), End::NotDone),
         Ok(Answer { status, body, .. }) => (reason(status, &body), End::NotDone),
         Err(error @ RequestError::NotSent(_)) => (error.to_string(), End::Unreachable),
         Err(error @ RequestError::Lost(_)) => {
@@ -366,7 +370,10 @@ fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
 
 /// Prints why a read of the client has failed.
 fn failed(failure: &Failure) -> End {
-    eprintln!("matrixkv: {failure}");
+    match failure {
+        Failure::Unauthenticated(_) => eprintln!("matrixkv: {failure}; {TOKEN_HINT}"),
+        _ => eprintln!("matrixkv: {failure}"),
+    }
     match RequestError::behind(failure) {
         Some(RequestError::NotSent(_)) => End::Unreachable,
         Some(RequestError::Lost(_)) | None => End::NotDone,

@@ -64,9 +64,9 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
                 // A merge is no operator.
                 match begun == before && shards >= shards_before {
                     true if now.since(from) >= demand.calm => {
-                        let took = from.since(began);
+                        let took = from.since(began).as_secs_f64();
                         print_line!(
-                            "{shards} shards on {stores} stores, fully replicated and balanced after {took:.1?} and {begun} operators; \
+                            "{shards} shards on {stores} stores, fully replicated and balanced after {took:.1}s and {begun} operators; \
                              then nothing moved for {:.0?}",
                             now.since(from)
                         );

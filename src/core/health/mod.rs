@@ -463,7 +463,7 @@ impl Observed {
                 since_ms: None,
                 under_way: format!("{leaders}; it serves reads, and deletions until half of that reserve is used"),
                 remedy: format!("give its disk more space, delete keys (long values free it soonest), compact the history of etcd's API \
-                     (`etcdctl compact`), or {drain}"),
+                     (`etcdctl compact`), or {drain}. A small disk needs a lower limits.disk-reserve"),
             }
         })
     }
