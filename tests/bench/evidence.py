@@ -17,7 +17,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-BUDGET_SECONDS = 7 * 60
+# A blind bug has a budget of time, as it would have in a developer's run. A reversal has one of seeds, so that its
+# verdict is the same on each machine.
+BLIND_SECONDS = 7 * 60
+REVERSAL_SEEDS = 300
 BLIND_BUGS = 12
 # A hunt begins here. The seeds that it runs must pass without a bug.
 FIRST_SEED = 33000
@@ -59,7 +62,8 @@ def hunt(name: str, simulator: str, flags: list[str], variables: dict[str, str])
         sound = [simulator, "run", "--seed", str(seed)]
         violation, seconds = run_seed(sound + flags, variables)
         spent += seconds
-        if spent > BUDGET_SECONDS:
+        is_over = spent > BLIND_SECONDS if "BLIND" in variables else seed - FIRST_SEED >= REVERSAL_SEEDS
+        if is_over:
             violation = None
             break
         if violation is not None:
