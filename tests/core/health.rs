@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use matrixkv::{
+    folder_life::{Action, Event, FolderLife, Local, Survey},
     health::{Answer, Leader, RollCall},
     planted::Bug,
-    types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::{Checkup, StoreCheckup, StoreInfo},
+    types::{ClusterId, Epoch, Instant, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    wire::{Checkup, DiskReport, StoreCheckup, StoreInfo},
 };
 
 use crate::{planted::fails_only_with, prophet::store};
@@ -34,22 +35,42 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, Answer) {
     (info, Answer::Checkup(Box::new(checkup)))
 }
 
+/// Only store 1 answers, and it sends no report on its disk.
+fn roll_call(leaderless: Vec<Shard>) -> RollCall {
+    RollCall {
+        leader: Leader::Acts { repairs: 0, blocked: None },
+        prophet_cause: None,
+        settings: None,
+        stores: [(StoreId(1), answer(leaderless))].into(),
+        members: Vec::new(),
+        routes: Vec::new(),
+        unreachable: Vec::new(),
+        disks: BTreeMap::new(),
+        slow: Vec::new(),
+    }
+}
+
+/// A verification passes over such a store, so its copy may be damaged.
+#[test]
+fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
+    let next_action = |call: RollCall| {
+        let survey = Survey { is_healthy: true, serves: true, ..Survey::new(&call.diagnose(), ClusterId(1), StoreId(2)) };
+        let (mut life, local) = (FolderLife::default(), Local { has_files_aside: true, ..Local::default() });
+        for event in [Event::Done, Event::Opened(None), Event::Done, Event::Done] {
+            life.step(Instant::default(), event, &local);
+        }
+        life.step(Instant::default(), Event::Surveyed(survey), &local)
+    };
+    let disks = [(StoreId(1), DiskReport { store: StoreId(1), ..DiskReport::default() })].into();
+    assert!(matches!(next_action(RollCall { disks, ..roll_call(Vec::new()) }), Action::Verify));
+    assert!(matches!(next_action(roll_call(Vec::new())), Action::Look));
+}
+
 /// An administrator who is not told of the new half takes its next replica away.
 #[test]
 fn trouble_follows_its_keys_over_a_split_between_two_looks() {
     fails_only_with(Bug::LoseTroubleOnSplit, || {
-        let call = RollCall {
-            leader: Leader::Acts { repairs: 0, blocked: None },
-            prophet_cause: None,
-            settings: None,
-            stores: [(StoreId(1), answer(vec![shard(1, "", "", 1)]))].into(),
-            members: Vec::new(),
-            routes: Vec::new(),
-            unreachable: Vec::new(),
-            disks: BTreeMap::new(),
-            slow: Vec::new(),
-        };
-        let mut diagnosis = call.diagnose();
+        let mut diagnosis = roll_call(vec![shard(1, "", "", 1)]).diagnose();
         diagnosis.look_again([answer(vec![shard(1, "", "m", 2), shard(2, "m", "", 2)])]);
         assert_eq!(diagnosis.health().shards, 2);
     });

@@ -13,7 +13,7 @@ use crate::{
 pub struct Survey {
     /// The cluster that was asked.
     pub cluster: ClusterId,
-    /// Why the survey may lack shards. Such a survey proves nothing.
+    /// Why the survey may lack shards, or the report of a store that counts as sound. Such a survey proves nothing.
     pub blindness: Option<String>,
     /// Why a shard or Prophet would have no majority without this node.
     pub need: Option<String>,
@@ -35,11 +35,12 @@ impl Survey {
             None => Some("the cluster does not know this node".into()),
         };
         let unreported = diagnosis.stores_without_disk_report().find(|store| *store != own);
+        let unreported = unreported.map(|store| format!("{store} does not report on its disk"));
         let health = diagnosis.health();
         Survey {
             cluster,
-            blindness: diagnosis.has_prophet().err(),
-            need: need.or(unreported.map(|store| format!("{store} does not report on its disk"))),
+            blindness: diagnosis.has_prophet().err().or(unreported),
+            need,
             others: diagnosis.disks().filter(|report| report.store != own).cloned().collect(),
             is_healthy: health.is_healthy(),
             serves: health.replicas > 0 && health.problems.iter().all(|problem| problem.severity != Severity::Outage),
