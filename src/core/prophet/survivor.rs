@@ -104,7 +104,7 @@ impl Prophet {
         if are_left || !members.iter().any(|member| member.id == self.group.replica()) {
             return Some(ProphetReply::Later("it knows more members that are left, or has no data".into()));
         }
-        self.group.commit_all();
+        self.group.leave_with_all();
         self.survivor = Some(Survivor::Applies(ticket, knowledge));
         None
     }

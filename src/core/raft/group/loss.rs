@@ -6,15 +6,11 @@ use super::*;
 const AHEAD: u64 = 1 << 20;
 
 impl<M: Machine> Group<M> {
-    /// Takes the whole log for committed: only the lost voters knew how much of it is.
-    pub fn commit_all(&mut self) {
-        self.raft.force_commit_all();
-    }
-
-    /// As [`Self::commit_all`], and the replica leaves its group: a membership change in the log could give it a
-    /// majority among those that are left, and it would lead them in place of its successor.
+    /// Takes the whole log for committed, since only the lost voters knew how much of it is. The replica leaves its
+    /// group: a membership change in the log could give it a majority among those that are left, and it would lead them
+    /// in place of its successor.
     pub fn leave_with_all(&mut self) {
-        self.commit_all();
+        self.raft.force_commit_all();
         self.raft.step_down();
         self.has_left = true;
         self.notice_role_change();
