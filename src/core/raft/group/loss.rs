@@ -10,8 +10,8 @@ impl<M: Machine> Group<M> {
     /// group: a membership change in the log could give it a majority among those that are left, and it would lead them
     /// in place of its successor.
     pub fn leave_with_all(&mut self) {
-        self.raft.force_commit_all();
         self.raft.step_down();
+        self.raft.force_commit_all();
         self.has_left = true;
         self.notice_role_change();
     }

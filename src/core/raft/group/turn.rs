@@ -297,7 +297,7 @@ impl<M: Machine> Group<M> {
             leads && self.raft.raft_log.committed >= index,
             "followers commit an entry before their leader has synced it"
         );
-        leads && self.raft.count_own_log(index)
+        leads && self.raft.count_own_log(term, index)
     }
 
     /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.

@@ -1,5 +1,5 @@
 //! Each place where we differ from raft-rs. A method here writes a field of raft-rs, calls one of its internal steps, or
-//! makes a message in its name. It asserts its preconditions, and says why it is safe.
+//! makes a message in its name. It asserts the preconditions that raft-rs's state shows, and says why it is safe.
 //!
 //! Messages also change on their way in and out, which touches no state of raft-rs:
 //! - `group::messages` drops those that raft-rs mishandles, and delays `MsgTimeoutNow`. A witness and a node that stops
@@ -18,6 +18,15 @@
 //! - a batch that only applies entries is not synced, and the sync of one that only appends may run beside later turns.
 //!   Nothing that depends on it leaves before;
 //! - during a recovery the durable commit index stays at the applied one, so that a restart forgets the recovery.
+//!
+//! Some decisions are made beside raft-rs, and the head of each module has their argument:
+//! - `group::direct` confirms most reads by a ReadIndex protocol of its own. The follower that asks counts towards the
+//!   quorum, so a leader of three voters answers without a round;
+//! - `group::rounds` makes a leader step down whose quorum answers too late, which raft-rs takes for a live one;
+//! - `group::apply` keeps a membership change from raft-rs if the state machine rejects it. Each replica rejects the same;
+//! - `group::stall` lets a leader apply an entry without a value that is lost everywhere, on an administrator's order. No
+//!   follower can apply that entry, so all get the result in a snapshot;
+//! - `group::loss` begins a new group after a lost majority, with a term and an index far beyond the old ones.
 
 use raft::{
     INVALID_ID, INVALID_INDEX, ProgressState, StateRole,
@@ -176,8 +185,12 @@ impl Node {
 
 /// Snapshots.
 impl Node {
-    /// Asks the leader for a snapshot, once. It is the message of raft-rs's `request_snapshot`, without its lasting state,
-    /// in which a follower answers no heartbeat and is missing from the quorum of each read. A rejection promises nothing.
+    /// Asks the leader for a snapshot, once. raft-rs's `request_snapshot` has a lasting state, in which a follower answers
+    /// no heartbeat and is missing from the quorum of each read.
+    ///
+    /// Ours names the last index instead of the committed one, since a leader ignores a rejection below `matched`. It
+    /// needs no entry of the present term, since [`Self::step_covering_snapshot`] checks the snapshot when it arrives.
+    /// A rejection promises nothing, and changes only what the leader sends.
     pub fn ask_for_snapshot(&mut self) {
         assert!(self.has_leader());
         let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
@@ -201,17 +214,19 @@ impl Node {
     /// Lets a replica apply entries that are in its journal and not synced yet. raft-rs applies none beyond `persisted`.
     ///
     /// An entry is still applied only when it is committed, and its rows follow it in the same journal, so no crash
-    /// leaves the rows without the entry. raft-rs counts a leader only when it raises `persisted` itself, so the leader
-    /// does not count for these entries before [`Self::count_own_log`]. A follower's answer waits for the sync anyway,
-    /// and so does its own vote, without which it cannot come to lead.
+    /// leaves the rows without the entry. raft-rs counts a leader for the entries of its term only when it raises
+    /// `persisted` itself, so the leader does not count for them before [`Self::count_own_log`]. A new leader does count
+    /// for its older entries, but those commit only with one of its term. A follower's answer waits for the sync anyway.
     pub fn allow_applying_unsynced(&mut self) {
-        self.0.raft.raft_log.persisted = self.raft_log.last_index();
+        let log = &mut self.0.raft.raft_log;
+        assert!(log.persisted < log.last_index());
+        log.persisted = log.last_index();
     }
 
     /// The log of this leader is durable up to `index`, as raft-rs's `on_persist_entries` would note it. The entries must
-    /// have been written in the present term, so that no other leader has replaced them. Whether that commits some.
-    pub fn count_own_log(&mut self, index: u64) -> bool {
-        assert!(self.is_leader() && index <= self.raft_log.last_index());
+    /// have been written in the present `term`, so that no other leader has replaced them. Whether that commits some.
+    pub fn count_own_log(&mut self, term: u64, index: u64) -> bool {
+        assert!(self.is_leader() && self.term == term && index <= self.raft_log.last_index());
         let (id, raft) = (self.id, &mut self.0.raft);
         let has_risen = raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
         let commits = has_risen && raft.maybe_commit();
@@ -233,6 +248,7 @@ impl Node {
     /// replaced. It is only for the recovery that an administrator orders after a majority is lost for good, since only
     /// the lost voters knew how much was committed. The replica goes on in a new group.
     pub fn force_commit_all(&mut self) {
+        assert!(!self.is_leader());
         let last = self.raft_log.last_index();
         self.0.raft.raft_log.commit_to(last);
     }

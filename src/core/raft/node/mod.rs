@@ -70,15 +70,18 @@ impl Node {
         self.0.mut_store()
     }
 
-    /// raft-rs returns an error for the messages that it ignores, such as those of replicas that were removed.
+    /// raft-rs returns an error for the messages that it ignores, such as the responses of removed replicas.
     #[inline]
     pub fn step(&mut self, message: Message) {
         let _ = self.0.step(message);
     }
 
-    /// raft-rs refuses only while a membership change is unapplied, and the next election timeout tries again.
+    /// raft-rs refuses while a membership change is unapplied, and the next election timeout tries again.
     pub fn campaign(&mut self) {
-        let _ = self.0.campaign();
+        // raft-rs checks this only when its own timer starts an election.
+        if self.promotable() {
+            let _ = self.0.campaign();
+        }
     }
 
     #[inline]
