@@ -20,7 +20,7 @@ const LEADER_SILENCE: Duration = Duration::from_secs(60);
 impl Prophet {
     /// The health of the cluster, if this member leads.
     pub fn survey(&self) -> Option<Health> {
-        (self.leader.0.is_some() && self.meta().is_some()).then(|| self.health())
+        (self.leader.is_held() && self.meta().is_some()).then(|| self.health())
     }
 
     pub(super) fn oversight(&self) -> Oversight {

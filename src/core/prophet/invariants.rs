@@ -8,7 +8,10 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
         assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
-        let Some(leader) = &self.leader.0 else { return };
+        if !self.leader.is_held() {
+            return;
+        }
+        let leader = self.leader.get();
         assert!(self.group.leads(), "the state of a leader is left from an earlier leadership");
         let ids = leader.ids();
         assert!(ids.end <= meta.next_id(), "ids {ids:?} do not come from the counter at {}", meta.next_id());

@@ -12,9 +12,27 @@ use crate::types::{Instant, ShardId};
 
 /// The [`Leader`], if this member leads. A field of its own, so that a decision can borrow it beside the raft group.
 #[derive(Default)]
-pub(super) struct Leadership(pub Option<Leader>);
+pub(super) struct Leadership(Option<Leader>);
 
 impl Leadership {
+    pub fn begin(&mut self, leader: Leader) {
+        assert!(self.0.is_none(), "a leadership ends before the next one begins");
+        self.0 = Some(leader);
+    }
+
+    pub fn end(&mut self) {
+        self.0 = None;
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// For the outcome of a proposal, which may come after the leadership has ended.
+    pub fn held_mut(&mut self) -> Option<&mut Leader> {
+        self.0.as_mut()
+    }
+
     /// Only a leader answers requests and makes decisions, so their code may demand one.
     pub fn get(&self) -> &Leader {
         self.0.as_ref().expect("only the leader decides")

@@ -225,7 +225,7 @@ impl Prophet {
     /// Makes a [`Leader`] when this member begins to lead, and drops it when the member steps down.
     fn notice_leadership(&mut self) {
         let leads = self.group.leads();
-        if self.leader.0.is_some() == leads {
+        if self.leader.is_held() == leads {
             return;
         }
         log::info!("this node {} Prophet", if leads { "leads" } else { "no longer leads" });
@@ -235,10 +235,10 @@ impl Prophet {
                 self.leader.view().operators.running().next().is_some(),
                 "Prophet's leader steps down while operators run"
             );
-            self.leader.0 = None;
+            self.leader.end();
             return;
         }
-        self.leader.0 = Some(Leader::new(self.now, self.now + self.save_interval()));
+        self.leader.begin(Leader::new(self.now, self.now + self.save_interval()));
         if planted(Bug::GiveIdTwice) {
             let next = self.meta().map(MetaMachine::next_id);
             self.leader.get_mut().receive_ids(next.map(|next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next));
@@ -247,7 +247,7 @@ impl Prophet {
     }
 
     fn refill_ids(&mut self) {
-        let is_short = self.leader.0.as_ref().is_some_and(|leader| leader.needs_ids(IDS_AT_ONCE.get() / 2));
+        let is_short = self.leader.is_held() && self.leader.get().needs_ids(IDS_AT_ONCE.get() / 2);
         if self.group.leads() && is_short && self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE.get() })
         {
             self.leader.get_mut().await_ids();
@@ -316,12 +316,12 @@ impl Prophet {
         }
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
-        if self.leader.0.is_some() {
+        if self.leader.is_held() {
             self.forget_dropped();
         }
         out.facts.extend(ready.facts);
         out.facts.append(&mut self.next_ready.facts);
-        if self.leader.0.is_some() {
+        if self.leader.is_held() {
             out.facts.extend(self.leader.view_mut().operators.take_ended());
         }
         self.notice_leadership();
@@ -366,11 +366,11 @@ impl Prophet {
             }
             Waiting::Ids => {
                 let ids = if let Outcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
-                self.leader.0.as_mut()?.receive_ids(ids);
+                self.leader.held_mut()?.receive_ids(ids);
                 None
             }
             Waiting::Register(ticket) => {
-                if let Some(leader) = &mut self.leader.0 {
+                if let Some(leader) = self.leader.held_mut() {
                     // The registration took ids after those that are left here. Later ids must be greater, because
                     // stores recognise a late replica by its id.
                     leader.discard_ids();
@@ -392,7 +392,7 @@ impl Prophet {
     /// A majority confirmed this leader, so the request that waited for it is answered.
     fn confirmed(&mut self, token: u64) -> Option<Send> {
         let (ticket, reply) = match self.waiting.remove(&token)? {
-            Waiting::Unknown(ticket, ..) if self.leader.0.is_none() => {
+            Waiting::Unknown(ticket, ..) if !self.leader.is_held() => {
                 (ticket, ProphetReply::NotLeader(self.leader_rpc()))
             }
             Waiting::Unknown(ticket, node, heartbeat) => (ticket, self.judge_unknown(node, heartbeat)),
