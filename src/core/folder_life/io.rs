@@ -65,7 +65,7 @@ pub enum Action {
     Look,
     /// Wait for this time.
     Sleep(Duration),
-    /// Read all files again, past the engines. Ends with [`Event::Rechecked`].
+    /// Read the data files again, past the engines. Ends with [`Event::Rechecked`].
     Recheck {
         /// If false, only read errors count.
         counts_wrong_bytes: bool,

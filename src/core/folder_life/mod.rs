@@ -15,21 +15,30 @@
 //! any state of a running node ───▶ Damaged      a read has failed in this run
 //! ```
 //!
-//! A file is renamed or removed only with a [`Proof`], which only this module can make:
+//! A node that may not leave goes back to `Suspect`, or starts again with the same files. So does one whose read error
+//! may still pass. The files of the store and of Prophet have one fate, since the folder has one identity: damage in
+//! either gives both up.
 //!
-//! - [`GiveUp`] needs a cluster that is built to survive the loss of a node ([`Local::has_peers`]). Files that do not
-//!   open because of wrong bytes are then given up without a question, since they help no majority. All others need
-//!   lasting damage, a majority of each shard and of Prophet without this node, and a *verification*: each other store
-//!   that answers and knows of no damaged file has read all its data, and has no damage left.
+//! The engine replaces a file with a complete copy of it when it shrinks, repairs or migrates that file. Apart from
+//! that, a file with data is renamed or removed only with a [`Proof`], which only this module can make:
+//!
+//! - [`GiveUp`] needs a cluster that is built to survive the loss of a node ([`Local::has_peers`], which
+//!   `node::damage::contacts` keeps). A folder that does not open because of wrong bytes is then given up without a
+//!   question, since its node cannot run and so helps no majority. All others need lasting damage, a majority of each
+//!   shard and of Prophet without this node, and a *verification*: each other store that answers and knows of no damaged
+//!   file has read all its data, and has no damage left.
 //! - [`SetAside`] follows at the next start.
-//! - [`Unmark`] needs a pass over all files without an error.
+//! - [`Unmark`] needs a pass without an error over the files that a running node reads, which are all but the journals.
 //! - [`Remove`] needs a healthy cluster; on a disk that is short of space, one that serves and can spare this node. It
 //!   needs a verification too, and no shard may ever have gone on without its majority, since a recovery makes a cluster
-//!   healthy by losing writes. Only files that name this cluster are removed.
-//! - [`TakeBack`] needs an administrator, and no objection from another node.
+//!   healthy by losing writes. Only files that name this cluster are removed. Their rows are not compared with the
+//!   cluster's, so an administrator who starts a majority from old copies of its folders loses the later writes.
+//! - [`TakeBack`] needs an administrator, whole files, and no objection from another node. `node::damage::take_back`
+//!   checks the last two.
 //!
-//! Invariants, which `tests/core/folder_life.rs` checks for all orders of events on three nodes:
-//! - the last good copy is never given up. Files with wrong bytes are no good copy;
+//! Invariants, which `tests/core/folder_life.rs` checks for all orders of the steps and crashes of three nodes. There
+//! each survey is atomic and all damage exists from the start; seeds cover the rest.
+//! - the last good copy is never given up. A folder with wrong bytes is no good copy;
 //! - no replica is given up that a majority needs, also if two nodes want to leave at once;
 //! - files that were set aside stay while no good copy is in use, and after a recovery.
 
@@ -261,7 +270,7 @@ impl FolderLife {
         self.why = why;
         match fault {
             ReadFault::Unreadable => self.try_to_leave(Cause::Unreadable),
-            // These files will never open, and so help no majority.
+            // This folder will never open, and so helps no majority.
             ReadFault::WrongBytes => self.give_up(),
         }
     }

@@ -12,7 +12,7 @@ use crate::{
 /// Bytes that are read at once.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Reads all files again, past the engines, which an error would end. Gives the fault that is still there.
+/// Reads the data files again, past the engines, which an error would end. Gives the fault that is still there.
 pub(super) async fn fault_left<E: Env>(
     context: &Context<E>,
     disk_state: &DiskState,

@@ -10,7 +10,7 @@
 //! | `displaced-N.*` | These files made room for those that were taken back. |
 //!
 //! Invariants:
-//! - a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`];
+//! - here a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`];
 //! - `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power cut never
 //!   leaves a part of the old files in use.
 
@@ -205,7 +205,7 @@ impl<D: Disk> DamagedFiles<D> {
     }
 
     /// Puts the last set that was set aside in the place of the present files. Gives the pattern of their
-    /// new names. After a power cut it can be repeated, and a start in between sets the files aside again.
+    /// new names. After a power cut it must be repeated: a start in between fails, or sets the files aside again.
     pub async fn take_back(&self, proof: Proof<TakeBack>) -> Result<String, NodeError> {
         let number = proof.number;
         let mut names = self.disk.list(&self.folder).map_err(NodeError::disk)?;
