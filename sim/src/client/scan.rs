@@ -166,8 +166,10 @@ async fn page(
         next_base64: Option<String>,
     }
     #[derive(Deserialize)]
+    #[serde(rename_all = "kebab-case")]
     struct Row {
         key: String,
+        key_base64: Option<String>,
         value: String,
     }
     let encoded = |key| utf8_percent_encode(key, NON_ALPHANUMERIC);
@@ -181,25 +183,34 @@ async fn page(
     };
     let wrong = |why| wrong(client, node, "a scan", why);
     let page: Page = serde_json::from_slice(&answer.body).map_err(|error| wrong(format!("cannot be read: {error}")))?;
-    let is_before_end = |key: &str| end.is_empty() || key < end;
-    let mut rows = Rows::new();
-    for Row { key, value } in page.rows {
-        let is_in_order = rows.last_key_value().is_none_or(|(last, _)| *last < key);
-        if *key < *start || !is_before_end(&key) || !is_in_order || rows.len() == ROWS_MAX {
+    // Other workloads have keys that are no UTF-8, and the text of such a key sorts elsewhere than its bytes.
+    let exact = |text: &str, base64: Option<String>| match base64 {
+        Some(base64) => BASE64_STANDARD.decode(base64).map_err(|error| wrong(format!("has bad base64: {error}"))),
+        None => Ok(text.as_bytes().to_vec()),
+    };
+    let is_before_end = |key: &[u8]| end.is_empty() || key < end.as_bytes();
+    let (mut rows, mut last) = (Rows::new(), None);
+    for (count, Row { key, key_base64, value }) in page.rows.into_iter().enumerate() {
+        let bytes = exact(&key, key_base64)?;
+        let is_in_order = last.as_ref().is_none_or(|last| *last < bytes);
+        if &bytes[..] < start.as_bytes() || !is_before_end(&bytes) || !is_in_order || count == ROWS_MAX {
             return Err(wrong(format!("returns {key:?} out of order, out of range or over the limit")));
         }
+        last = Some(bytes);
         rows.insert(key, value);
     }
-    // Only a key of another workload is no UTF-8, and its beginning decides its place.
-    let bytes = page.next_base64.and_then(|next| BASE64_STANDARD.decode(next).ok());
-    let next = bytes.map(|next| String::from_utf8_lossy(&next).into_owned()).or(page.next);
-    match next {
-        Some(next) if !is_before_end(&next) => Err(wrong(format!("continues at {next:?}, behind its range"))),
-        Some(next) if *next <= *start => {
-            Err(wrong(format!("does not advance: the page from {start:?} continues at {next:?}")))
-        }
-        next => Ok((rows, next)),
+    if page.next.is_none() && page.next_base64.is_none() {
+        return Ok((rows, None));
     }
+    let bytes = exact(&page.next.unwrap_or_default(), page.next_base64)?;
+    let next = String::from_utf8_lossy(&bytes).into_owned();
+    if !is_before_end(&bytes) {
+        return Err(wrong(format!("continues at {next:?}, behind its range")));
+    }
+    if &bytes[..] <= start.as_bytes() {
+        return Err(wrong(format!("does not advance: the page from {start:?} continues at {next:?}")));
+    }
+    Ok((rows, Some(next)))
 }
 
 /// The first key behind all that begin with `prefix`.
