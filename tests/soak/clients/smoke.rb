@@ -35,6 +35,6 @@ sleep 0.01 while store.get("app:short")
 begin
   abort "LPUSH returned #{store.lpush("app:list", "one")}"
 rescue Redis::CommandError => error
-  check("an error", error.message.include?("unknown command 'LPUSH'"))
+  check("an error", error.message.include?("unknown command 'lpush'"))
 end
 store.close
