@@ -54,7 +54,8 @@ fn roll_call(leaderless: Vec<Shard>) -> RollCall {
 #[test]
 fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
     let next_action = |call: RollCall| {
-        let survey = Survey { is_healthy: true, serves: true, ..Survey::new(&call.diagnose(), ClusterId(1), StoreId(2)) };
+        let survey =
+            Survey { is_healthy: true, serves: true, ..Survey::new(&call.diagnose(), ClusterId(1), StoreId(2)) };
         let (mut life, local) = (FolderLife::default(), Local { has_files_aside: true, ..Local::default() });
         for event in [Event::Done, Event::Opened(None), Event::Done, Event::Done] {
             life.step(Instant::default(), event, &local);

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    INTERRUPTED, Options, cluster::ProcessCluster, control, front, reaper::Reaper, nemesis::Tasks, report, with_cluster,
+    INTERRUPTED, Options, cluster::ProcessCluster, control, front, nemesis::Tasks, reaper::Reaper, report, with_cluster,
 };
 use crate::{
     check::Invariant,

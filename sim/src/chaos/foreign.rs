@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::env::{Disk, Env};
 
-use super::{Options, cluster::ProcessCluster, reaper::Reaper, nemesis, proxies, proxies::CONNECTIONS, report};
+use super::{Options, cluster::ProcessCluster, nemesis, proxies, proxies::CONNECTIONS, reaper::Reaper, report};
 use crate::{
     cluster::Cluster,
     foreign::ForeignStore,

@@ -13,13 +13,13 @@ mod command;
 mod control;
 mod foreign;
 mod front;
-mod reaper;
 mod leaders;
 mod mirror;
 mod nemesis;
 mod places;
 mod process;
 mod proxies;
+mod reaper;
 mod software;
 mod wires;
 
