@@ -154,7 +154,7 @@ struct Driver<E, M: Driven, D> {
     deliver: D,
     steady: Steady,
     next_tick: Instant,
-    /// The last tick at which the flusher had something to write.
+    /// The last tick at which the flusher was writing.
     last_flushing: Instant,
     /// The engine's state, if it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta),
     /// which no machine reads.
@@ -244,7 +244,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// At a tick: whether the sync under way has taken so long that the disk may have stalled.
     fn is_sync_overdue(&mut self) -> bool {
         let (now, tick) = (self.env.now(), self.setup.tick_interval);
-        if self.setup.flush.is_writing(&self.engine) {
+        if self.setup.flush.is_writing() {
             self.last_flushing = now;
         }
         let Some(began) = self.syncs.began().filter(|began| now.since(*began) >= tick) else { return false };

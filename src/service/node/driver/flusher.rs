@@ -33,6 +33,8 @@ pub(in crate::node) struct Flusher {
 
 struct State {
     is_under_way: bool,
+    /// Whether the task is in a step that writes much.
+    is_writing: bool,
     reclaimer: Reclaimer,
     /// The live rows for the look that is due, if the machine counts them.
     look: Option<Option<Live>>,
@@ -58,7 +60,8 @@ impl Flusher {
     /// For the engine with this file, before its first flush.
     pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
-        let state = State { is_under_way: false, reclaimer, look: None, slack: None, shrinking: None };
+        let state =
+            State { is_under_way: false, is_writing: false, reclaimer, look: None, slack: None, shrinking: None };
         Flusher { file, path: folder.join(file), state: Arc::new(Mutex::new(state)), last_look: Instant::default() }
     }
 
@@ -70,8 +73,8 @@ impl Flusher {
     }
 
     /// Whether a flush or a shrinking of the files is under way.
-    pub fn is_writing(&self, engine: &Engine) -> bool {
-        engine.must_flush() || lock(&self.state).shrinking.is_some()
+    pub fn is_writing(&self) -> bool {
+        lock(&self.state).is_writing
     }
 
     /// At a tick: measures the slack of the files now and then, and gives space back. Gives each new figure once.
@@ -122,6 +125,7 @@ impl<E: Env> Work<E> {
             let (engine, disk, path) = (self.engine.clone(), self.env.disk().clone(), self.path.clone());
             let (look, shrinking, mut reclaimer) = {
                 let mut state = lock(&self.state);
+                state.is_writing = state.look.is_none() && (engine.must_flush() || state.shrinking.is_some());
                 (state.look.take(), state.shrinking, state.reclaimer)
             };
             // The look comes first, since a busy engine always has something to flush.
