@@ -11,7 +11,9 @@ nodes=(0 1 2)
 start_all
 
 curl -sf -o "$work/openapi.json" "http://$(http 0)/openapi.json"
+# The setting is the one that the manual gives.
+grep -oE 'content_type_overrides: \{[^}]*\}' docs/reference/http.md >"$work/generator.yaml"
 PATH=$tools/bin:$PATH openapi-python-client generate --path "$work/openapi.json" --meta none --output-path "$work/generated" \
-    --fail-on-warning || fail "the generator leaves out a part of the description"
+    --config "$work/generator.yaml" --fail-on-warning || fail "the generator leaves out a part of the description"
 PYTHONPATH=$work "$tools/bin/python" tests/soak/clients/generated_calls.py "http://$(http 0)" || fail "the generated client fails"
 stop_all

@@ -53,6 +53,8 @@ def call(route: str, status: int = 200, **arguments: Any) -> Any:
     assert answer.status_code == status, (route, answer)
     if isinstance(answer.parsed, types.File):
         assert answer.parsed.payload.getvalue() == answer.content, (route, answer)
+    elif isinstance(answer.parsed, bytes):
+        assert answer.parsed == answer.content, (route, answer)
     elif hasattr(answer.parsed, "to_dict"):
         assert answer.parsed.to_dict() == json.loads(answer.content), (route, answer)
     else:
@@ -70,6 +72,7 @@ def keys() -> None:
     assert call("get", key="a").value == "1"
     assert not call("get", key="missing").found
     call("get", 400, key="")
+    call("post_bytes", key="b", body=file(b"\xff"))
     call("put_bytes", key="b/?% ä", body=file(b"\xff\x00"))
     assert call("get_bytes", key="b/?% ä").payload.read() == b"\xff\x00"
     assert call("get_bytes", 206, key="b/?% ä", range_="bytes=1-").payload.read() == b"\x00"
@@ -80,6 +83,7 @@ def keys() -> None:
         call(route, 412, key="a", if_match='"0"')
         call(route, 200 if route == "get" else 404, key="missing")
     call("import_", key_bytes=1, body=file(b"\xfevalue"))
+    assert json.loads(call("batch", body=file(b'{"op":"get","key":"a"}\n')))["status"] == 200
     call("delete", body=models.Key(key="missing"))
     call("delete_bytes", key="missing")
     call("delete_range", body=models.DeleteRange(prefix="missing"))
@@ -117,6 +121,9 @@ def commands() -> None:
     call("operate", body=models.AdminType4(command="undrain", store=shard.replicas[0].store_id))
     call("split", body=models.Key(key="m"))
     call("merge", body=models.Border(key="m"))
+    call("presplit", body=models.Border(key="p"))
+    call("verify", body=models.Verify())
+    call("finish_upgrade", body=models.UpgradeCommandType0(command="finish"))
     for lost in [["node2"], ["node1", "node2"], ["node0", "node1", "node2"]]:
         call("preview_recovery", lost=lost)
     call("recover_prophet", body=models.Lost(lost=[]))
