@@ -221,6 +221,8 @@ impl Chaos {
         }
         // The real processes have no users.
         knobs.has_users = false;
+        // They share one host, and `peers` tells nodes apart by their hosts.
+        knobs.has_peers = false;
         let bug = self.bug.as_deref().map(super::bug).transpose()?.or(planned);
         if bug.is_some() && !matrixkv::planted::CAN_PLANT {
             return Err("bugs are planted only in a build with --features planted".into());
