@@ -576,6 +576,11 @@ impl Observer {
         self.lock().quarantine.damage(node, shard)
     }
 
+    /// A value on `node` was damaged on purpose, in a cluster that cannot repair values.
+    pub fn damage_value(&self, node: usize) {
+        self.lock().quarantine.damage_value(node);
+    }
+
     /// Whether a replica is damaged on purpose and not replaced yet. The others of a quiet shard do not know so at
     /// once.
     pub fn is_damaged(&self) -> bool {

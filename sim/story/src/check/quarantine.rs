@@ -7,12 +7,17 @@ use matrixkv::types::{Fact, ShardId};
 
 use super::{Found, Invariant};
 
+/// A part of the reason that a store gives for a damaged value.
+const BAD_VALUE: &str = "is damaged on this disk";
+
 /// The replicas that were damaged on purpose.
 #[derive(Default)]
 pub struct Quarantine {
     /// Damaged, and not destroyed yet.
     damaged: BTreeSet<(usize, ShardId)>,
     was_damaged: bool,
+    /// The nodes with a damaged value in a cluster that is too old to repair one. Such a cluster replaces the replica.
+    with_bad_value: BTreeSet<usize>,
     /// The reasons for which damaged replicas went out of service.
     reasons: Vec<String>,
 }
@@ -26,6 +31,10 @@ impl Quarantine {
             self.was_damaged = true;
         }
         is_alone
+    }
+
+    pub(super) fn damage_value(&mut self, node: usize) {
+        self.with_bad_value.insert(node);
     }
 
     pub(super) fn was_damaged(&self) -> bool {
@@ -44,6 +53,12 @@ impl Quarantine {
     /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         match fact {
+            // From here on it counts as any other replica that was damaged on purpose.
+            Fact::Quarantined { shard, why, .. } if why.contains(BAD_VALUE) && self.with_bad_value.remove(&node) => {
+                self.damaged.insert((node, *shard));
+                self.was_damaged = true;
+                None
+            }
             Fact::Quarantined { shard, replica, why } if !self.damaged.contains(&(node, *shard)) => Some((
                 Invariant::Quarantined,
                 format!("{replica} of {shard} on node{node}, which no fault had damaged: {why}"),
