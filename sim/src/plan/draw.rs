@@ -205,15 +205,15 @@ impl Plan {
         });
     }
 
-    /// Damage waits for a fully replicated cluster, which it would hardly ever find among other faults. So those just
-    /// before the last damage are left out.
+    /// Damage and the removal of a voter wait for a fully replicated cluster, which they would hardly ever find among
+    /// other faults. So the faults just before the last of them are left out.
     fn make_calm_before_damage(&mut self) {
-        let is_damage = |fault: &Fault| matches!(fault, Fault::Damage(_) | Fault::BitFlip(_));
-        let Some(last) = self.faults.iter().rfind(|timed| is_damage(&timed.fault)).map(|timed| timed.at) else {
+        let needs_calm = |fault: &Fault| matches!(fault, Fault::Damage(_) | Fault::BitFlip(_) | Fault::RemoveVoter(_));
+        let Some(last) = self.faults.iter().rfind(|timed| needs_calm(&timed.fault)).map(|timed| timed.at) else {
             return;
         };
         let (from, until) = (last.saturating_sub(CALM), last + CALM / 2);
-        self.faults.retain(|Timed { at, fault, .. }| is_damage(fault) || *at + fault.lasts() < from || *at > until);
+        self.faults.retain(|Timed { at, fault, .. }| needs_calm(fault) || *at + fault.lasts() < from || *at > until);
     }
 
     /// Leaves the faults of `kind` out where there is one of the others.
