@@ -208,7 +208,9 @@ impl Plan {
     /// Damage and the removal of a voter wait for a fully replicated cluster, which they would hardly ever find among
     /// other faults. So the faults just before the last of them are left out.
     fn make_calm_before_damage(&mut self) {
-        let needs_calm = |fault: &Fault| matches!(fault, Fault::Damage(_) | Fault::BitFlip(_) | Fault::RemoveVoter(_));
+        let needs_calm = |fault: &Fault| {
+            matches!(fault, Fault::Damage(_) | Fault::BitFlip(_) | Fault::BitRot(_) | Fault::RemoveVoter(_))
+        };
         let Some(last) = self.faults.iter().rfind(|timed| needs_calm(&timed.fault)).map(|timed| timed.at) else {
             return;
         };
