@@ -47,7 +47,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "judge",
         ],
     ),
-    ("src/base", &["log", "planted", "probe", "threshold", "types", "text", "config", "wire", "disk"]),
+    ("src/base", &["log", "planted", "probe", "threshold", "backoff", "types", "text", "config", "wire", "disk"]),
     ("src/core", &["health", "env", "folder_life", "engine", "raft", "shard", "store", "prophet"]),
     // With the modules of the crates below, since `api` and `env` may not import all of those.
     (
