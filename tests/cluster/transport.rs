@@ -20,6 +20,8 @@ use matrixkv::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
+use crate::support::within;
+
 type Wire = <RealEnv as Env>::Network;
 
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -484,7 +486,9 @@ async fn the_tasks_end_with_the_last_handle() {
     while !matches!(events.recv().await, Some(NetworkEvent::Message { .. })) {}
     drop(other);
     timeout(PATIENCE, async { while events.recv().await.is_some() {} }).await.expect("all tasks end");
-    tokio::net::TcpStream::connect(&address).await.expect_err("the listener is closed");
+    // A child that another test starts has a copy of each socket until its `exec`. The wait blocks the runtime, so
+    // a task that is still there cannot close the listener meanwhile.
+    within("the listener is closed", || std::net::TcpStream::connect(&address).is_err());
 }
 
 /// On a busy machine the last write of a node that stops may take seconds.
