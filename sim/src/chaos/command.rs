@@ -90,6 +90,10 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     process.args(&command[1..]).kill_on_drop(true).env(MARK, run);
     process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
     process.env("MATRIXKV_ETCD", etcd.join(","));
+    // These nodes have neither TLS nor users, so the caller's credentials are those of another cluster.
+    for variable in ["MATRIXKV_CA", "MATRIXKV_CERT", "MATRIXKV_KEY", "MATRIXKV_TOKEN"] {
+        process.env_remove(variable);
+    }
     process.env("MATRIXKV_CHAOS", control::open(cluster, orders).await?);
     let named = |error| format!("cannot run {}: {error}", command[0].display());
     let mut child = process.spawn().map_err(named)?;

@@ -163,7 +163,8 @@ impl Chaos {
         }
         report.violations.iter().for_each(|violation| eprintln!("chaos: {violation}"));
         for kind in Fault::kinds().into_iter().filter(|kind| report.counters.skips(kind.name) > 0) {
-            eprintln!("chaos: skipped {} {}", kind.name, report.counters.skips(kind.name));
+            let (name, count) = (kind.name, report.counters.skips(kind.name));
+            eprintln!("chaos: skipped {name} {count} times: it had no target, or exists only in simulations");
         }
         let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
         let is_default_plan = self.plan.is_none() && self.profile.is_none() && self.seconds() > 0;

@@ -73,6 +73,19 @@ fn a_quick_command_begins_under_a_fault_and_gets_a_warning() {
 }
 
 #[test]
+fn a_command_does_not_inherit_the_credentials_of_another_cluster() {
+    let credentials = ["MATRIXKV_CA", "MATRIXKV_CERT", "MATRIXKV_KEY", "MATRIXKV_TOKEN"].map(|name| (name, "other"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+    command.env_remove("CARGO").envs(credentials).args(["chaos", "--seed", "1", "--seconds", "0", "--", "env"]);
+    let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let has = |name: &str| printed.lines().any(|line| line.starts_with(&format!("{name}=")));
+    assert!(has("MATRIXKV_NODES"));
+    for (name, _) in credentials {
+        assert!(!has(name), "{name}");
+    }
+}
+
+#[test]
 fn a_command_orders_faults_and_healing() {
     if !is_command("a_command_orders_faults_and_healing", "0") {
         return;
