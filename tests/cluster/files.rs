@@ -47,6 +47,7 @@ fn keys_go_in_and_out_through_files_and_pipes() {
     within("it serves", || node.writes("k", "v"));
     assert!(done(&node, &["config", "show"]).contains("1536KB"));
     saved_files_are_loaded(&node);
+    a_deletion_goes_beyond_its_count(&node);
     writes_have_conditions_and_lifetimes(&node);
     a_scan_is_loaded_back(&node);
     no_output_has_control_characters(&node);
@@ -70,6 +71,15 @@ fn saved_files_are_loaded(node: &Node) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(1) && stderr.contains("line 2") && stderr.contains("UTF-8"), "{stderr}");
     assert!(node.has_nothing_at("a"), "a bad file writes nothing");
+}
+
+fn a_deletion_goes_beyond_its_count(node: &Node) {
+    let pairs: String = (0..10_100).map(|number| format!("f/{number}\t1\n")).collect();
+    piped(node, &["load", "-"], pairs.as_bytes());
+    let output = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, "delete", "f/", "--prefix"]), b"");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "at least 10000 keys that begin with \"f/\" are deleted\n");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the whole range is deleted"), "{output:?}");
+    assert_eq!(done(node, &["scan"]), "k\tv\n");
 }
 
 fn writes_have_conditions_and_lifetimes(node: &Node) {

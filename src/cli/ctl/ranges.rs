@@ -63,6 +63,9 @@ impl Range {
             out::print(object);
         } else {
             print_line!("{}{keys} keys {words} are deleted", if is_complete { "" } else { "at least " });
+            if !is_complete {
+                eprintln!("matrixkv: the whole range is deleted, but only its first keys were counted");
+            }
         }
     }
 }
