@@ -331,6 +331,15 @@ fn the_last_good_copy_is_never_given_up() {
     assert!(counts.good_copies_given_up > 0 && counts.removed > 0 && counts.kept > 0, "{counts:?}");
 }
 
+/// The enumeration has only nodes with peers.
+#[test]
+fn a_node_without_peers_keeps_files_that_do_not_open() {
+    let (mut life, now, alone) = (FolderLife::default(), Instant::default(), Local::default());
+    assert!(matches!(life.step(now, Event::Done, &alone), Action::Open));
+    let action = life.step(now, Event::NotOpened { fault: ReadFault::WrongBytes, why: String::new() }, &alone);
+    assert!(matches!(action, Action::Exit(_)), "{action:?}");
+}
+
 #[test]
 fn the_enumeration_finds_the_reversals_of_the_rules() {
     if !CAN_PLANT {
