@@ -73,7 +73,8 @@ impl Picture<'_> {
             let is_free = |row: &usize| ends.iter().skip(*row).take(lines.len()).all(|end| *end <= left);
             let row = (0..ends.len()).find(is_free).unwrap_or(ends.len());
             ends.resize(ends.len().max(row + lines.len()), 0.0);
-            ends[row..row + lines.len()].fill(self.x(until).max(left + width));
+            // One more character, since a short word may have only wide letters.
+            ends[row..row + lines.len()].fill(self.x(until).max(left + width + CHARACTER));
             let mut baseline = self.bottom + ROW_HEIGHT * row as f64 - 3.0;
             for line in &lines {
                 baseline += 15.0;
