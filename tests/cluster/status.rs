@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::{
     members::{three, three_with_heartbeats},
     stores::{HEARTBEATS, cluster_that_heartbeats, id, shard_at, store_of, voters},
-    support::{Folder, Node, Plan, asked, ctl, done, within},
+    support::{Folder, Node, Plan, asked, ctl, done, signal, within},
     transactions::{set, txn},
 };
 
@@ -52,12 +52,13 @@ fn place(node: &Node, start: &str, store: u64) -> bool {
     false
 }
 
-/// The coordinator waits for the shard of its first key, and holds the other key meanwhile.
+/// The coordinator holds one key, and has sent the commit to a frozen node. A dead node would refuse the connection,
+/// which proves that nothing is committed, and the key would be released at once.
 #[test]
 #[ignore = "waits until a hold is five seconds old: run by `just soak`"]
 fn status_names_holds_that_last_too_long() {
     let folder = Folder::new();
-    let mut nodes = cluster_that_heartbeats(&format!("{HEARTBEATS}limits.request-deadline = \"2m\"\n"), &folder, 2, 1);
+    let nodes = cluster_that_heartbeats(&format!("{HEARTBEATS}limits.request-deadline = \"2m\"\n"), &folder, 2, 1);
     let (own, other) = (store_of(&nodes[0]), store_of(&nodes[1]));
     done(&nodes[0], &["split", "m"]);
     for (start, store) in [("", other), ("m", own)] {
@@ -66,12 +67,14 @@ fn status_names_holds_that_last_too_long() {
     let held = id(&shard_at(&nodes[0], "m"));
     within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy"]));
 
-    let stopped = nodes.pop().unwrap().kill();
+    // A store that has not answered lately would get a ping before the commit, and then no commit.
+    assert_eq!(nodes[0].set("a", "0").status, 200);
+    signal("-STOP", nodes[1].pid());
     thread::scope(|scope| {
         let waiting = scope.spawn(|| txn(&nodes[0], "", &json!({ "then": [set("a", "1"), set("z", "1")] })));
         let line = format!("transactions have locked keys of shard-{held} for too long; store-{own} began the oldest");
         within("the hold is named", || reports(&nodes[0], 5, &[&line, "the keys are released when"]));
-        let _returned = stopped.start();
+        signal("-CONT", nodes[1].pid());
         assert_eq!(waiting.join().unwrap()["branch"], "then");
         within("all is well again", || reports(&nodes[0], 0, &["The cluster is healthy"]));
     });
