@@ -77,7 +77,7 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# Every table of docs/reference/benchmarks.md and the figures of README.md, measured here and written there: 35 minutes
+# Every table of docs/reference/benchmarks.md and the figures of README.md, measured here and written there, in less than an hour
 benchmarks *parts:
     bash tests/bench/benchmarks.sh {{parts}}
 

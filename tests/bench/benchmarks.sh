@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures every table of docs/reference/benchmarks.md and the figures of README.md, and writes each as soon as it is measured. A
-# measurement that fails does not stop the others. Takes about half an hour on two cores, which must be idle. Needs 30 GB of disk, curl, jq,
+# measurement that fails does not stop the others. Takes less than an hour on two cores, which must be idle. Needs 30 GB of disk, curl, jq,
 # and the packages libnghttp2-dev and python3-venv.
 #   tests/bench/benchmarks.sh [PART...]   repeats only these parts, if the page is of the same commit, machine and options. The part
 #                                         etcd-api states its own, and so can always be repeated
