@@ -127,6 +127,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        api::export::Next,
         backup::{
             Entry, Pairs,
             parts::{Writer, lock},
@@ -134,7 +135,8 @@ mod tests {
         env::{Env, real::RealEnv},
     };
 
-    /// Saves `pairs` in shards with these `borders`. Each shard is tried twice, as after a lost answer.
+    /// Saves `pairs` in shards with these `borders`. Two shards in three are tried twice: as after a lost answer, or
+    /// after an export that broke off before its last page.
     fn save(disk: &impl Disk, folder: &Path, base: Option<&Backup>, pairs: &Pairs, borders: &BTreeSet<Vec<u8>>) {
         let _lock = lock(disk, folder).unwrap();
         let mut backup = Backup::begun(disk, folder).unwrap();
@@ -143,19 +145,21 @@ mod tests {
         for (number, end) in borders.iter().cloned().chain([Vec::new()]).enumerate() {
             let start = unescape(&backup.end).unwrap();
             let rows: Vec<_> = pairs.range(start..).filter(|(key, _)| end.is_empty() || **key < end).collect();
-            let page = Page {
+            let page_before = |next| Page {
                 rows: rows.iter().map(|(key, entry)| format!("{}\t{}\n", escape(key), escape(&entry.value))).collect(),
                 end: escape(&end),
-                next: None,
+                next,
                 ttls: Some(rows.iter().enumerate().filter_map(|(at, (_, entry))| Some((at, entry.millis?))).collect()),
                 cluster_id: None,
                 error: String::new(),
             };
+            let (page, broken) = (page_before(None), page_before(Some(Next { from: escape(&end), view: "1".into() })));
+            let failed_try = [None, Some(&broken), Some(&page)][number % 3];
             let mut lines = all_rows(&page);
-            for _ in 0..=number % 2 {
+            for page in failed_try.into_iter().chain([&page]) {
                 let Some(changes) = &mut changes else { break };
                 changes.begin_file(&backup.end).unwrap();
-                lines = changes.of_page(&page).unwrap();
+                lines = changes.of_page(page).unwrap();
             }
             let mut writer = Writer::new(disk, &backup, 7, None, &page.end).unwrap();
             writer.add(&lines, rows.len(), true).unwrap();
