@@ -1,7 +1,8 @@
 """Sends the same random requests to an empty etcd and to an empty keyspace of MatrixKV, and compares answers and watch events.
 
 Not compared: the ids of cluster and members, raft terms, the seconds that a lease has left, how events are grouped into responses, the
-headers of those, and `prev_kv` in the events of the compacted revision. Not sent: negative revisions, and a compaction at 0.
+headers of those, and `prev_kv` in the events of the compacted revision. Not sent: negative revisions, a compaction at 0, and
+requests that crash etcd.
 """
 import argparse
 import collections
@@ -72,6 +73,8 @@ class Comparison:
             self.errors[expected["message"]] += 1
         elif method == "Compact":
             self.generator.compacted = request["revision"]
+        elif method == "Txn" and all(kind in json.dumps(expected) for kind in ("response_delete_range", "response_put")):
+            self.generator.rewrites.add(revision)
 
     def ask_ours(self, method: str, request: Message, by_gateway: bool, expected: Message, revision: int) -> Message | None:
         """MatrixKV's answer, or None if the request has happened and its answer is lost. `revision` is etcd's after the request."""

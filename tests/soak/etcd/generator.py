@@ -15,9 +15,11 @@ TTL = 100_000
 class Generator:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        # The caller keeps these two up to date.
+        # The caller keeps these up to date.
         self.revision = 1
         self.compacted = 0
+        # The revisions of transactions that have both deleted and put.
+        self.rewrites: set[int] = set()
 
     def chance(self, share: float) -> bool:
         return self.random.random() < share
@@ -88,6 +90,13 @@ class Generator:
             request[branch] = [self.operation(may_delete, depth) for _ in range(self.random.randrange(4))]
         return request
 
+    def compaction(self) -> Message:
+        revision = self.near_revision()
+        # etcd 3.5 loses a key that was deleted and put again in the compacted revision, and then crashes (its issue 22376).
+        while revision in self.rewrites:
+            revision -= 1
+        return {"revision": revision} | self.some(0.3, physical=True)
+
     def lease(self) -> Message:
         return {"ID": self.random.choice(LEASES)}
 
@@ -97,7 +106,7 @@ class Generator:
             (24, "Put", self.put),
             (5, "DeleteRange", self.delete),
             (30, "Txn", lambda: self.txn(may_delete=self.chance(0.5))),
-            (0.7, "Compact", lambda: {"revision": self.near_revision()} | self.some(0.3, physical=True)),
+            (0.7, "Compact", self.compaction),
             (4, "LeaseGrant", lambda: self.lease() | {"TTL": 2**40 if self.chance(0.05) else TTL + self.random.randrange(9)}),
             (1.5, "LeaseRevoke", self.lease),
             (3, "LeaseTimeToLive", lambda: self.lease() | self.some(0.8, keys=True)),
