@@ -1,5 +1,5 @@
 //! A simulated run: the workloads go through the [course](super::course) of faults, and then through the phases in
-//! which the cluster has to [`settle`].
+//! which the cluster has to settle.
 
 use super::{
     End, Options, Report, Until,

@@ -1,6 +1,6 @@
 //! Writes pairs through all nodes, many at once: `ctl load` those of a file, a restore those of a backup.
 //!
-//! Neighbouring keys go in [groups](super::groups) where the tool knows the shards, and otherwise one by one.
+//! Neighbouring keys go in [groups] where the tool knows the shards, and otherwise one by one.
 //!
 //! Each write has a number in a client session. Repeating it with the same value is not enough: its first try may wait
 //! in a paused node, and undo what clients write after the load.

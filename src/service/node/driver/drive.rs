@@ -113,7 +113,7 @@ pub(in crate::node) struct DriverSetup {
 }
 
 /// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages;
-/// for the store that is [`crate::node::store_tasks::outbox::Outbox::deliver`].
+/// for the store that is `Outbox::deliver` in [`crate::node::store_tasks`].
 pub(in crate::node) async fn drive<E: Env, M: Driven>(
     env: E,
     engine: Engine,

@@ -1,4 +1,4 @@
-//! Looks whether this node meets the [condition of strict readiness](crate::router::Rejoin).
+//! Looks whether this node meets the [condition of strict readiness](crate::status::Rejoined).
 
 use std::{sync::Arc, time::Duration};
 
