@@ -218,25 +218,33 @@ pub fn nodes_start_on_full_disks() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_bit_flips_at_rest() {
-    let noticed = |part, seeds: std::ops::Range<u64>| -> u64 {
+    let flip = |part, seed: u64, value_bytes_max| {
+        let fault = BitFlip { node: Target::Node(seed as usize % 4), part };
+        // The second fault is for runs in which shards were moving at the time of the first.
+        let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
+        let knobs = Knobs { key_shape: KeyShape::Short, value_bytes_max, ..patient(eager(moving(280 + seed))) };
+        let report = must_hold(knobs, plan);
+        at_least(&report, "fault bit-flip", 1);
+        report.counters
+    };
+    let noticed = |part, seeds: std::ops::Range<u64>, value_bytes_max| -> u64 {
         let noticed = seeds.map(|seed| {
-            let fault = BitFlip { node: Target::Node(seed as usize % 4), part };
-            // The second fault is for runs in which shards were moving at the time of the first.
-            let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
-            let report = must_hold(Knobs { key_shape: KeyShape::Short, ..patient(eager(moving(280 + seed))) }, plan);
-            at_least(&report, "fault bit-flip", 1);
-            let noticed = report.counters.get("flipped bits that were noticed");
+            let counters = flip(part, seed, value_bytes_max);
+            let noticed = counters.get("flipped bits that were noticed");
             if part == Part::Log {
-                assert_eq!(noticed, report.counters.faults("bit-flip"), "a node reads all of its logs when it starts");
+                assert_eq!(noticed, counters.faults("bit-flip"), "a node reads all of its logs when it starts");
             }
             noticed
         });
         noticed.sum()
     };
-    assert!(noticed(Part::Any, 16..22) > 0, "no flipped bit was in a block that was read");
-    noticed(Part::Log, 4..6);
-    assert!(noticed(Part::Data, 8..10) > 0, "no key was read on the node whose row it was");
-    assert!(noticed(Part::ProphetJournal, 12..15) > 0, "no member of Prophet's reads its journal when it starts");
+    assert!(noticed(Part::Any, 16..22, 200) > 0, "no flipped bit was in a block that was read");
+    noticed(Part::Log, 4..6, 200);
+    assert!(noticed(Part::ProphetJournal, 12..15, 200) > 0, "no member of Prophet's reads its journal when it starts");
+    // A short value lies in a page, whose damage costs the node its files. A long one lies apart, and is repaired alone.
+    assert!(noticed(Part::Data, 8..10, 16) > 0, "no key was read on the node whose row it was");
+    let is_repaired = |seed| flip(Part::Data, seed, 200).reaches("a damaged value is repaired").runs > 0;
+    assert!((8..10).any(is_repaired), "no long value was repaired");
 }
 
 /// A node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice. The
