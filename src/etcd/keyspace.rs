@@ -188,6 +188,9 @@ impl Keyspace {
         if generation(known.head.as_ref()) != generation(before) {
             return;
         }
+        // A node that had no request since a recovery has not seen the count of commits go back. Its subscriptions would
+        // stay ahead of its head, so that streams never rest.
+        let is_new = is_new || known.head.as_ref().is_some_and(|known| known.contradicts(head));
         let has_advanced = is_new || known.head.as_ref().is_some_and(|known| known.revision < head.revision);
         if is_new {
             known.tail = Tail::after(head.applied);

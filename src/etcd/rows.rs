@@ -122,6 +122,11 @@ impl Head {
         self.revision == 1 && !self.is_closed
     }
 
+    /// Whether no sequence of commits has both heads, since one has a higher revision without more commits.
+    pub(crate) fn contradicts(&self, other: &Head) -> bool {
+        self.revision != other.revision && self.revision.cmp(&other.revision) != self.commits.cmp(&other.commits)
+    }
+
     /// The highest revision that the keyspace has ever had.
     pub fn highest_revision(&self) -> i64 {
         self.revision.max(self.former_revision)
