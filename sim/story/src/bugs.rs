@@ -437,7 +437,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::OverstayLock => (&[Linearizable], &[Scenario("workloads::locks_and_counters_through_all_faults")]),
         Bug::LockFromAnswer => (ANY, &[Processes("locks::a_holder_with_late_answers_gives_up_before_its_successor")]),
         Bug::SweepNeedsValue => (ANY, &[Core("a_damaged_value_of_a_locked_row_is_swept")]),
-        Bug::EtcdCommitOnAnyHead => (&[Transactions, Watch, Keys, Answer], &[Scenario("etcd::sequencers_change")]),
+        Bug::EtcdCommitOnAnyHead => {
+            (&[Transactions, Watch, Keys, Answer], &[Scenario("etcd::commits_of_replaced_sequencers_come_late")])
+        }
         Bug::EtcdReadWithoutLog => (&[Transactions], &[Scenario("etcd::sequencers_change")]),
         Bug::EtcdProgressEarly => (&[Watch], &[Scenario("etcd::a_user_has_tiny_limits_and_a_short_history")]),
         Bug::EtcdExpireAtTakeover => (&[Keys], &[Scenario("etcd::sequencers_change")]),

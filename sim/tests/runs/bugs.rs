@@ -35,6 +35,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     disasters::the_last_member_has_missed_a_store,
     disasters::the_last_member_has_missed_moves,
     etcd::a_user_has_tiny_limits_and_a_short_history,
+    etcd::commits_of_replaced_sequencers_come_late,
     etcd::plain_writes_race_with_the_reservation,
     etcd::sequencers_change,
     flushes::shards_of_long_values_split,
