@@ -4,6 +4,7 @@
 
 use std::{
     cell::RefCell,
+    io::Write,
     panic::{self, AssertUnwindSafe},
     sync::Once,
 };
@@ -18,6 +19,9 @@ thread_local! {
 /// Panics of one run that are reported.
 const MESSAGES_MAX: usize = 8;
 
+/// The messages with which Rust aborts the process, instead of unwinding.
+const ABORTS: [&str; 2] = ["panic in a destructor during cleanup", "panic in a function that cannot unwind"];
+
 /// Catches the panics of threads that ask for it; those of others are printed as ever.
 pub fn install() {
     static INSTALLED: Once = Once::new();
@@ -30,6 +34,11 @@ pub fn install() {
             MESSAGES.with_borrow_mut(|messages| {
                 if messages.len() < MESSAGES_MAX {
                     messages.push(describe(info));
+                }
+                // No report will follow. The thread is named after its seed, and a test would capture `eprintln!`.
+                if info.payload_as_str().is_some_and(|message| ABORTS.contains(&message)) {
+                    let (thread, why) = (std::thread::current(), messages.join("; then "));
+                    let _ = writeln!(std::io::stderr(), "{} aborts: {why}", thread.name().unwrap_or("a run"));
                 }
             });
         }));
@@ -77,5 +86,30 @@ mod tests {
         assert_eq!(catch(|| 7), Ok((7, vec![])));
         let (_, messages) = catch(|| panic::catch_unwind(|| panic!("contained")).is_err()).unwrap();
         assert!(messages[0].starts_with("contained"), "{messages:?}");
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the test aborts a copy of itself")]
+    fn an_abort_names_its_thread_and_the_first_panic() {
+        struct Bomb;
+        impl Drop for Bomb {
+            fn drop(&mut self) {
+                panic!("the second");
+            }
+        }
+        const NAME: &str = "panic::tests::an_abort_names_its_thread_and_the_first_panic";
+        if std::env::var_os("MATRIXKV_TEST_ABORTS").is_some() {
+            install();
+            let _ = catch(|| {
+                let _bomb = Bomb;
+                panic!("the first");
+            });
+            return;
+        }
+        let mut copy = std::process::Command::new("sh");
+        copy.args(["-c", "ulimit -c 0; exec \"$0\" --exact \"$1\""]).arg(std::env::current_exe().unwrap()).arg(NAME);
+        let output = copy.env("MATRIXKV_TEST_ABORTS", "1").env("RUST_TEST_THREADS", "2").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(printed.contains(&format!("{NAME} aborts: the first")), "{printed}");
     }
 }
