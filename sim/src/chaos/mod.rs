@@ -43,7 +43,7 @@ use crate::{
 
 pub use self::{
     command::{plan_for_command, run_command},
-    places::server,
+    places::{nested_cargo, server},
     software::{Server, Software},
 };
 

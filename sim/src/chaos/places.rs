@@ -110,10 +110,22 @@ pub fn server() -> Result<PathBuf, String> {
     })
 }
 
+/// Cargo, for a program that cargo runs. It does not get the variables that describe that program's package. The build
+/// script of ring watches them, so ring and all that depends on it would be built again, now and at the next run.
+pub fn nested_cargo(cargo: &Path) -> std::process::Command {
+    let is_of_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    let mut command = std::process::Command::new(cargo);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_of_package)) {
+        command.env_remove(name);
+    }
+    command.env_remove("OUT_DIR");
+    command
+}
+
 fn build(cargo: &Path, folder: &Path) -> Result<(), String> {
     let profile = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let target = folder.parent().ok_or("this program is not in a target folder")?;
-    let mut command = std::process::Command::new(cargo);
+    let mut command = nested_cargo(cargo);
     command.args(["build", "--quiet", "-p", "matrixkv", "--bin", "matrixkv", "--target-dir"]).arg(target);
     command.args(["--profile", if profile == "debug" { "dev" } else { profile }]);
     if matrixkv::planted::CAN_PLANT {
@@ -121,4 +133,20 @@ fn build(cargo: &Path, folder: &Path) -> Result<(), String> {
     }
     let status = command.status().map_err(|error| format!("{}: {error}", cargo.display()))?;
     if status.success() { Ok(()) } else { Err(format!("the server cannot be built: {status}")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nested_cargo_does_not_hear_of_this_package() {
+        let output = nested_cargo(Path::new("env")).output().unwrap();
+        let seen = String::from_utf8_lossy(&output.stdout);
+        let names = Vec::from_iter(seen.lines().filter_map(|line| Some(line.split_once('=')?.0)));
+        assert!(names.contains(&"PATH"), "{names:?}");
+        for name in ["CARGO_PKG_NAME", "CARGO_PKG_VERSION_MINOR", "CARGO_MANIFEST_DIR"] {
+            assert!(!names.contains(&name), "{name} is passed on");
+        }
+    }
 }

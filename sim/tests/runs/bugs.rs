@@ -133,7 +133,7 @@ fn each_bug_breaks_its_scenario() {
 fn each_bug_of_real_processes_fails_its_test() {
     for (bug, finder) in finders() {
         let Finder::Processes(test) = finder else { continue };
-        let output = std::process::Command::new(env!("CARGO"))
+        let output = matrixkv_sim::chaos::nested_cargo(env!("CARGO").as_ref())
             .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
             .args(["test", "--test", "cluster", "--", "--include-ignored", "--exact", test])
             .env("MATRIXKV_PLANT", bug.name())
