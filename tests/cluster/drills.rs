@@ -135,7 +135,10 @@ fn no_node_of_a_drill_calls_one_that_was_not_copied() {
 #[ignore = "long: run by `.ci/run`"]
 fn single_copies_find_that_their_originals_run() {
     let folder = Folder::new();
-    let plans: Vec<_> = three(&folder).into_iter().map(Node::stop).collect();
+    let nodes = three(&folder);
+    // The first member need not be the first store, and then it saves a later store's address only after some seconds.
+    within("its folder lists all stores", || nodes.iter().all(|node| knows(&nodes[0], node)));
+    let plans: Vec<_> = nodes.into_iter().map(Node::stop).collect();
     let [first, second] = [0, 1].map(|node| copies(&folder, &plans[node..=node]).remove(0));
     // The copy starts beside the other members while its original is still down, and must not take that for a move.
     let mut originals = start_all(&plans[1..]);
