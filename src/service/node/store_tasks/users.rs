@@ -34,7 +34,8 @@ pub(in crate::node) struct Users<E: Env> {
     access: Arc<Access>,
     /// The decisions of administrators, as Prophet sent them last.
     policy: Mutex<Option<Policy>>,
-    /// Held from a question for the policy until its answer is in use.
+    /// Held from a question for the policy until its answer is in use, and for each write of the users, so that older
+    /// ones never overwrite newer ones.
     question: AsyncMutex<()>,
 }
 
@@ -52,9 +53,11 @@ impl<E: Env> Users<E> {
     /// Asks for the users again and again.
     pub async fn keep(self: Arc<Self>) -> Result<(), NodeError> {
         // A node of an older cluster knows without asking that there are none.
+        let question = self.question.lock().await;
         if let Some(users) = self.access.users() {
             save_users(&self.context.env, &self.context.engine, &users).await?;
         }
+        drop(question);
         loop {
             let version = self.context.address_book().version;
             self.learn(version).await?;
