@@ -60,3 +60,44 @@ fn an_order_for_a_new_store_waits_for_its_address() {
     assert!(adds_without_prophet(Some(Bug::AddWithoutAddress)));
     assert!(!adds_without_prophet(None));
 }
+
+/// node1 leads the shard, and its disk is slow. node4 registers while node1 saves the address of node3.
+const TWO_JOIN: &str = r#"
+heal-at = "20s"
+end-at = "21s"
+
+[knobs]
+nodes = 5
+prophet-nodes = 1
+replicas = 5
+shards = 1
+keys = 3
+clients = 1
+think-max = "1s"
+store-heartbeat = "100ms"
+shard-heartbeat = "100ms"
+starts = ["0s", "0s", "0s", "12s", "12400ms"]
+
+[[fault]]
+at = "10s"
+fault = "transfer-leader"
+node = "node1"
+
+[[fault]]
+at = "11900ms"
+fault = "slow-disk"
+node = "node1"
+latency = "300ms"
+lasts = "3s"
+"#;
+
+/// The node itself compares the stores that it takes for saved with its row.
+#[test]
+fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
+    for seed in 0..4 {
+        let PlanFile { mut knobs, plan, .. } = PlanFile::parse(TWO_JOIN).unwrap();
+        knobs.seed = seed;
+        let report = run(Options::of_plan(knobs, plan));
+        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    }
+}

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const RECORD: &[u8] = b"node";
-const ADDRESS_BOOK: &[u8] = b"book";
+pub(super) const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 const POLICY: &[u8] = b"policy";
 /// This row is there only while the node waits for its new cluster, see [`crate::node::join::forming`].
@@ -224,15 +224,6 @@ async fn open_current<E: Env>(
         },
     };
     env.disk().offload(move || Engine::open_with(&opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
-}
-
-/// Makes the address book durable.
-pub(in crate::node) async fn save_address_book<E: Env>(
-    env: &E,
-    engine: &Engine,
-    address_book: &AddressBook,
-) -> Result<(), EngineError> {
-    put(env, engine, ADDRESS_BOOK, encode(address_book)).await
 }
 
 /// Records that the node has seen its cluster replicated.

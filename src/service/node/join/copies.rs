@@ -32,7 +32,7 @@ use crate::{
         NodeError,
         context::Context,
         data::{
-            folder::{Folder, save_address_book},
+            folder::Folder,
             refusal::is_disowned,
             versions::{LastVersions, Refusal},
         },
@@ -73,13 +73,8 @@ pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, versions
     if !versions.is_refused() {
         return;
     }
-    let address_book = {
-        let mut address_book = context.address_book();
-        address_book.versions = versions.coarse();
-        address_book.essence()
-    };
-    let saved =
-        within(&context.env, SAVE_TIMEOUT, save_address_book(&context.env, &context.engine, &address_book)).await;
+    context.address_book().versions = versions.coarse();
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_address_book()).await.map(|saved| saved.map(drop));
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(?saved, "the refusal is not saved in the data folder: do not start this node with it again");
     }

@@ -29,7 +29,7 @@ use crate::{
     node::{
         NodeError,
         context::Context,
-        data::folder::{Membership, SharedFolder, put, save_address_book},
+        data::folder::{Membership, SharedFolder, put},
     },
     planted::{Bug, planted},
     prophet::{Prophet, ProphetConfig},
@@ -338,7 +338,7 @@ pub(in crate::node) async fn keep<E: Env>(
             complete_since = env.now();
         }
         if env.now().since(complete_since) >= KEEP_COMPLETE_FOR {
-            return Ok(end(&context, &address_book).await?);
+            return Ok(end(&context).await?);
         }
         let stores: Vec<_> =
             missing.iter().filter(|store| !store.state.is_gone()).map(|store| store.full_name()).collect();
@@ -372,9 +372,9 @@ async fn ask_for_members<E: Env>(context: &Context<E>, address_book: &AddressBoo
     join_all(answers).await;
 }
 
-async fn end<E: Env>(context: &Context<E>, address_book: &AddressBook) -> Result<(), EngineError> {
+async fn end<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
     // Without the row, a start goes by the address book on disk.
-    save_address_book(&context.env, &context.engine, address_book).await?;
+    context.save_address_book().await?;
     let mut batch = Batch::new(context.engine.view());
     batch.delete(Table::Meta, ROW.to_vec());
     let engine = context.engine.clone();

@@ -3,14 +3,12 @@
 //! Of two stores, the one that registered later has the addresses of the other on its disk. If they share a shard it
 //! sends "alive" there, and the other one asks back for the addresses that it lacks.
 
-use std::collections::BTreeSet;
-
 use crate::{
     env::{Env, Identity, Network, Via},
-    node::{NodeError, context::Context, data::folder::save_address_book},
+    node::{NodeError, context::Context},
     planted::{Bug, planted},
     probe::probe,
-    types::{ClusterVersion, StoreId},
+    types::ClusterVersion,
     wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
 };
 
@@ -20,53 +18,41 @@ pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeE
     else {
         return Ok(false);
     };
-    let known = {
-        let mut address_book = context.address_book();
-        address_book.learn(stores, members);
-        address_book.essence()
-    };
-    save_address_book(&context.env, &context.engine, &known).await?;
+    context.address_book().learn(stores, members);
+    context.save_address_book().await?;
     Ok(true)
 }
 
-/// The stores whose addresses are known to be on this node's disk.
-pub(super) struct SavedStores(BTreeSet<StoreId>);
-
-impl SavedStores {
-    /// Those of the address book, which has just been read or written.
-    pub fn new<E: Env>(context: &Context<E>) -> SavedStores {
-        SavedStores(context.address_book().stores.keys().copied().collect())
+/// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would wait
+/// for the next heartbeat of this store, and a copy of this folder could not ask that store whether it is old.
+///
+/// Gives the orders that may be followed. Prophet repeats the others in its answer to a later heartbeat.
+pub(super) async fn prepare_for<E: Env>(
+    context: &Context<E>,
+    orders: Vec<ShardOrder>,
+) -> Result<Vec<ShardOrder>, NodeError> {
+    if planted(Bug::SaveAddressesLate) || with_saved_stores(context, &orders).await.len() == orders.len() {
+        return Ok(orders);
     }
-
-    /// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would
-    /// wait for the next heartbeat of this store, and a copy of this folder could not ask that store whether it is old.
-    ///
-    /// Gives the orders that may be followed. Prophet repeats the others in its answer to a later heartbeat.
-    pub async fn prepare_for<E: Env>(
-        &mut self,
-        context: &Context<E>,
-        mut orders: Vec<ShardOrder>,
-    ) -> Result<Vec<ShardOrder>, NodeError> {
-        if planted(Bug::SaveAddressesLate) {
-            return Ok(orders);
-        }
-        if !orders.iter().any(|order| self.lacks_store_of(order)) {
-            return Ok(orders);
-        }
-        probe!(Admission, "a replica is ordered for a store whose address may not be saved");
-        if save_all(context).await? {
-            *self = SavedStores::new(context);
-        }
-        if planted(Bug::AddWithoutAddress) {
-            return Ok(orders);
-        }
-        orders.retain(|order| !self.lacks_store_of(order));
-        Ok(orders)
+    probe!(Admission, "a replica is ordered for a store whose address may not be saved");
+    save_all(context).await?;
+    context.assert_saved_stores().await;
+    if planted(Bug::AddWithoutAddress) {
+        return Ok(orders);
     }
+    Ok(with_saved_stores(context, &orders).await)
+}
 
-    fn lacks_store_of(&self, order: &ShardOrder) -> bool {
-        matches!(order.step, ShardStep::Put(peer) if !self.0.contains(&peer.store))
+/// The orders, without those for a replica on a store whose address is not saved.
+async fn with_saved_stores<E: Env>(context: &Context<E>, orders: &[ShardOrder]) -> Vec<ShardOrder> {
+    let mut ready = Vec::new();
+    for order in orders {
+        match order.step {
+            ShardStep::Put(peer) if !context.has_saved(peer.store).await => {}
+            _ => ready.push(*order),
+        }
     }
+    ready
 }
 
 /// Asks a store that has sent "alive" for its addresses, if it is new or has restarted, perhaps at other addresses.

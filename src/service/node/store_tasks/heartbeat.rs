@@ -14,7 +14,7 @@ use crate::{
         context::Context,
         data::{
             ballast,
-            folder::{STORE_FILE, SharedFolder, save_address_book},
+            folder::{STORE_FILE, SharedFolder},
             versions::LastVersions,
         },
         driver::mailbox::StoreMailbox,
@@ -194,15 +194,14 @@ impl<E: Env> HeartbeatClient<E> {
     /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
     /// down at once, so that a restarted node serves the same requests before Prophet answers.
     async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
-        let known = {
+        let has_risen = {
             let mut address_book = self.context.address_book();
             let has_risen = address_book.version < version;
             address_book.version = address_book.version.max(version);
-            has_risen.then(|| address_book.essence())
+            has_risen
         };
-        if let Some(known) = known {
-            let known = moves::safe_to_copy(known, self.context.identity.get());
-            save_address_book(&self.context.env, &self.context.engine, &known).await?;
+        if has_risen {
+            self.context.save_address_book().await?;
         }
         Ok(())
     }
@@ -265,7 +264,6 @@ impl<E: Env> HeartbeatClient<E> {
         self,
         mut heartbeats: mpsc::Receiver<Vec<ShardHeartbeat>>,
     ) -> Result<(), NodeError> {
-        let mut saved = addresses::SavedStores::new(&self.context);
         while let Some(heartbeats) = heartbeats.recv().await {
             let store = self.context.identity.get().store;
             let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
@@ -273,7 +271,7 @@ impl<E: Env> HeartbeatClient<E> {
                 if report_all {
                     self.store.send(store::Input::ReportAll);
                 }
-                let orders = saved.prepare_for(&self.context, orders).await?;
+                let orders = addresses::prepare_for(&self.context, orders).await?;
                 self.store.send(store::Input::ShardOrders(orders));
             }
             self.report_calls();
@@ -350,8 +348,7 @@ impl<E: Env> HeartbeatClient<E> {
                 address_book.essence()
             };
             if address_book != written {
-                save_address_book(&self.context.env, &self.context.engine, &address_book).await?;
-                written = address_book;
+                written = self.context.save_address_book().await?;
             }
             self.report_folders(&written);
             fingerprint.save(&self.context, written.version).await?;
