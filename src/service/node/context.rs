@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{NodeError, data::address_book::SavedStores, driver::watchdog::Watch};
+use super::{NodeError, data::address_book::Saved, driver::watchdog::Watch};
 use crate::{
     config::Config,
     engine::Engine,
@@ -27,7 +27,7 @@ pub(super) struct Context<E: Env> {
     pub identity: SharedIdentity,
     /// The engine of the store, which has the node's own rows too.
     pub engine: Engine,
-    pub saved_stores: SavedStores,
+    pub saved: Saved,
     pub network: Restricted<E::Network>,
     pub router: Router<E>,
     pub metrics: Arc<Metrics>,

@@ -18,7 +18,7 @@ use super::{
         keeper::{self, FolderKeeper},
     },
     data::{
-        address_book::SavedStores,
+        address_book::Saved,
         damaged_files::DamagedFiles,
         folder::{Folder, Membership, SharedFolder},
         refusal,
@@ -181,13 +181,13 @@ impl<E: Env> Node<E> {
         issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
         let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
         let versions = LastVersions::new(folder.address_book.versions.clone(), issuers);
-        let saved_stores = SavedStores::new(&folder.address_book);
+        let saved = Saved::new(folder.address_book.clone());
         let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
         let folder = Arc::new(AsyncMutex::new(folder));
         let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
         let context =
-            Arc::new(Context { env, config, build, identity, engine, saved_stores, network, router, metrics, fatal });
+            Arc::new(Context { env, config, build, identity, engine, saved, network, router, metrics, fatal });
         // Before any task runs: a scrub must not meet the page that the mark is about.
         keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {

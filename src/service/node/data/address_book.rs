@@ -1,6 +1,6 @@
 //! The row of the address book, which several tasks write.
 
-use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -10,42 +10,47 @@ use crate::{
     env::Env,
     node::{context::Context, join::moves},
     router::AddressBook,
-    types::StoreId,
     wire::{decode, encode},
 };
 
-/// The stores that the row lists. A writer holds the lock, so that an older book never overwrites a newer one.
-pub(in crate::node) struct SavedStores(AsyncMutex<BTreeSet<StoreId>>);
+/// The addresses that the disk has.
+pub(in crate::node) struct Saved {
+    /// Held from a look at the address book or the allow-list until it is written, so that an older one never
+    /// overwrites a newer one.
+    pub turn: AsyncMutex<()>,
+    address_book: Mutex<AddressBook>,
+}
 
-impl SavedStores {
-    pub fn new(saved: &AddressBook) -> SavedStores {
-        SavedStores(AsyncMutex::new(saved.stores.keys().copied().collect()))
+impl Saved {
+    pub fn new(address_book: AddressBook) -> Saved {
+        Saved { turn: AsyncMutex::new(()), address_book: Mutex::new(address_book) }
+    }
+
+    /// The book that was written last. The one in memory may have grown during that write.
+    pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        self.address_book.lock().expect("no holder panics")
     }
 }
 
 impl<E: Env> Context<E> {
-    /// Makes the address book durable, and gives what was written. The book in memory may be newer by then.
-    pub(in crate::node) async fn save_address_book(&self) -> Result<AddressBook, EngineError> {
-        let mut saved = self.saved_stores.0.lock().await;
+    /// Makes the address book durable, as far as it is [safe to copy](moves::safe_to_copy).
+    pub(in crate::node) async fn save_address_book(&self) -> Result<(), EngineError> {
+        let _turn = self.saved.turn.lock().await;
         let book = moves::safe_to_copy(self.address_book().essence(), self.identity.get());
         put(&self.env, &self.engine, ADDRESS_BOOK, encode(&book)).await?;
-        *saved = book.stores.keys().copied().collect();
-        Ok(book)
+        *self.saved.address_book() = book;
+        Ok(())
     }
 
-    /// Whether the addresses of `store` are on this node's disk.
-    pub(in crate::node) async fn has_saved(&self, store: StoreId) -> bool {
-        self.saved_stores.0.lock().await.contains(&store)
-    }
-
-    /// Compares what counts as saved with the row itself, in the simulator. A row that cannot be read proves nothing.
-    pub(in crate::node) async fn assert_saved_stores(&self) {
+    /// Compares the stores that count as saved with the row itself, in the simulator. A row that cannot be read proves
+    /// nothing.
+    pub(in crate::node) fn assert_saved_stores(&self) {
         if !E::OBSERVES {
             return;
         }
-        let saved = self.saved_stores.0.lock().await;
         let Ok(Some(row)) = self.engine.view().get(Table::Meta, ADDRESS_BOOK) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
-        assert!(saved.iter().all(|store| stores.contains_key(store)), "an address counts as saved, and is not");
+        let is_in_row = self.saved.address_book().stores.keys().all(|store| stores.contains_key(store));
+        assert!(is_in_row, "an address counts as saved, and is not");
     }
 }

@@ -74,7 +74,7 @@ pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, versions
         return;
     }
     context.address_book().versions = versions.coarse();
-    let saved = within(&context.env, SAVE_TIMEOUT, context.save_address_book()).await.map(|saved| saved.map(drop));
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_address_book()).await;
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(?saved, "the refusal is not saved in the data folder: do not start this node with it again");
     }

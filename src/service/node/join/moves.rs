@@ -308,6 +308,7 @@ pub(in crate::node) fn inherit<E: Env>(context: &Arc<Context<E>>, via: &Via, dis
 
 /// Makes the allow-list durable, if there is one.
 pub(in crate::node) async fn save<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
+    let _turn = context.saved.turn.lock().await;
     let Some(allowed) = context.network.allowed().get() else { return Ok(()) };
     put(&context.env, &context.engine, ROW, encode(&Row { own: own_addresses(&context.config), allowed })).await
 }
@@ -375,6 +376,7 @@ async fn ask_for_members<E: Env>(context: &Context<E>, address_book: &AddressBoo
 async fn end<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
     // Without the row, a start goes by the address book on disk.
     context.save_address_book().await?;
+    let _turn = context.saved.turn.lock().await;
     let mut batch = Batch::new(context.engine.view());
     batch.delete(Table::Meta, ROW.to_vec());
     let engine = context.engine.clone();

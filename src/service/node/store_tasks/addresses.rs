@@ -12,7 +12,8 @@ use crate::{
     wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
 };
 
-/// Makes the addresses of all stores durable, before a new store takes part. False if Prophet does not answer.
+/// Makes the addresses of all stores durable, before a new store takes part. False if Prophet does not answer, or if
+/// its leader does not list this store yet.
 pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeError> {
     let Ok(ProphetReply::Cluster { stores, members, .. }) = context.router.prophet().ask(ProphetRequest::Cluster).await
     else {
@@ -20,7 +21,7 @@ pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeE
     };
     context.address_book().learn(stores, members);
     context.save_address_book().await?;
-    Ok(true)
+    Ok(!context.saved.address_book().stores.is_empty())
 }
 
 /// Learns and saves the address of a new store before a shard gets a replica there. Otherwise the snapshot would wait
@@ -29,30 +30,23 @@ pub(super) async fn save_all<E: Env>(context: &Context<E>) -> Result<bool, NodeE
 /// Gives the orders that may be followed. Prophet repeats the others in its answer to a later heartbeat.
 pub(super) async fn prepare_for<E: Env>(
     context: &Context<E>,
-    orders: Vec<ShardOrder>,
+    mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
-    if planted(Bug::SaveAddressesLate) || with_saved_stores(context, &orders).await.len() == orders.len() {
+    let is_ready = |order: &ShardOrder| match order.step {
+        ShardStep::Put(peer) => context.saved.address_book().stores.contains_key(&peer.store),
+        _ => true,
+    };
+    if planted(Bug::SaveAddressesLate) || orders.iter().all(is_ready) {
         return Ok(orders);
     }
     probe!(Admission, "a replica is ordered for a store whose address may not be saved");
     save_all(context).await?;
-    context.assert_saved_stores().await;
+    context.assert_saved_stores();
     if planted(Bug::AddWithoutAddress) {
         return Ok(orders);
     }
-    Ok(with_saved_stores(context, &orders).await)
-}
-
-/// The orders, without those for a replica on a store whose address is not saved.
-async fn with_saved_stores<E: Env>(context: &Context<E>, orders: &[ShardOrder]) -> Vec<ShardOrder> {
-    let mut ready = Vec::new();
-    for order in orders {
-        match order.step {
-            ShardStep::Put(peer) if !context.has_saved(peer.store).await => {}
-            _ => ready.push(*order),
-        }
-    }
-    ready
+    orders.retain(is_ready);
+    Ok(orders)
 }
 
 /// Asks a store that has sent "alive" for its addresses, if it is new or has restarted, perhaps at other addresses.

@@ -338,7 +338,6 @@ impl<E: Env> HeartbeatClient<E> {
 
     /// Writes the address book when it has changed.
     pub async fn keep_house(self) -> Result<(), NodeError> {
-        let mut written = self.context.address_book().essence();
         let mut fingerprint = moves::Fingerprint::new(&self.context)?;
         loop {
             let routes = self.context.router.known().0;
@@ -347,9 +346,11 @@ impl<E: Env> HeartbeatClient<E> {
                 (address_book.routes, address_book.versions) = (routes, self.versions.coarse());
                 address_book.essence()
             };
-            if address_book != written {
-                written = self.context.save_address_book().await?;
+            let has_changed = address_book != *self.context.saved.address_book();
+            if has_changed {
+                self.context.save_address_book().await?;
             }
+            let written = self.context.saved.address_book().clone();
             self.report_folders(&written);
             fingerprint.save(&self.context, written.version).await?;
             self.context.env.sleep(HOUSEKEEPING).await;
