@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::{NodeError, data::address_book::Saved, driver::watchdog::Watch};
 use crate::{
     config::Config,
-    engine::Engine,
+    engine::{Engine, EngineError},
     env::{Env, Restricted, SharedIdentity},
     metrics::Metrics,
     router::{AddressBook, Router},
@@ -42,6 +42,11 @@ impl<E: Env> Context<E> {
 
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.router.address_book()
+    }
+
+    /// Makes the address book durable.
+    pub async fn save_address_book(&self) -> Result<(), EngineError> {
+        self.saved.write(&self.env, &self.engine, || (self.address_book().essence(), self.identity.get())).await
     }
 
     /// Runs `task`. Its error ends the node.

@@ -6,11 +6,10 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use super::folder::{ADDRESS_BOOK, put};
 use crate::{
-    engine::{EngineError, Table},
-    env::Env,
-    node::{context::Context, join::moves},
+    engine::{Engine, EngineError, Table},
+    env::{Env, Identity},
     router::AddressBook,
-    wire::{decode, encode},
+    wire::{StoreInfo, decode, encode},
 };
 
 /// The addresses that the disk has.
@@ -30,27 +29,88 @@ impl Saved {
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.address_book.lock().expect("no holder panics")
     }
-}
 
-impl<E: Env> Context<E> {
-    /// Makes the address book durable, as far as it is [safe to copy](moves::safe_to_copy).
-    pub(in crate::node) async fn save_address_book(&self) -> Result<(), EngineError> {
-        let _turn = self.saved.turn.lock().await;
-        let book = moves::safe_to_copy(self.address_book().essence(), self.identity.get());
-        put(&self.env, &self.engine, ADDRESS_BOOK, encode(&book)).await?;
-        *self.saved.address_book() = book;
+    /// Makes the book durable that `look` gives when it is this writer's turn, as far as that is [`safe_to_copy`].
+    pub async fn write<E: Env>(
+        &self,
+        env: &E,
+        engine: &Engine,
+        look: impl FnOnce() -> (AddressBook, Identity),
+    ) -> Result<(), EngineError> {
+        let _turn = self.turn.lock().await;
+        let (book, own) = look();
+        let book = safe_to_copy(book, own);
+        put(env, engine, ADDRESS_BOOK, encode(&book)).await?;
+        *self.address_book() = book;
         Ok(())
     }
 
-    /// Compares the stores that count as saved with the row itself, in the simulator. A row that cannot be read proves
-    /// nothing.
-    pub(in crate::node) fn assert_saved_stores(&self) {
-        if !E::OBSERVES {
-            return;
-        }
-        let Ok(Some(row)) = self.engine.view().get(Table::Meta, ADDRESS_BOOK) else { return };
+    /// Compares the stores that count as saved with the row itself. A row that cannot be read proves nothing.
+    pub fn assert_in_row(&self, engine: &Engine) {
+        let Ok(Some(row)) = engine.view().get(Table::Meta, ADDRESS_BOOK) else { return };
         let Ok(AddressBook { stores, .. }) = decode(&row) else { return };
-        let is_in_row = self.saved.address_book().stores.keys().all(|store| stores.contains_key(store));
+        let is_in_row = self.address_book().stores.keys().all(|store| stores.contains_key(store));
         assert!(is_in_row, "an address counts as saved, and is not");
+    }
+}
+
+/// The part of `address_book` that may be saved. Without its own addresses a copy of the folder could not tell that it
+/// has moved, so it must not find those of other nodes either.
+fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
+    if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
+        address_book.stores.clear();
+        address_book.members.clear();
+    }
+    address_book
+}
+
+/// The addresses that the address book has for this folder. A new store saves that book before it saves its own id, so
+/// until then the folder's token has to find them.
+pub(in crate::node) fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
+    let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
+    address_book.stores.values().find(is_own).map(store_addresses)
+}
+
+/// The raft address and the client address.
+pub(in crate::node) fn store_addresses(store: &StoreInfo) -> [String; 2] {
+    [store.raft_address.clone(), store.client_address.clone()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{ClusterVersion, Incarnation, NodeToken, StoreId},
+        wire::StoreState,
+    };
+
+    /// Otherwise a copy of that folder would not know that it has moved, and would call its original's cluster.
+    #[test]
+    fn a_folder_in_the_midst_of_its_registration_knows_its_addresses() {
+        let store = StoreInfo {
+            id: StoreId(7),
+            node: NodeToken(3),
+            incarnation: Incarnation(1),
+            name: "node".into(),
+            raft_address: "node:1".into(),
+            client_address: "node:2".into(),
+            build: ClusterVersion::BUILD,
+            folder: ClusterVersion::FIRST,
+            labels: Vec::new(),
+            capacity: 0,
+            available: 0,
+            shard_count: 0,
+            leader_count: 0,
+            heartbeat_ms: 1000,
+            state: StoreState::Up,
+            heard_ms_ago: None,
+        };
+        let mut address_book = AddressBook::default();
+        address_book.stores.insert(store.id, store);
+        let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
+        let saved_by =
+            |node| safe_to_copy(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+        assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
     }
 }

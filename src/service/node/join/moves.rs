@@ -29,7 +29,10 @@ use crate::{
     node::{
         NodeError,
         context::Context,
-        data::folder::{Membership, SharedFolder, put},
+        data::{
+            address_book::{saved_addresses, store_addresses},
+            folder::{Membership, SharedFolder, put},
+        },
     },
     planted::{Bug, planted},
     prophet::{Prophet, ProphetConfig},
@@ -118,13 +121,6 @@ pub(in crate::node) async fn begin<E: Env>(
     Ok(Some(Move { before }))
 }
 
-/// The addresses that the address book has for this folder. A new store saves that book before it saves its own id, so
-/// until then the folder's token has to find them.
-fn saved_addresses(address_book: &AddressBook, own: Identity) -> Option<[String; 2]> {
-    let is_own = |store: &&StoreInfo| if own.store.is_none() { store.node == own.node } else { store.id == own.store };
-    address_book.stores.values().find(is_own).map(store_addresses)
-}
-
 /// A member of Prophet has the other members' addresses on disk before its store has registered.
 async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedFolder) -> Result<bool, EngineError> {
     let (config, node) = (&context.config, context.identity.get().node);
@@ -133,16 +129,6 @@ async fn has_member_moved<E: Env>(context: &Context<E>, folder: &SharedFolder) -
             && member.peer_address != config.peer_address()
             && member.rpc_address != config.prophet.rpc_advertise_addr
     }))
-}
-
-/// The part of `address_book` that may be saved. Without its own addresses a copy of the folder could not tell that it
-/// has moved, so it must not find those of other nodes either.
-pub(in crate::node) fn safe_to_copy(mut address_book: AddressBook, own: Identity) -> AddressBook {
-    if own.store.is_none() && saved_addresses(&address_book, own).is_none() {
-        address_book.stores.clear();
-        address_book.members.clear();
-    }
-    address_book
 }
 
 /// Sets the allow-list. The addresses in the node's configuration are always part of it.
@@ -162,10 +148,6 @@ fn own_addresses(config: &Config) -> [String; 2] {
 /// Peer addresses on a member, and client URLs on a store.
 fn configured_peers(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
-}
-
-fn store_addresses(store: &StoreInfo) -> [String; 2] {
-    [store.raft_address.clone(), store.client_address.clone()]
 }
 
 fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
@@ -384,43 +366,4 @@ async fn end<E: Env>(context: &Context<E>) -> Result<(), EngineError> {
     context.network.allowed().set(None);
     log::info!("all nodes have been heard at their new addresses: the move is complete");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        types::{Incarnation, StoreId},
-        wire::StoreState,
-    };
-
-    /// Otherwise a copy of that folder would not know that it has moved, and would call its original's cluster.
-    #[test]
-    fn a_folder_in_the_midst_of_its_registration_knows_its_addresses() {
-        let store = StoreInfo {
-            id: StoreId(7),
-            node: NodeToken(3),
-            incarnation: Incarnation(1),
-            name: "node".into(),
-            raft_address: "node:1".into(),
-            client_address: "node:2".into(),
-            build: ClusterVersion::BUILD,
-            folder: ClusterVersion::FIRST,
-            labels: Vec::new(),
-            capacity: 0,
-            available: 0,
-            shard_count: 0,
-            leader_count: 0,
-            heartbeat_ms: 1000,
-            state: StoreState::Up,
-            heard_ms_ago: None,
-        };
-        let mut address_book = AddressBook::default();
-        address_book.stores.insert(store.id, store);
-        let of = |node| saved_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
-        assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
-        let saved_by =
-            |node| safe_to_copy(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
-        assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
-    }
 }

@@ -41,7 +41,9 @@ pub(super) async fn prepare_for<E: Env>(
     }
     probe!(Admission, "a replica is ordered for a store whose address may not be saved");
     save_all(context).await?;
-    context.assert_saved_stores();
+    if E::OBSERVES {
+        context.saved.assert_in_row(&context.engine);
+    }
     if planted(Bug::AddWithoutAddress) {
         return Ok(orders);
     }
