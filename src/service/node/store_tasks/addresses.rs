@@ -32,11 +32,14 @@ pub(super) async fn prepare_for<E: Env>(
     context: &Context<E>,
     mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
+    if planted(Bug::SaveAddressesLate) {
+        return Ok(orders);
+    }
     let is_ready = |order: &ShardOrder| match order.step {
         ShardStep::Put(peer) => context.saved.address_book().stores.contains_key(&peer.store),
         _ => true,
     };
-    if planted(Bug::SaveAddressesLate) || orders.iter().all(is_ready) {
+    if orders.iter().all(is_ready) {
         return Ok(orders);
     }
     probe!(Admission, "a replica is ordered for a store whose address may not be saved");
