@@ -28,7 +28,7 @@ use crate::{
     rows::Head,
     streams::Outbound,
     validate::key_range,
-    watcher::Watcher,
+    watcher::{Gap, Watcher},
 };
 
 /// The id in a response that concerns no single watcher.
@@ -204,8 +204,10 @@ impl Stream<'_> {
     fn drop_other_generation(&mut self, head: &Head) {
         if self.generation != head.generation {
             self.generation = head.generation;
+            // A keyspace that was deleted has no compacted revision, and with a zero no client would read the keys again.
+            let first = head.compacted.max(1);
             for id in Vec::from_iter(self.watchers.keys().copied()) {
-                self.cancel_as_compacted(id, head, head.revision, "matrixkv: the keyspace was replaced".into());
+                self.cancel_as_compacted(id, head, first, "matrixkv: the keyspace was replaced".into());
             }
         }
     }
@@ -249,8 +251,8 @@ impl Stream<'_> {
                     }
                     let responses = match watcher.responses(&keyspace, &batches, &header).await {
                         Ok(responses) => responses,
-                        Err(why) => {
-                            ended.push((watcher.id, last + 1, why));
+                        Err(Gap { resume_at, why }) => {
+                            ended.push((watcher.id, resume_at, why));
                             continue;
                         }
                     };

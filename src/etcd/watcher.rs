@@ -47,6 +47,13 @@ pub(crate) struct Responses {
     before_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
+/// A row of the log whose events a watcher cannot get.
+pub(crate) struct Gap {
+    /// The revision after that row.
+    pub resume_at: i64,
+    pub why: Status,
+}
+
 impl Watcher {
     /// The most bytes that the staged parts of `batches` may add to its responses.
     pub fn staged_bytes(&self, keyspace: &Keyspace, batches: &[Arc<Batch>]) -> usize {
@@ -63,19 +70,20 @@ impl Watcher {
         keyspace: &Keyspace,
         batches: &[Arc<Batch>],
         header: &ResponseHeader,
-    ) -> Result<Responses, Status> {
+    ) -> Result<Responses, Gap> {
         let mut responses = Responses::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next) {
+            let gap = |why| Gap { resume_at: batch.row.last + 1, why };
             for number in batch.parts_in(&self.subscription.range) {
-                let part = keyspace.part(batch, number).await?;
-                self.add(&mut responses, &part, keyspace, header)?;
+                let part = keyspace.part(batch, number).await.map_err(gap)?;
+                self.add(&mut responses, &part, keyspace, header).map_err(gap)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {
                     let KeyValue { key, mod_revision, .. } = put.subject();
                     responses.before_parts.entry((*mod_revision, key.clone())).or_insert_with(|| put.prev_kv.clone());
                 }
             }
-            self.add(&mut responses, batch, keyspace, header)?;
+            self.add(&mut responses, batch, keyspace, header).map_err(gap)?;
         }
         self.end(&mut responses, header, false);
         Ok(responses)

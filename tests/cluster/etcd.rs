@@ -191,6 +191,30 @@ fn a_deletion_beyond_all_buffers_is_one_revision_and_its_space_returns() {
 }
 
 #[test]
+fn a_watcher_can_resume_right_after_a_revision_that_is_too_large_for_it() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
+    let client = Client::connect(&node, None);
+    for number in 0..12 {
+        client.put(&format!("k{number:02}"), vec![1; 1 << 20]).unwrap();
+    }
+    // The long values are staged in parts. So the deletion's own row is short, and is read together with the next one.
+    let start_revision = client.put("kz", "").unwrap() + 1;
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    client.call::<DeleteRangeResponse>("KV/DeleteRange", &delete).unwrap();
+    let next = client.put("next", "").unwrap();
+
+    let mut watch = watch_everything();
+    watch.create_request = watch.create_request.map(|all| WatchCreateRequest { start_revision, prev_kv: true, ..all });
+    let (_requests, mut responses) = client.0.block_on(client.1.stream("Watch/Watch", &watch)).unwrap();
+    let mut next_response = || client.0.block_on(responses.next::<WatchResponse>()).unwrap().unwrap();
+    assert!(next_response().created);
+    let end = next_response();
+    assert!(end.canceled && end.cancel_reason.contains("too many for one watcher"), "{}", end.cancel_reason);
+    assert_eq!(end.compact_revision, next);
+}
+
+#[test]
 fn a_watcher_gets_the_value_before_the_revision_also_from_a_later_part() {
     let folder = Folder::new();
     let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::{
     etcd::{Client, watch_everything},
-    support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
+    members::three,
+    support::{Folder, Line, Node, Plan, asked, ctl, done, next_host, signal, single, within},
     users::add,
     watch_http::metric,
 };
@@ -136,6 +137,29 @@ fn a_restore_brings_a_keyspace_back_wholly_or_not_at_all() {
     done(&old, &["restore", increment, "--keyspace", "default", "--overwrite"]);
     serves(&old, revision + 3_000_000_001, &keys);
     assert!(old.reads("plain", "newer"));
+}
+
+#[test]
+fn a_watcher_whose_node_has_missed_a_restore_is_told_the_restored_revision() {
+    let folder = Folder::new();
+    let backup = folder.0.join("backup").display().to_string();
+    let nodes = Vec::from_iter(three(&folder).into_iter().map(|node| start_with_etcd(node.kill())));
+    let [tool, _, paused] = &nodes[..] else { unreachable!("there are three") };
+    let insist_on_put = |key| within("it is written", || Client::connect(tool, None).put(key, "").is_ok());
+    insist_on_put("before");
+    done(tool, &["backup", &backup]);
+    let client = Client::connect(paused, None);
+    let (_requests, mut events) = client.0.block_on(client.1.stream("Watch/Watch", &watch_everything())).unwrap();
+    let mut responses = std::iter::repeat_with(|| client.0.block_on(events.next::<WatchResponse>()).unwrap().unwrap());
+    assert!(responses.next().unwrap().created);
+
+    // A node that sees the keyspace closed ends the whole stream.
+    signal("-STOP", paused.pid());
+    let restored = done(tool, &["restore", &backup, "--keyspace", "default", "--overwrite"]);
+    insist_on_put("after");
+    signal("-CONT", paused.pid());
+    let end = responses.find(|response| response.canceled).unwrap();
+    assert!(restored.contains(&format!("revision {}\n", end.compact_revision)), "{restored}: {end:?}");
 }
 
 /// Relays one connection to `source`, and calls `change` before the first value `trigger` passes.
