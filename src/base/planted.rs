@@ -76,6 +76,12 @@ bugs! {
     AdmitUnproven = "admit-unproven-folder",
     /// A node takes messages, and older users, from a store that it knows as gone.
     ListenToGivenUp = "listen-to-given-up",
+    /// A node rounds the versions of other folders down before it saves them.
+    RoundSavedVersions = "round-saved-versions",
+    /// A node exits on the word of a witness that it does not know, or would not admit.
+    ObeyAnyWitness = "obey-any-witness",
+    /// A follower goes on, and answers reads, although its leader has other entries than it has committed.
+    IgnoreForkedLog = "ignore-forked-log",
     /// A member of Prophet that lost its data folder gets its old replica id again.
     ReviveMember = "revive-lost-member",
     /// Commands are applied whatever their epoch.

@@ -280,6 +280,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
         ),
 
+        Bug::RoundSavedVersions | Bug::ObeyAnyWitness | Bug::IgnoreForkedLog => (ANY, &[]),
         Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
         Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
 

@@ -110,6 +110,9 @@ configuration! {
         /// for a node that is wrongly refused as an old copy: the number from that message. The other nodes then forget
         /// what the copy did, which can lose writes
         disown_incarnation: u64 = "disown-incarnation", Value("0"), Count(0, 1_000_000_000);
+        /// a new name for each restore of all nodes from snapshots of their volumes. The nodes wait for each other, and
+        /// each shard continues from its latest log
+        restored: Option<String> = "restored", Found("none, and the node starts as usual"), Name;
         /// listen address for clients of Redis
         redis_addr: Option<String> = "redis.addr", Found("port 6379, or off if the file gives a role"), Address;
         /// what the node names to clients of Sentinel; other hosts of its subnet get the default in place of a loopback

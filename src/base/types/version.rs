@@ -85,8 +85,13 @@ impl ClusterVersion {
     pub const ETCD_BATCHES: ClusterVersion = ClusterVersion(15);
     /// A user may name the keyspace of another one: [`super::Grant::of_keyspace`].
     pub const SHARED_KEYSPACES: ClusterVersion = ClusterVersion(15);
+
+    /// A cluster comes back from snapshots of its volumes: `wire::Request::Restore`. A node proves its folder also to a
+    /// store that is gone, and a member of Prophet that was replaced joins again.
+    pub const RESTORES: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::ADMISSION;
+    pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }
 
 impl Default for ClusterVersion {

@@ -70,9 +70,19 @@ impl StoreInfo {
     /// The label with the milliseconds of `etcd.auto-compaction-retention`, on a node that serves etcd's clients.
     pub const ETCD_RETENTION: &str = "matrixkv-etcd-retention";
 
+    /// The label with the first id after the cluster's last restore from snapshots. Each node repeats the highest that it
+    /// knows, so a new node learns it with its first addresses.
+    pub const RESTORED: &str = "matrixkv-restored";
+
     /// The labels of its configuration, without those that a node adds itself.
     pub fn configured_labels(&self) -> impl Iterator<Item = &(String, String)> {
-        const OWN: [&str; 4] = [StoreInfo::HOLDS, StoreInfo::FINISHES, StoreInfo::ETCD_URL, StoreInfo::ETCD_RETENTION];
+        const OWN: [&str; 5] = [
+            StoreInfo::HOLDS,
+            StoreInfo::FINISHES,
+            StoreInfo::ETCD_URL,
+            StoreInfo::ETCD_RETENTION,
+            StoreInfo::RESTORED,
+        ];
         self.labels.iter().filter(|(name, _)| !OWN.contains(&name.as_str()))
     }
 

@@ -78,6 +78,12 @@ impl AddressBook {
         self.stores.values().any(|store| store.node == node && store.state.is_gone())
     }
 
+    /// The first id after the cluster's last restore from snapshots, which is higher with each restore. Zero if there
+    /// was none.
+    pub fn restored(&self) -> u64 {
+        self.stores.values().filter_map(|store| store.label(StoreInfo::RESTORED)?.parse().ok()).max().unwrap_or(0)
+    }
+
     /// A store for logs: with its node's name, if that is known.
     pub fn name_of(&self, store: StoreId) -> String {
         self.stores.get(&store).map_or_else(|| store.to_string(), StoreInfo::full_name)
