@@ -3,6 +3,7 @@
 //!
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
+pub mod admission;
 pub mod engine;
 pub mod folder_life;
 pub mod health;

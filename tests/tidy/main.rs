@@ -48,7 +48,10 @@ const LAYERS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("src/base", &["log", "planted", "probe", "threshold", "backoff", "types", "text", "config", "wire", "disk"]),
-    ("src/core", &["health", "env", "folder_life", "engine", "raft", "shard", "store", "prophet"]),
+    (
+        "src/core",
+        &["health", "env", "admission", "restore", "folder_life", "engine", "raft", "shard", "store", "prophet"],
+    ),
     // With the modules of the crates below, since `api` and `env` may not import all of those.
     (
         "src/service",
@@ -65,6 +68,8 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "health",
             "metrics",
             "env",
+            "admission",
+            "restore",
             "folder_life",
             "engine",
             "raft",

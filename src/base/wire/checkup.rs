@@ -58,6 +58,8 @@ pub enum Note {
     Alone,
     /// The `host:port` of its HTTP API, to which the consoles of other nodes link.
     Console,
+    /// It ignores other stores because of their data folders, with their names and the reasons.
+    Ignores,
 }
 
 impl Note {
@@ -72,6 +74,7 @@ impl Note {
             Note::Doubt => "a sound configuration",
             Note::Alone => "other machines",
             Note::Console => "its console",
+            Note::Ignores => "folders of its own history",
         }
     }
 

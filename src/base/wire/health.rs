@@ -42,6 +42,8 @@ pub enum ProblemCode {
     NodeSilent,
     /// A node runs with another data folder, and its old store still has replicas.
     NodeReplaced,
+    /// A node ignores another one, whose data folder is an old copy, was given up, or is of another history.
+    FolderIgnored,
     /// A member of Prophet does not answer.
     MemberSilent,
     /// A member of Prophet does not follow its leader.

@@ -10,7 +10,7 @@ use crate::types::{ClusterVersion, Incarnation, NodeToken, ReplicaId, StoreId};
 const HEARTBEATS_MISSED: u32 = 3;
 
 /// A store, as it reports itself and as Prophet knows it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StoreInfo {
     /// The store.
     pub id: StoreId,

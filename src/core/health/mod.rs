@@ -47,6 +47,10 @@ pub const JOIN_CLUSTERS: &str = "clusters never merge. Choose the one that stays
     one. Then stop its nodes, move their data folders away and start them again, so that they join. `matrixkv ctl \
     restore` brings their keys over, see docs/reference/configuration.md";
 
+/// The remedy for nodes that ignore each other.
+pub const COMPARE_FOLDERS: &str =
+    "if it lasts, stop the node that runs on a copy or was given up, and keep its folder; see docs/reference/copies.md";
+
 /// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
 const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
 

@@ -7,7 +7,8 @@ use std::{
 };
 
 use super::{
-    Answer, Findings, JOIN_CLUSTERS, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen,
+    Answer, COMPARE_FOLDERS, Findings, JOIN_CLUSTERS, Leader, LinkFailure, MemberAnswer, REDUNDANT, RollCall, list,
+    shards::Seen,
 };
 use crate::{
     types::{ShardId, StoreId},
@@ -161,7 +162,9 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
 /// The remarks of nodes on themselves. Nodes with the same one share a problem.
 fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for note in [Note::NoWritesYet, Note::ShuttingDown, Note::VolatileData, Note::OtherClusters, Note::Doubt] {
+    for note in
+        [Note::NoWritesYet, Note::ShuttingDown, Note::VolatileData, Note::OtherClusters, Note::Ignores, Note::Doubt]
+    {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
             if let Some(text) = node.note(note) {
@@ -189,6 +192,12 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
                 Note::OtherClusters => {
                     problem(ProblemCode::OtherClusters, Severity::Risk, format!("on {names}: {text}"), JOIN_CLUSTERS)
                 }
+                Note::Ignores => problem(
+                    ProblemCode::FolderIgnored,
+                    Severity::Risk,
+                    format!("ignored by {names}: {text}"),
+                    COMPARE_FOLDERS,
+                ),
                 Note::Doubt => problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), ""),
                 Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console => continue,
             });

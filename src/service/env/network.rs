@@ -57,7 +57,13 @@ pub struct Identity {
 
 /// The identity of this node, shared with its network. The node learns its cluster and store after the start.
 #[derive(Clone, Debug, Default)]
-pub struct SharedIdentity(Arc<Mutex<Identity>>, Vec<Arc<AtomicU64>>);
+pub struct SharedIdentity {
+    identity: Arc<Mutex<Identity>>,
+    /// The number of the last durable batch in each file of the data folder.
+    durable: Vec<Arc<AtomicU64>>,
+    /// While the folder has `end` batches, envelopes announce `start`.
+    hidden: Arc<Mutex<std::ops::Range<u64>>>,
+}
 
 impl SharedIdentity {
     /// Begins with `identity`.
@@ -67,29 +73,44 @@ impl SharedIdentity {
 
     /// As [`Self::new`]. `durable` has the number of the last durable batch in each file of the data folder.
     pub fn with_durable(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
-        Self(Arc::new(Mutex::new(identity)), durable)
+        Self { identity: Arc::new(Mutex::new(identity)), durable, hidden: Arc::default() }
     }
 
     /// The present identity.
     pub fn get(&self) -> Identity {
-        *self.0.lock().expect("no holder panics")
+        *self.identity.lock().expect("no holder panics")
     }
 
     /// The number of durable batches in the data folder.
+    pub(crate) fn batches(&self) -> u64 {
+        self.durable.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
+    }
+
+    /// The number of batches that envelopes announce: all durable ones, except for hidden ones at the end.
     pub fn durable(&self) -> u64 {
-        self.1.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
+        let batches = self.batches();
+        let hidden = self.hidden.lock().expect("no holder panics");
+        if batches == hidden.end { hidden.start } else { batches }
+    }
+
+    /// The caller has committed a batch that promises nothing, since the folder had `before` batches. If any other batch
+    /// has come too, or once one comes, all are announced.
+    pub fn hide_batch_after(&self, before: u64) {
+        let mut hidden = self.hidden.lock().expect("no holder panics");
+        let start = if before == hidden.end { hidden.start } else { before };
+        *hidden = start..before + 1;
     }
 
     /// Sets the cluster, once.
     pub fn set_cluster(&self, cluster: ClusterId) {
-        let mut identity = self.0.lock().expect("no holder panics");
+        let mut identity = self.identity.lock().expect("no holder panics");
         assert!(identity.cluster.is_none() || identity.cluster == cluster, "a node changes its cluster");
         identity.cluster = cluster;
     }
 
     /// Sets the store, once.
     pub fn set_store(&self, store: StoreId) {
-        let mut identity = self.0.lock().expect("no holder panics");
+        let mut identity = self.identity.lock().expect("no holder panics");
         assert!(identity.store.is_none() || identity.store == store, "a node changes its store");
         identity.store = store;
     }

@@ -3,17 +3,19 @@
 
 use std::{
     future::Future,
-    sync::{Arc, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use tokio::sync::mpsc;
 
 use super::{NodeError, data::address_book::Saved, driver::watchdog::Watch};
 use crate::{
+    admission::Admission,
     config::Config,
     engine::{Engine, EngineError},
     env::{Env, Restricted, SharedIdentity},
     metrics::Metrics,
+    mutex::lock,
     router::{AddressBook, Router},
     status::NodeStatus,
     types::ClusterVersion,
@@ -28,6 +30,7 @@ pub(super) struct Context<E: Env> {
     /// The engine of the store, which has the node's own rows too.
     pub engine: Engine,
     pub saved: Saved,
+    pub admission: Mutex<Admission>,
     pub network: Restricted<E::Network>,
     pub router: Router<E>,
     pub metrics: Arc<Metrics>,
@@ -42,6 +45,28 @@ impl<E: Env> Context<E> {
 
     pub fn address_book(&self) -> MutexGuard<'_, AddressBook> {
         self.router.address_book()
+    }
+
+    pub fn admission(&self) -> MutexGuard<'_, Admission> {
+        lock(&self.admission)
+    }
+
+    /// Makes the address book durable with admission's present memory, if either has changed.
+    pub async fn save_memory(&self) -> Result<(), EngineError> {
+        let versions = self.admission().to_save();
+        self.address_book().versions = versions.clone();
+        let book = self.address_book().essence();
+        let saved = self.saved.address_book().clone();
+        if book == saved {
+            return Ok(());
+        }
+        let before = self.identity.batches();
+        self.save_address_book().await?;
+        // Other nodes save each number that this one announces, so idle nodes would keep each other writing.
+        if book == (AddressBook { versions, ..saved }) {
+            self.identity.hide_batch_after(before);
+        }
+        Ok(())
     }
 
     /// Makes the address book durable.

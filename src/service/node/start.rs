@@ -22,11 +22,10 @@ use super::{
         damaged_files::DamagedFiles,
         folder::{Folder, Membership, SharedFolder},
         refusal,
-        versions::LastVersions,
     },
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
     first_clients,
-    inbound::{admission::Admission, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder},
+    inbound::{admission::Gate, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder},
     join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask},
     monitor::{
         checkup::{self, Checkups},
@@ -92,7 +91,7 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
     tokio::select! {
         biased;
         Some(error) = failed.recv() => {
-            copies::save_refusal(&context, &node.versions, &error).await;
+            copies::save_refusal(&context, &error).await;
             // Damage takes a while to judge, in which the node still passes requests on.
             let _ = report_failure.send(keeper::failure(&context, &disk_state, error)?);
             tokio::select! {
@@ -111,6 +110,7 @@ async fn run_to_end<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<
                 delayed.raise();
             }
             node.wind_down().await;
+            copies::save_last_versions(&context).await;
             Ok(())
         }
     }
@@ -120,7 +120,6 @@ struct Node<E: Env> {
     context: Arc<Context<E>>,
     store: StoreMailbox<E>,
     prophet: ProphetMailbox<E>,
-    versions: LastVersions,
     disk_state: Arc<DiskState>,
     /// Gets a message when the API has answered its last request.
     served: mpsc::Receiver<()>,
@@ -180,14 +179,25 @@ impl<E: Env> Node<E> {
         let issuers = services.watches.issuers.clone();
         issuers.set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
         let disk_state = Arc::new(DiskState::new(folder.prophet.clone()));
-        let versions = LastVersions::new(folder.address_book.versions.clone(), issuers);
+        let admission = Mutex::new(folder.admission(&config));
         let saved = Saved::new(folder.address_book.clone());
         let (engine, policy) = (folder.engine.clone(), folder.policy.clone());
         let folder = Arc::new(AsyncMutex::new(folder));
         let (store, prophet): (StoreMailbox<E>, ProphetMailbox<E>) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
-        let context =
-            Arc::new(Context { env, config, build, identity, engine, saved, network, router, metrics, fatal });
+        let context = Arc::new(Context {
+            env,
+            config,
+            build,
+            identity,
+            engine,
+            saved,
+            admission,
+            network,
+            router,
+            metrics,
+            fatal,
+        });
         // Before any task runs: a scrub must not meet the page that the mark is about.
         keeper.publish(&context, &disk_state);
         if let Some(users) = access.users() {
@@ -206,9 +216,6 @@ impl<E: Env> Node<E> {
         let disk_requests =
             DiskRequests { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
         let checkups = Checkups { context: context.clone(), store: store.clone(), prophet: prophet.clone() };
-        let disowned = context.config.disown_incarnation;
-        let (own, allowed) = (context.identity.get(), context.network.allowed().clone());
-        let saved = context.address_book().clone();
         let dispatcher = Dispatcher {
             context: context.clone(),
             store: store.clone(),
@@ -221,7 +228,7 @@ impl<E: Env> Node<E> {
             watches,
             cursors: cursors.clone(),
             contact,
-            admission: Admission::new(own, own_versions, disowned, versions.clone(), &saved, allowed),
+            gate: Gate::new(context.clone(), issuers),
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
             layer: layer.clone(),
@@ -231,8 +238,7 @@ impl<E: Env> Node<E> {
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = peers.clone().watch(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
-        let ask =
-            clear_start(context.clone(), folder.clone(), versions.clone(), peers, moved, discovered.clone(), asked);
+        let ask = clear_start(context.clone(), folder.clone(), peers, moved, discovered.clone(), asked);
         context.spawn("ask whether this is an old copy", ask);
         if context.config.prophet.prophet_node {
             serve_discovery(&context, &discovered, stop.clone()).await?;
@@ -249,13 +255,7 @@ impl<E: Env> Node<E> {
             context.spawn("prophet", task.run(inbox));
         }
         let task = StoreTask {
-            client: HeartbeatClient {
-                context: context.clone(),
-                store: store.clone(),
-                folder,
-                users,
-                versions: versions.clone(),
-            },
+            client: HeartbeatClient { context: context.clone(), store: store.clone(), folder, users },
             disk_requests,
             checkups,
             transactions,
@@ -300,7 +300,7 @@ impl<E: Env> Node<E> {
             let _ = done.send(()).await;
         });
         context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), http_address));
-        Ok(Node { context, store, prophet, versions, disk_state, served, discovered, layer })
+        Ok(Node { context, store, prophet, disk_state, served, discovered, layer })
     }
 
     /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
@@ -341,7 +341,6 @@ impl<E: Env> Node<E> {
 async fn clear_start<E: Env>(
     context: Arc<Context<E>>,
     folder: SharedFolder,
-    versions: LastVersions,
     peers: Peers,
     moved: Option<moves::Move>,
     discovered: watch::Receiver<Discovery>,
@@ -357,7 +356,7 @@ async fn clear_start<E: Env>(
     if context.network.allowed().is_set() {
         context.spawn("keep the allow-list", moves::keep(context.clone(), discovered));
     }
-    copies::ask(context, versions, peers, may_start).await;
+    copies::ask(context, peers, may_start).await;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! The node's memory of the cluster: addresses, Prophet's members, the last routes, settings. It is on disk, so
 //! that a restarted node can serve without Prophet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,10 @@ pub struct AddressBook {
     pub version: ClusterVersion,
     /// The last version of other nodes' data folders.
     pub versions: BTreeMap<NodeToken, FolderVersion>,
+    /// The stores that neither Prophet nor a replica of this node has named. They may be of a copy of the cluster, so
+    /// they are not saved, and cannot make this node exit.
+    #[serde(skip)]
+    pub unconfirmed: BTreeSet<StoreId>,
 }
 
 impl AddressBook {
@@ -40,21 +44,47 @@ impl AddressBook {
     /// Takes over stores and members from Prophet.
     pub fn learn(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
         for store in stores {
-            let known = self.stores.get(&store.id);
-            // Another node may not have heard yet that the store was given up.
-            if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
-                continue;
+            if self.unconfirmed.remove(&store.id) && self.has_other_folder(&store) {
+                self.stores.remove(&store.id);
             }
-            // The report of the later incarnation counts, since addresses may have changed.
-            if known.is_none_or(|known| known.incarnation <= store.incarnation) {
-                if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
-                    log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
-                }
-                self.stores.insert(store.id, store);
-            }
+            self.update(store);
         }
         if !members.is_empty() {
             self.members = members;
+        }
+    }
+
+    /// Takes over stores from a node that does not speak for Prophet.
+    pub fn learn_from_peer(&mut self, stores: Vec<StoreInfo>) {
+        for store in stores {
+            if self.has_other_folder(&store) {
+                continue;
+            }
+            if store.state.is_gone() {
+                self.unconfirmed.remove(&store.id);
+            } else if !self.stores.contains_key(&store.id) {
+                self.unconfirmed.insert(store.id);
+            }
+            self.update(store);
+        }
+    }
+
+    fn has_other_folder(&self, store: &StoreInfo) -> bool {
+        self.stores.get(&store.id).is_some_and(|known| known.node != store.node)
+    }
+
+    fn update(&mut self, store: StoreInfo) {
+        let known = self.stores.get(&store.id);
+        // Another node may not have heard yet that the store was given up.
+        if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
+            return;
+        }
+        // The report of the later incarnation counts, since addresses may have changed.
+        if known.is_none_or(|known| known.incarnation <= store.incarnation) {
+            if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
+                log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
+            }
+            self.stores.insert(store.id, store);
         }
     }
 
@@ -92,6 +122,9 @@ impl AddressBook {
     /// The part that is worth a write: addresses, not the numbers of heartbeats.
     pub fn essence(&self) -> AddressBook {
         let mut address_book = self.clone();
+        for store in std::mem::take(&mut address_book.unconfirmed) {
+            address_book.stores.remove(&store);
+        }
         for store in address_book.stores.values_mut() {
             store.heard_ms_ago = None;
             (store.available, store.shard_count, store.leader_count) = (0, 0, 0);

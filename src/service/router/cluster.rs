@@ -86,7 +86,7 @@ impl<E: Env> Router<E> {
                 self.rpc.call(Channel::Client, &address, Request::Routes, self.rpc.patience(PEER_PATIENCE)).await;
             if let Ok(Response::Routes { routes, stores }) = answer {
                 lock(&self.state).has_company = true;
-                lock(&self.address_book).learn(stores, Vec::new());
+                lock(&self.address_book).learn_from_peer(stores);
                 // A peer whose routes are as old as this node's names the leader that has just been forgotten.
                 let is_known = |route: &ShardRoute| lock(&self.state).cache.has_term_of(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
@@ -174,6 +174,17 @@ impl<E: Env> Router<E> {
         }
         if let Some(quarantined) = quarantined {
             state.quarantined = quarantined;
+        }
+    }
+
+    /// Confirms the stores of the address book with which this node shares a shard.
+    pub(crate) fn confirm_neighbours(&self) {
+        let unconfirmed = lock(&self.address_book).unconfirmed.clone();
+        for store in unconfirmed {
+            let is_neighbour = lock(&self.state).local.values().any(|route| route.shard.peer_on(store).is_some());
+            if is_neighbour {
+                lock(&self.address_book).unconfirmed.remove(&store);
+            }
         }
     }
 

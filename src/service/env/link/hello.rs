@@ -1,7 +1,5 @@
-//! The start of a connection. Each side sends a [`Hello`], [`judge`] decides whether the other node is accepted, and
-//! [`LastIncarnations`] remembers the highest incarnation of each data folder.
-
-use std::collections::BTreeMap;
+//! The start of a connection. Each side sends a [`Hello`], and [`judge`] decides whether the other node is accepted. An
+//! old copy of a data folder is accepted too, so that admission can tell it what it is.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,10 +14,6 @@ pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
 /// Two nodes must agree on this: the version of the link in the upper part, and that of the messages in the lower.
 pub const PROTOCOL: u32 = (1 << 8) | wire::VERSION as u32;
-
-/// Data folders in [`LastIncarnations`]. Beyond it new ones are refused, since forgetting one would let its old copies
-/// in. A node meets one for each folder that its cluster ever had, so only an attacker gets there.
-pub const NODES_MAX: usize = 65_536;
 
 /// The first frame of each side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -68,8 +62,6 @@ pub enum Refusal {
     Superseded { node: NodeToken, incarnation: Incarnation, newer: Incarnation },
     #[error("this socket does not serve {0:?} connections: an address and its use do not match")]
     Channel(Channel),
-    #[error("more than {NODES_MAX} data folders were seen")]
-    TooManyNodes,
     #[error("an envelope came before the hello")]
     NoHello,
     #[error("a later hello contradicts the first one")]
@@ -86,45 +78,8 @@ pub enum Refusal {
     Malformed(String),
 }
 
-/// The highest incarnation of each data folder so far.
-#[derive(Clone, Debug, Default)]
-pub struct LastIncarnations(BTreeMap<NodeToken, Incarnation>);
-
-impl LastIncarnations {
-    /// The highest incarnation of `node`; [`Incarnation::NONE`] if it is new.
-    pub fn highest(&self, node: NodeToken) -> Incarnation {
-        self.0.get(&node).copied().unwrap_or_default()
-    }
-
-    /// Refuses an incarnation if a later one of the same folder is known. An old copy can come to an incarnation with
-    /// the same number. It is accepted, so that it can ask what it lacks; then it ends.
-    pub fn check(&self, node: NodeToken, incarnation: Incarnation) -> Result<(), Refusal> {
-        let highest = self.highest(node);
-        if incarnation.number() < highest.number() {
-            return Err(Refusal::OldIncarnation { node, incarnation, highest });
-        }
-        Ok(())
-    }
-
-    /// Checks an incarnation and remembers it.
-    pub fn admit(&mut self, node: NodeToken, incarnation: Incarnation) -> Result<(), Refusal> {
-        self.check(node, incarnation)?;
-        if self.highest(node).is_none() && self.0.len() >= NODES_MAX {
-            return Err(Refusal::TooManyNodes);
-        }
-        self.0.insert(node, incarnation);
-        Ok(())
-    }
-}
-
-/// Decides whether a node may use a socket for `channels`, and remembers its incarnation if so. That of a node without
-/// a cluster is not remembered: it could name the data folder of another node, which would then be refused.
-pub fn judge(
-    ours: &Identity,
-    theirs: &Hello,
-    channels: &[Channel],
-    incarnations: &mut LastIncarnations,
-) -> Result<(), Refusal> {
+/// Decides whether a node may use a socket for `channels`.
+pub fn judge(ours: &Identity, theirs: &Hello, channels: &[Channel]) -> Result<(), Refusal> {
     let Hello { protocol, identity, channel } = theirs;
     if *protocol != PROTOCOL {
         return Err(Refusal::Protocol { theirs: *protocol });
@@ -136,11 +91,7 @@ pub fn judge(
     if !channels.contains(channel) {
         return Err(Refusal::Channel(*channel));
     }
-    not_our_copy(ours, identity)?;
-    if identity.cluster.is_none() {
-        return incarnations.check(identity.node, identity.incarnation);
-    }
-    incarnations.admit(identity.node, identity.incarnation)
+    not_our_copy(ours, identity)
 }
 
 /// A node without a cluster may connect to any, in order to join it.

@@ -20,7 +20,7 @@ mod stamp;
 use bytes::BytesMut;
 
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
-pub use hello::{Hello, LastIncarnations, NODES_MAX, PROTOCOL, Refusal, judge};
+pub use hello::{Hello, PROTOCOL, Refusal, judge};
 pub use stamp::{Stamp, check};
 
 use super::{Channel, Identity, Sender};
@@ -89,39 +89,39 @@ impl Link {
     }
 
     /// The next event; `None` until more bytes arrive. `ours` is this node's present identity.
-    pub fn next(&mut self, ours: &Identity, incarnations: &mut LastIncarnations) -> Result<Option<Event>, Verdict> {
+    pub fn next(&mut self, ours: &Identity) -> Result<Option<Event>, Verdict> {
         if let Some(verdict) = &self.over {
             return Err(verdict.clone());
         }
-        self.take(ours, incarnations).inspect_err(|verdict| {
+        self.take(ours).inspect_err(|verdict| {
             self.over = Some(verdict.clone());
             self.input = BytesMut::new();
         })
     }
 
-    fn take(&mut self, ours: &Identity, incarnations: &mut LastIncarnations) -> Result<Option<Event>, Verdict> {
+    fn take(&mut self, ours: &Identity) -> Result<Option<Event>, Verdict> {
         let frame = match &self.peer {
             Some(_) => frame::take(&mut self.input, self.frame_bytes_max)?,
             None => frame::take_first(&mut self.input)?,
         };
         match frame {
             None => Ok(None),
-            Some(Frame::Hello(hello)) => self.meet(ours, incarnations, hello).map(Some),
+            Some(Frame::Hello(hello)) => self.meet(ours, hello).map(Some),
             Some(Frame::Refusal(why)) => Err(Verdict::Refused(why)),
             Some(Frame::Envelope(envelope)) => {
                 let peer = self.peer.as_ref().ok_or(Refusal::NoHello)?;
-                let sender = check(ours, &peer.identity, incarnations, &envelope)?;
+                let sender = check(ours, &peer.identity, &envelope)?;
                 Ok(Some(Event::Envelope(sender, envelope.body)))
             }
         }
     }
 
-    fn meet(&mut self, ours: &Identity, incarnations: &mut LastIncarnations, hello: Hello) -> Result<Event, Verdict> {
+    fn meet(&mut self, ours: &Identity, hello: Hello) -> Result<Event, Verdict> {
         self.claimed = Some(hello.identity);
         if self.peer.as_ref().is_some_and(|before| !hello.may_follow(before)) {
             return Err(Refusal::Changed.into());
         }
-        judge(ours, &hello, &self.channels, incarnations)?;
+        judge(ours, &hello, &self.channels)?;
         self.peer = Some(hello);
         Ok(Event::Hello(hello.identity, hello.channel))
     }

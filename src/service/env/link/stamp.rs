@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::hello::{LastIncarnations, Refusal, same_cluster};
+use super::hello::{Refusal, same_cluster};
 use crate::{
     env::{Identity, Sender},
     types::Incarnation,
@@ -34,21 +34,15 @@ impl Stamp {
     }
 }
 
-/// Checks that an envelope fits the hello `theirs`, is for this incarnation, and comes from no earlier one. The
+/// Checks that an envelope fits the hello `theirs`, and is for this incarnation. The
 /// clusters are compared again, since this node may have learnt its own after the hello.
-pub fn check(
-    ours: &Identity,
-    theirs: &Identity,
-    incarnations: &LastIncarnations,
-    envelope: &Envelope,
-) -> Result<Sender, Refusal> {
+pub fn check(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<Sender, Refusal> {
     let Envelope { from, from_store, from_incarnation, to_incarnation, seq, durable, .. } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)
         != (theirs.node, theirs.store, theirs.incarnation, ours.incarnation)
     {
         return Err(Refusal::Stray { from, from_incarnation, to_incarnation });
     }
-    incarnations.check(from, from_incarnation)?;
     same_cluster(ours, theirs)?;
     Ok(Sender { identity: *theirs, seq, durable })
 }

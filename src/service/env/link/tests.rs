@@ -57,11 +57,11 @@ fn link() -> Link {
 
 /// The events of these chunks, and the verdict at the end.
 fn hear<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<Event>, Option<Verdict>) {
-    let (mut heard, mut incarnations) = (Vec::new(), LastIncarnations::default());
+    let mut heard = Vec::new();
     for chunk in chunks {
         link.input().extend_from_slice(chunk);
         loop {
-            match link.next(&OURS, &mut incarnations) {
+            match link.next(&OURS) {
                 Ok(Some(event)) => heard.push(event),
                 Ok(None) => break,
                 Err(verdict) => return (heard, Some(verdict)),
@@ -204,17 +204,6 @@ fn an_envelope_of_another_incarnation_is_stray() {
 }
 
 #[test]
-fn an_envelope_of_an_ended_incarnation_is_refused() {
-    let (mut link, mut incarnations) = (link(), LastIncarnations::default());
-    link.input().extend_from_slice(&speech(&[vec![]]));
-    link.next(&OURS, &mut incarnations).unwrap();
-    incarnations.admit(THEIRS.node, Incarnation(8)).unwrap();
-    let refusal = Refusal::OldIncarnation { node: THEIRS.node, incarnation: Incarnation(7), highest: Incarnation(8) };
-    assert_eq!(link.next(&OURS, &mut incarnations), Err(Verdict::Refuse(refusal.clone())));
-    assert_eq!(link.next(&OURS, &mut incarnations), Err(Verdict::Refuse(refusal)));
-}
-
-#[test]
 fn a_second_hello_may_only_add() {
     let young = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
     let send = |hellos: &[Identity]| {
@@ -239,9 +228,8 @@ fn a_refusal_is_heard_and_cut_to_fit() {
 
 #[test]
 fn the_hello_decides_whether_a_peer_is_accepted() {
-    let mut incarnations = LastIncarnations::default();
-    let mut judge = |ours: Identity, theirs: Identity| {
-        super::judge(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client], &mut incarnations)
+    let judge = |ours: Identity, theirs: Identity| {
+        super::judge(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client])
     };
     assert_eq!(judge(OURS, THEIRS), Ok(()));
     assert_eq!(judge(OURS, THEIRS), Ok(()));
@@ -251,8 +239,7 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_eq!(judge(OURS, identity(4, 0, 1)), Ok(()));
     assert_eq!(judge(OURS, identity(0, 9, 1)), Err(Refusal::Nameless));
     assert_eq!(judge(OURS, identity(4, 9, 0)), Err(Refusal::Nameless));
-    let old = Refusal::OldIncarnation { node: NodeToken(2), incarnation: Incarnation(6), highest: Incarnation(7) };
-    assert_eq!(judge(OURS, identity(2, 9, 6)), Err(old));
+    assert_eq!(judge(OURS, identity(2, 9, 6)), Ok(()), "admission must see an old copy");
     assert_eq!(judge(OURS, identity(2, 9, 8)), Ok(()));
 
     assert_eq!(judge(OURS, OURS), Ok(()));
@@ -260,28 +247,6 @@ fn the_hello_decides_whether_a_peer_is_accepted() {
     assert_eq!(judge(OURS, identity(1, 9, 5)), Err(newer));
     assert!(matches!(judge(OURS, identity(1, 9, 3)), Err(Refusal::OldIncarnation { .. })));
     let hello = Hello::new(THEIRS, Channel::Raft);
-    let refused = super::judge(&OURS, &hello, &[Channel::Client], &mut LastIncarnations::default());
+    let refused = super::judge(&OURS, &hello, &[Channel::Client]);
     assert_eq!(refused, Err(Refusal::Channel(Channel::Raft)));
-}
-
-#[test]
-fn a_node_without_a_cluster_shuts_out_no_other() {
-    let mut incarnations = LastIncarnations::default();
-    let mut judge = |theirs: Identity| {
-        super::judge(&OURS, &Hello::new(theirs, Channel::Client), &[Channel::Client], &mut incarnations)
-    };
-    assert_eq!(judge(THEIRS), Ok(()));
-    let claims = Identity { cluster: ClusterId::NONE, incarnation: Incarnation(1000), ..THEIRS };
-    assert_eq!(judge(claims), Ok(()), "it may ask to join");
-    assert_eq!(judge(THEIRS), Ok(()));
-    (0..=NODES_MAX as u64).for_each(|node| assert_eq!(judge(identity(100 + node, 0, 1)), Ok(())));
-    assert_eq!(judge(identity(3, 9, 1)), Ok(()), "the table is full of invented nodes");
-}
-
-#[test]
-fn the_incarnation_table_is_bounded() {
-    let mut incarnations = LastIncarnations::default();
-    (1..=NODES_MAX as u64).for_each(|node| incarnations.admit(NodeToken(node), Incarnation(1)).unwrap());
-    assert_eq!(incarnations.admit(NodeToken(u64::MAX), Incarnation(1)), Err(Refusal::TooManyNodes));
-    assert_eq!(incarnations.admit(NodeToken(1), Incarnation(2)), Ok(()));
 }

@@ -263,7 +263,7 @@ async fn fill<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) 
 impl<E: Env> Shared<E> {
     /// The next event of `link`, judged with this node's present identity.
     fn next(&self, link: &mut Link) -> Result<Option<Event>, End> {
-        let event = link.next(&self.identity.get(), &mut lock(&self.incarnations));
+        let event = link.next(&self.identity.get());
         event.map_err(|verdict| End::Verdict(link.claimed(), verdict))
     }
 }

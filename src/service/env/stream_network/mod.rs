@@ -47,7 +47,7 @@ use super::{
     Channel, Env, Identity, LinkFailure, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Raise,
     SharedIdentity, Signal, Via,
     failures::Failures,
-    link::{LastIncarnations, Stamp, Verdict},
+    link::{Stamp, Verdict},
 };
 use crate::{
     log,
@@ -77,7 +77,6 @@ struct Shared<E: Env> {
     identity: SharedIdentity,
     limits: NetworkLimits,
     stamp: Stamp,
-    incarnations: Mutex<LastIncarnations>,
     dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     accepted_last: AtomicU64,
@@ -111,7 +110,6 @@ impl<E: Env> StreamNetwork<E> {
             identity: setup.identity,
             limits: setup.limits,
             stamp: Stamp::default(),
-            incarnations: Mutex::default(),
             dialled: Mutex::default(),
             accepted: Mutex::default(),
             accepted_last: AtomicU64::new(0),

@@ -35,7 +35,7 @@ impl<E: Env> Outside<E> {
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
-    /// Nodes remember the incarnation of each caller, and refuse earlier ones afterwards. So a folder must call as its
+    /// Older builds remember the incarnation of each caller, and refuse earlier ones afterwards. So a folder must call as its
     /// last incarnation, not as a new one that it never saves.
     pub async fn connect_as(env: &E, config: &Config, identity: Identity) -> Result<Self, String> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });

@@ -12,6 +12,7 @@ use std::{
 
 use super::outside::Outside;
 use crate::{
+    admission::holds,
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, Env, Identity},
@@ -20,7 +21,6 @@ use crate::{
         damaged_files::DamagedFiles,
         folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
         refusal,
-        versions::holds,
     },
     store::Scrub,
     types::{ClusterVersion, StoreId},
@@ -70,7 +70,7 @@ pub async fn take_back<E: Env>(
     let engine = open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing(STORE_FILE)))?;
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
     let (record, book, ..) = folder::read(&engine).map_err(|error| not_whole(text(error)))?;
-    refusal::check_saved(config, &book).map_err(text)?;
+    refusal::check(config, book.version, refusal::saved(config, &book, record.incarnation)).map_err(text)?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
     let mut record = folder::admit(env, config, ClusterVersion::BUILD, record).map_err(text)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
@@ -178,7 +178,7 @@ async fn ask_others<E: Env>(
     let Record { cluster, node, store, incarnation, .. } = *record;
     let folder = Outside::connect_as(env, config, Identity { cluster, node, store, incarnation }).await?;
     for (address, name) in known.iter().filter(|(address, _)| answered.contains(*address)) {
-        // A node that has seen a later incarnation refuses the connection.
+        // An older build that has seen a later incarnation refuses the connection.
         match folder.ask(address, Request::LastVersion).await {
             Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| holds(&record.versions, heard)) => {}
             _ => {

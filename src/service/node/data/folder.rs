@@ -8,8 +8,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::{ballast, refusal, versions};
+use super::{ballast, refusal};
 use crate::{
+    admission::{self, Admission, OwnFolder, Refusal},
     config::Config,
     engine::{
         Batch, Engine, EngineError, Sizes, Table,
@@ -65,7 +66,7 @@ impl Record {
         let is_member = matches!(self.membership, Membership::Member(_));
         let of_prophet = if is_member { found } else { found.max(self.prophet_batches) };
         let version = FolderVersion { incarnation: self.incarnation, batch: store.found() + of_prophet };
-        versions::append(&mut self.versions, version);
+        admission::append(&mut self.versions, version);
     }
 }
 
@@ -92,6 +93,8 @@ pub(in crate::node) struct Folder {
     pub policy: Option<Policy>,
     /// Whether the node has `peers`, and has not seen its cluster replicated yet.
     pub is_forming: bool,
+    /// The refusal of an earlier start. Only a folder that waits for a restore opens with one.
+    refusal: Option<Refusal>,
     users: Option<Vec<User>>,
 }
 
@@ -115,7 +118,7 @@ impl Folder {
             false => None,
         };
         let (record, address_book, users, policy) = read(&engine)?;
-        refusal::check_saved(config, &address_book)?;
+        let refusal = check_refusal(config, record.as_ref(), &address_book)?;
         let has_peers = !config.peers.is_empty();
         // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
         if has_peers && record.as_ref().is_none_or(|record| record.store.is_none()) {
@@ -124,7 +127,7 @@ impl Folder {
         let is_forming = has_peers && engine.view().get(Table::Meta, FORMING)?.is_some();
         let mut record = admit(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
-        let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, users };
+        let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, refusal, users };
         folder.save(env).await?;
         Ok(folder)
     }
@@ -145,12 +148,31 @@ impl Folder {
         self.users.clone().or(had_none.then(Vec::new))
     }
 
+    /// Admission for this run, with the memory of the last one.
+    pub fn admission(&self, config: &Config) -> Admission {
+        let last_run = self.address_book.stores.get(&self.record.store);
+        let own = OwnFolder {
+            node: self.record.node,
+            versions: self.record.versions.clone(),
+            disowned: config.disown_incarnation,
+            follows_older_build: last_run.is_some_and(|store| store.true_build() < ClusterVersion::ADMISSION),
+        };
+        Admission::new(own, &self.address_book.versions, self.refusal)
+    }
+
     pub fn identity(&self) -> SharedIdentity {
         let Record { node, incarnation, cluster, store, .. } = self.record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let durable = engines.into_iter().flatten().map(Engine::durable).collect();
         SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable)
     }
+}
+
+/// Fails if an earlier start was refused.
+fn check_refusal(config: &Config, record: Option<&Record>, book: &AddressBook) -> Result<Option<Refusal>, NodeError> {
+    let saved = record.and_then(|record| refusal::saved(config, book, record.incarnation));
+    refusal::check(config, book.version, saved)?;
+    Ok(saved)
 }
 
 /// Frees the space that was reserved for a start, if the disk has no other.
@@ -282,7 +304,7 @@ pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Re
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let (record, address_book, ..) = read(&engine)?;
-    refusal::check_saved(config, &address_book)?;
+    check_refusal(config, record.as_ref(), &address_book)?;
     let record = admit(env, config, ClusterVersion::BUILD, record)?;
     Ok(unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }
@@ -367,7 +389,11 @@ pub(in crate::node) fn admit<E: Env>(
         )));
     }
     if let Membership::SecondCluster(first) = record.membership {
-        return Err(second_cluster(config, first));
+        if !refusal::is_disowned(config, record.incarnation) {
+            return Err(second_cluster(config, first, record.incarnation));
+        }
+        // The id that counts is in Prophet's own file.
+        record.membership = Membership::Member(ReplicaId::NONE);
     }
     // With `peers` the node has the addresses of a member, and goes on as one.
     if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
@@ -383,13 +409,15 @@ pub(in crate::node) fn admit<E: Env>(
 }
 
 /// The error that ends a founder whose node belongs to the cluster `first`.
-pub(in crate::node) fn second_cluster(config: &Config, first: ClusterId) -> NodeError {
+pub(in crate::node) fn second_cluster(config: &Config, first: ClusterId, told: Incarnation) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \
          member of the running {first}. The writes to this node since then are in no other place, and \
-         `matrixkv inspect --rows` prints them; move the folder away, also on a node that has joined this one, and the node \
-         returns to its cluster",
-        config.dir_data.display().to_string()
+         `matrixkv inspect --rows` prints them; move the folder away and keep it, also on a node that has joined this one, \
+         and the node returns to its cluster. To run this folder instead, stop the other cluster, and set \
+         disown-incarnation = {}",
+        config.dir_data.display().to_string(),
+        told.number()
     ))
 }
 

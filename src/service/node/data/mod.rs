@@ -5,4 +5,3 @@ pub(super) mod ballast;
 pub(super) mod damaged_files;
 pub(super) mod folder;
 pub(super) mod refusal;
-pub(super) mod versions;

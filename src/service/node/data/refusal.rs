@@ -1,39 +1,75 @@
 //! The errors with which a node exits when its data folder is refused, now or at an earlier start.
 
-use super::versions::Refusal;
-use crate::{config::Config, node::NodeError, router::AddressBook, types::Incarnation};
+use crate::{
+    admission::{Ignored, Refusal},
+    config::Config,
+    node::NodeError,
+    router::AddressBook,
+    types::{ClusterVersion, Incarnation},
+};
+
+/// The remedy for one node. Its folder may have the last copy of a write unless the others serve.
+const REFILL: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
+                      keep it, and start again: the node returns as a new store and gets its data from the others";
 
 /// Whether an administrator vouches for the folder against what others remember of this incarnation.
 pub(in crate::node) fn is_disowned(config: &Config, incarnation: Incarnation) -> bool {
     u64::from(incarnation.number()) <= config.disown_incarnation
 }
 
-/// Fails if an earlier start was refused, and no administrator has overruled that.
-pub(in crate::node) fn check_saved(config: &Config, address_book: &AddressBook) -> Result<(), NodeError> {
-    match Refusal::saved_in(&address_book.versions) {
-        None => Ok(()),
-        Some(Refusal::OldCopy(incarnation)) if is_disowned(config, incarnation) => Ok(()),
-        Some(refusal) => Err(error(config, refusal, "a node that refused an earlier start")),
-    }
+/// The refusal of an earlier start, unless an administrator has overruled it. `last_run` is the folder's last incarnation.
+pub(in crate::node) fn saved(config: &Config, address_book: &AddressBook, last_run: Incarnation) -> Option<Refusal> {
+    Refusal::saved_in(&address_book.versions, last_run)
+        .filter(|refusal| config.disown_incarnation < refusal.overruled_from())
+}
+
+/// Fails if there is a [`saved`] refusal.
+pub(in crate::node) fn check(
+    config: &Config,
+    version: ClusterVersion,
+    saved: Option<Refusal>,
+) -> Result<(), NodeError> {
+    saved.map_or(Ok(()), |refusal| Err(error(config, version, refusal, "a node that refused an earlier start")))
 }
 
 /// `witness` names the node that knows.
-pub(in crate::node) fn error(config: &Config, refusal: Refusal, witness: &str) -> NodeError {
+pub(in crate::node) fn error(config: &Config, version: ClusterVersion, refusal: Refusal, witness: &str) -> NodeError {
     let folder = config.dir_data.display().to_string();
+    let restore = restore_advice(version);
+    let number = refusal.overruled_from();
     match refusal {
         Refusal::OldCopy(incarnation) => NodeError::Identity(format!(
             "dir-data = {folder:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
-             hold. Writes that were acknowledged since the copy was made are missing here, so this node must not take part. \
-             Move the folder away and start again: the node returns as a new store and gets its data from the others. If \
-             this folder is the original and a copy has run in its place, disown-incarnation = {} lets it start and gives \
-             up what the copy has acknowledged; read docs/reference/copies.md first",
-            incarnation.number()
+             hold, so this node must not take part. {REFILL}. {restore}. If this folder is the original and a copy has run \
+             in its place, disown-incarnation = {number} lets it start and gives up what the copy has acknowledged; read \
+             docs/reference/copies.md first"
         )),
-        Refusal::GivenUp => NodeError::Dismissed(format!(
+        Refusal::GivenUp(_) => NodeError::Dismissed(format!(
             "dir-data = {folder:?} belongs to a store that an administrator removed or gave up as lost: {witness} says so. \
-             Its shards went on without it since it was removed from the cluster, so it must not take part. \
-             Move the folder away and start again: the node returns as a new store and gets its data from the others"
+             Its shards went on without it since it was removed from the cluster, so it must not take part. It may have \
+             writes that a recovery has lost. {REFILL}. To undo a recovery, stop the nodes that went on, and start the \
+             others with disown-incarnation = {number}; read docs/reference/copies.md first"
         )),
+    }
+}
+
+/// The remedy for a whole cluster of this version.
+fn restore_advice(version: ClusterVersion) -> &'static str {
+    if version >= ClusterVersion::RESTORES {
+        "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, and start each \
+         with restored = NAME (MATRIXKV_RESTORED), see docs/snapshots.md"
+    } else {
+        "If the nodes were restored from snapshots, keep all of them: start only the newest, and give the others up with \
+         `matrixkv ctl recover`, see docs/snapshots.md"
+    }
+}
+
+/// The store `name` with the reason why this node ignores it, for the log and `ctl status`.
+pub(in crate::node) fn ignored(name: &str, why: Ignored) -> String {
+    match why {
+        Ignored::Objects => format!("{name}, whose data folder is of another history and refuses this one"),
+        Ignored::IsGone => format!("{name}, which was removed or given up and still runs"),
+        Ignored::Unproven => format!("{name}, whose data folder is an old copy or has not been compared yet"),
     }
 }
 

@@ -6,7 +6,7 @@ use matrixkv_etcd::Layer;
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    admission::{Action, Admission, Message},
+    admission::{Gate, Message},
     dedup::{Dedup, Origin},
     forward::Forwarder,
 };
@@ -16,7 +16,6 @@ use crate::{
     node::{
         context::Context,
         damage::disk_requests::DiskRequests,
-        data::refusal,
         driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
         join::{moves, peers::Peers},
         monitor::{checkup::Checkups, sampler},
@@ -56,7 +55,7 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub watches: Arc<Watches<E>>,
     pub cursors: Arc<Cursors>,
     pub contact: watch::Sender<Option<Identity>>,
-    pub admission: Admission,
+    pub gate: Gate<E>,
     /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
@@ -175,26 +174,11 @@ impl<E: Env> Dispatcher<E> {
             log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
             return self.refuse(&via, body, "the request is malformed");
         }
-        let address_book = self.context.address_book();
-        if self.admission.passes(&address_book, &sender, &body) {
-            drop(address_book);
+        if self.gate.passes(&sender, &body) {
             return self.deliver(channel, sender, via, body);
         }
-        let message = Message { channel, sender, via: via.clone(), body };
-        let actions = self.admission.step(self.context.env.now(), &address_book, message);
-        drop(address_book);
-        for action in actions {
-            match action {
-                Action::Deliver(Message { channel, sender, via, body }) => self.deliver(channel, sender, via, body),
-                Action::Reply(body) => self.context.network.reply(&via, body),
-                Action::Ask(address, body) => self.context.network.send(Channel::Client, &address, body),
-                Action::Exit(refusal) => {
-                    let witness =
-                        self.name_of(sender.identity.node).unwrap_or_else(|| sender.identity.store.to_string());
-                    // A full queue means that the node is ending already.
-                    let _ = self.context.fatal.try_send(refusal::error(&self.context.config, refusal, &witness));
-                }
-            }
+        for Message { channel, sender, via, body } in self.gate.judge(Message { channel, sender, via, body }) {
+            self.deliver(channel, sender, via, body);
         }
     }
 
@@ -316,6 +300,10 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client | Channel::Prophet, Request::Ping) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::Pong });
+            }
+            // Admission has remembered the sender, as for any message that it lets through.
+            (Channel::Client, Request::NewVersion) => {
+                self.context.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
             }
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });

@@ -1,22 +1,8 @@
-//! The start and the end of a node whose data folder may be an old copy, or that of a store which is gone. A copy lacks
-//! writes that the node has acknowledged since, so it must neither vote nor serve.
+//! The start and the end of a node whose data folder may be an old copy, or that of a store which is gone.
 //!
-//! Each start of a node is a version of its folder. The folder lists its versions, each with the number of batches that
-//! its files had then. Other nodes remember the last version that they have admitted, with its number of durable batches,
-//! which each envelope carries. A folder that does not list that version, or whose next version began with fewer
-//! batches, is an old copy. [`crate::node::inbound::admission`] compares them, and keeps such a folder out.
-//!
-//! A starting node also asks all stores that it knows, and waits for each for up to an election time-out. So it is
-//! admitted before its store sends anything, and it does not serve a shard with one replica from a refused folder. It
-//! goes on asking the silent stores, because no node calls a store that is gone.
-//!
-//! A refusal is saved in the folder, which does not open again. A copy that has run in the node's place makes the
-//! original look like an old copy. With `disown-incarnation` an administrator vouches for the folder against all
-//! versions up to that incarnation. Later versions count as before.
-//!
-//! Limits:
-//! - a copy is admitted by each node that has not heard of the missing writes;
-//! - a node writes its memory of others every few seconds, and only every 256 batches.
+//! A starting node asks all stores that it knows for a [challenge](crate::admission), and waits for each for up to an
+//! election timeout. So it does not serve a shard with one replica from a refused folder. It goes on asking the silent
+//! stores, because no node calls a store that is gone.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -26,16 +12,12 @@ use super::peers::Peers;
 use crate::{
     config::Config,
     engine::EngineError,
-    env::{Backoff, Channel, Env, Raise, within},
+    env::{Backoff, Channel, Env, Raise, Signal, within},
     log,
     node::{
         NodeError,
         context::Context,
-        data::{
-            folder::Folder,
-            refusal::is_disowned,
-            versions::{LastVersions, Refusal},
-        },
+        data::{folder::Folder, refusal::is_disowned},
     },
     types::Incarnation,
     wire::{Request, Response},
@@ -47,10 +29,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ANSWERS_WAITING: usize = 64;
 /// Pauses before a node is asked again: the first and the longest.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
-/// The time for the disk to save a refusal.
+/// The time for the disk to save admission's memory at the end.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives this start an incarnation above the disowned ones. Other nodes refuse a lower number than they have seen.
+/// Gives this start an incarnation above the disowned ones. Prophet refuses a lower number than it has seen.
 pub(in crate::node) async fn skip_disowned<E: Env>(
     env: &E,
     config: &Config,
@@ -66,28 +48,30 @@ pub(in crate::node) async fn skip_disowned<E: Env>(
 }
 
 /// Saves the refusal of this node's folder, if the node ends with one. The next start may reach no node that knows.
-pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, versions: &LastVersions, error: &NodeError) {
+pub(in crate::node) async fn save_refusal<E: Env>(context: &Context<E>, error: &NodeError) {
     if error.is_dismissal() {
-        versions.refuse(Refusal::GivenUp);
+        context.admission().dismiss();
     }
-    if !versions.is_refused() {
+    if context.admission().refusal().is_none() {
         return;
     }
-    context.address_book().versions = versions.coarse();
-    let saved = within(&context.env, SAVE_TIMEOUT, context.save_address_book()).await;
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_memory()).await;
     if !matches!(saved, Some(Ok(()))) {
         log::warn!(?saved, "the refusal is not saved in the data folder: do not start this node with it again");
     }
 }
 
+/// Saves the last versions of the other folders at a graceful shutdown, after the last message.
+pub(in crate::node) async fn save_last_versions<E: Env>(context: &Context<E>) {
+    let saved = within(&context.env, SAVE_TIMEOUT, context.save_memory()).await;
+    if !matches!(saved, Some(Ok(()))) {
+        log::warn!(?saved, "the last versions of the other nodes' data folders are not saved");
+    }
+}
+
 /// Asks the other stores, and raises `may_start` unless one refuses this folder. Stores that this node learns of later
 /// are asked as well, since an older build would not hear of this version otherwise.
-pub(in crate::node) async fn ask<E: Env>(
-    context: Arc<Context<E>>,
-    versions: LastVersions,
-    peers: Peers,
-    may_start: Raise,
-) {
+pub(in crate::node) async fn ask<E: Env>(context: Arc<Context<E>>, peers: Peers, may_start: Raise) {
     let (answer, mut answers) = mpsc::channel(ANSWERS_WAITING);
     let mut asked = BTreeSet::from([context.config.addr_advertise_client.clone()]);
     let mut unanswered = None;
@@ -96,10 +80,11 @@ pub(in crate::node) async fn ask<E: Env>(
         let is_start = unanswered.is_none();
         unanswered.get_or_insert(new.len());
         for address in new {
-            let task = ask_one(context.clone(), peers.clone(), address, is_start.then(|| answer.clone()));
+            let task =
+                ask_one(context.clone(), peers.clone(), address, may_start.signal(), is_start.then(|| answer.clone()));
             context.env.spawn("ask for the last version", task);
         }
-        if unanswered == Some(0) && !versions.is_refused() {
+        if unanswered == Some(0) && context.admission().refusal().is_none() {
             may_start.raise();
         }
         if within(&context.env, LOOK_EVERY, answers.recv()).await.is_some() {
@@ -120,27 +105,27 @@ async fn ask_one<E: Env>(
     context: Arc<Context<E>>,
     peers: Peers,
     address: String,
+    may_start: Signal,
     mut first_try: Option<mpsc::Sender<()>>,
 ) {
     let (env, rpc, config) = (&context.env, context.router.rpc(), &context.config);
     let patience = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
     loop {
-        let mut is_done = false;
         // Admission passes the answer on only if this folder has the version in it.
-        if let Ok(Response::LastVersion(_)) = rpc.call(Channel::Client, &address, Request::LastVersion, patience).await
-        {
-            is_done = rpc.call(Channel::Client, &address, Request::NewVersion, patience).await.is_ok();
-            // The node that is meant may be the only one that knows a later version.
-            let address_book = context.address_book();
-            is_done &= !peers.is_wrong(&address_book, Channel::Client, &address);
-        }
+        let answer = rpc.call(Channel::Client, &address, Request::LastVersion, patience).await;
         if let Some(first_try) = first_try.take() {
             // The node may have ended.
             let _ = first_try.send(()).await;
         }
-        if is_done {
-            return;
+        if let Ok(Response::LastVersion(_)) = answer {
+            // Another store may still refuse this folder. If this one remembered it by then, it would refuse the original.
+            may_start.raised().await;
+            let is_remembered = rpc.call(Channel::Client, &address, Request::NewVersion, patience).await.is_ok();
+            // The node that is meant may be the only one that knows a later version.
+            if is_remembered && !peers.is_wrong(&context.address_book(), Channel::Client, &address) {
+                return;
+            }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
     }

@@ -129,7 +129,7 @@ impl<E: Env> ProphetTask<E> {
             Ended::SecondCluster(first) => {
                 folder.record.membership = Membership::SecondCluster(first);
                 folder.save(&self.context.env).await?;
-                Err(second_cluster(&self.context.config, first))
+                Err(second_cluster(&self.context.config, first, folder.record.incarnation))
             }
         }
     }

@@ -9,6 +9,7 @@ use crate::{
     env::{Env, Network},
     node::{
         context::Context,
+        data::refusal,
         driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
     },
     router::Discovery,
@@ -47,6 +48,7 @@ impl<E: Env> Checkups<E> {
             self.context.status().rejoin.lack().map(|lack| Note::NotRejoined.entry(&lack)),
             self.context.status().rejoin.is_out_of_service().then(|| Note::NotReady.entry("")),
             self.context.status().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
+            self.ignored().map(|stores| Note::Ignores.entry(&stores)),
             self.context.status().doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.context.config.is_alone().then(|| Note::Alone.entry("")),
             self.context.config.console_address().map(|address| Note::Console.entry(&address)),
@@ -64,6 +66,14 @@ impl<E: Env> Checkups<E> {
                 .map(|end| end.saturating_sub(self.context.env.unix_time())),
         };
         self.store.answer(ticket, Response::Checkup(Box::new(checkup)));
+    }
+
+    fn ignored(&self) -> Option<String> {
+        let ignored = self.context.admission().ignored(self.context.env.now());
+        let book = self.context.address_book();
+        let stores: Vec<_> =
+            ignored.into_iter().map(|(store, why)| refusal::ignored(&book.name_of(store), why)).collect();
+        (!stores.is_empty()).then(|| stores.join("; "))
     }
 
     /// The origin of this node's load.

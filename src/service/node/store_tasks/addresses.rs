@@ -86,6 +86,8 @@ pub(in crate::node) fn learn<E: Env>(context: &Context<E>, sender: Identity, sto
     let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
     if is_news && (store.id, store.node) == (sender.store, sender.node) {
         probe!(Admission, known.is_none(), "a node learns of a new store from that store");
-        address_book.learn(vec![store], Vec::new());
+        address_book.learn_from_peer(vec![store]);
     }
+    drop(address_book);
+    context.router.confirm_neighbours();
 }

@@ -15,7 +15,6 @@ use crate::{
         data::{
             ballast,
             folder::{STORE_FILE, SharedFolder},
-            versions::LastVersions,
         },
         driver::mailbox::StoreMailbox,
         join::{moves, peer_list, prophet::check_cluster},
@@ -54,7 +53,6 @@ pub(in crate::node) struct HeartbeatClient<E: Env> {
     pub store: StoreMailbox<E>,
     pub folder: SharedFolder,
     pub users: Arc<Users<E>>,
-    pub versions: LastVersions,
 }
 
 impl<E: Env> HeartbeatClient<E> {
@@ -341,15 +339,9 @@ impl<E: Env> HeartbeatClient<E> {
         let mut fingerprint = moves::Fingerprint::new(&self.context)?;
         loop {
             let routes = self.context.router.known().0;
-            let address_book = {
-                let mut address_book = self.context.address_book();
-                (address_book.routes, address_book.versions) = (routes, self.versions.coarse());
-                address_book.essence()
-            };
-            let has_changed = address_book != *self.context.saved.address_book();
-            if has_changed {
-                self.context.save_address_book().await?;
-            }
+            self.context.address_book().routes = routes;
+            self.context.router.confirm_neighbours();
+            self.context.save_memory().await?;
             let written = self.context.saved.address_book().clone();
             self.report_folders(&written);
             fingerprint.save(&self.context, written.version).await?;

@@ -1,0 +1,120 @@
+//! The part of admission that outlasts a run: the last versions of other folders, and the refusal of this one.
+
+use std::collections::BTreeMap;
+
+use super::Caller;
+use crate::{
+    planted::{Bug, planted},
+    types::{FolderVersion, Incarnation, NodeToken},
+};
+
+/// Folders that are remembered. Further ones are not admitted, since forgetting a folder would let its old copies in.
+const FOLDERS_MAX: usize = 65_536;
+/// The key of a [`Refusal`] among the saved versions. No folder has this token, so older builds never look at it.
+const REFUSAL: NodeToken = NodeToken::NONE;
+
+/// The memory as the address book has it.
+pub type SavedVersions = BTreeMap<NodeToken, FolderVersion>;
+
+/// The reason why this node's folder must not take part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// It lacks batches of this incarnation.
+    OldCopy(Incarnation),
+    /// Its store was removed or given up, which this incarnation was told.
+    GivenUp(Incarnation),
+}
+
+impl Refusal {
+    /// The refusal that an earlier run has saved. `last_run` is the folder's last incarnation.
+    pub fn saved_in(versions: &SavedVersions, last_run: Incarnation) -> Option<Refusal> {
+        Some(match *versions.get(&REFUSAL)? {
+            // Release 0.1.5 does not save who was told, but a refused folder begins no further incarnation.
+            FolderVersion { incarnation: Incarnation::NONE, batch: 0 } => Refusal::GivenUp(last_run),
+            FolderVersion { incarnation: Incarnation::NONE, batch } => Refusal::GivenUp(Incarnation(batch)),
+            FolderVersion { incarnation, .. } => Refusal::OldCopy(incarnation),
+        })
+    }
+
+    /// The lowest value of `disown-incarnation` that overrules it.
+    pub fn overruled_from(self) -> u64 {
+        let (Refusal::OldCopy(incarnation) | Refusal::GivenUp(incarnation)) = self;
+        incarnation.number().into()
+    }
+
+    fn as_version(self) -> FolderVersion {
+        match self {
+            Refusal::OldCopy(incarnation) => FolderVersion { incarnation, batch: 0 },
+            Refusal::GivenUp(told) => FolderVersion { incarnation: Incarnation::NONE, batch: told.0 },
+        }
+    }
+}
+
+/// The last version in which another node's folder has taken part.
+#[derive(Clone, Copy)]
+pub(super) struct Last {
+    pub version: FolderVersion,
+    /// Whether only the disk tells of it. An earlier run of this node may have admitted a later one.
+    pub is_from_disk: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Memory {
+    last: BTreeMap<NodeToken, Last>,
+    pub refusal: Option<Refusal>,
+}
+
+impl Memory {
+    pub fn new(saved: &SavedVersions, refusal: Option<Refusal>) -> Memory {
+        let others = saved.iter().filter(|(node, _)| **node != REFUSAL);
+        Memory { last: others.map(|(&node, &version)| (node, Last { version, is_from_disk: true })).collect(), refusal }
+    }
+
+    pub fn last(&self, node: NodeToken) -> Option<Last> {
+        self.last.get(&node).copied()
+    }
+
+    pub fn version(&self, node: NodeToken) -> Option<FolderVersion> {
+        self.last(node).map(|last| last.version)
+    }
+
+    /// Whether the caller's folder has all that is remembered of it, given that it holds the version `proven`.
+    pub fn trusts(&self, caller: &Caller, proven: Option<FolderVersion>) -> bool {
+        match self.version(caller.node) {
+            None => self.last.len() < FOLDERS_MAX,
+            // A late message of the last incarnation may have told of more batches since the challenge.
+            Some(last) => last.incarnation == caller.incarnation || proven == Some(last),
+        }
+    }
+
+    /// Notes the caller's batches. False unless it is the remembered incarnation.
+    #[inline]
+    pub fn advance(&mut self, caller: &Caller) -> bool {
+        let last = self.last.get_mut(&caller.node).filter(|last| last.version.incarnation == caller.incarnation);
+        let Some(last) = last else { return false };
+        last.version.batch = last.version.batch.max(caller.durable);
+        last.is_from_disk = false;
+        true
+    }
+
+    /// The caller takes part, and is [trusted](Self::trusts).
+    pub fn remember(&mut self, caller: &Caller) {
+        // Nodes without a store could be any number.
+        let is_kept = !caller.store.is_none() || self.last.contains_key(&caller.node);
+        if !self.advance(caller) && is_kept {
+            let version = FolderVersion { incarnation: caller.incarnation, batch: caller.durable };
+            self.last.insert(caller.node, Last { version, is_from_disk: false });
+        }
+    }
+
+    pub fn to_save(&self) -> SavedVersions {
+        let mut versions: SavedVersions = self.last.iter().map(|(node, last)| (*node, last.version)).collect();
+        if planted(Bug::RoundSavedVersions) {
+            versions.values_mut().for_each(|version| version.batch -= version.batch % 256);
+        }
+        if let Some(refusal) = self.refusal {
+            versions.insert(REFUSAL, refusal.as_version());
+        }
+        versions
+    }
+}

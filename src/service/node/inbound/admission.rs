@@ -1,0 +1,224 @@
+//! Takes every message of another node through [`crate::admission`], and holds it while its sender is greeted.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use crate::{
+    admission::{Caller, Judgement, Passage, Standing},
+    env::{Channel, Env, Identity, Network, Sender, Via},
+    health::COMPARE_FOLDERS,
+    log,
+    node::{context::Context, data::refusal},
+    planted::{Bug, planted},
+    probe::probe,
+    router::AddressBook,
+    types::{ClusterVersion, Instant},
+    watch::{Issuer, Issuers},
+    wire::{Body, encoded_bytes},
+};
+
+/// Limits of the held messages. A greeting takes a round trip; older messages count as lost.
+const HELD_MAX: usize = 1024;
+const HELD_BYTES_MAX: usize = 4 << 20;
+const HELD_FOR: Duration = Duration::from_secs(1);
+
+/// A message of another node.
+pub(super) struct Message {
+    pub channel: Channel,
+    pub sender: Sender,
+    pub via: Via,
+    pub body: Body,
+}
+
+/// Carries out the judgements of admission.
+pub(in crate::node) struct Gate<E: Env> {
+    context: Arc<Context<E>>,
+    /// Gets every incarnation that is admitted, since the tokens of its watches outlive it.
+    issuers: Issuers,
+    held: HeldMessages,
+}
+
+impl<E: Env> Gate<E> {
+    pub fn new(context: Arc<Context<E>>, issuers: Issuers) -> Gate<E> {
+        for (node, version) in &context.address_book().versions {
+            issuers.hear(Issuer::of(*node, version.incarnation));
+        }
+        Gate { context, issuers, held: HeldMessages::default() }
+    }
+
+    /// Whether the message passes as it is, as nearly all do. Any other one goes to [`Self::judge`].
+    pub(super) fn passes(&self, sender: &Sender, body: &Body) -> bool {
+        let is_gone = is_gone(&self.context.address_book(), &sender.identity);
+        !is_gone && self.context.admission().passes(&caller(sender), body)
+    }
+
+    /// Gives the messages that pass now, in the order of their arrival.
+    pub(super) fn judge(&mut self, message: Message) -> Vec<Message> {
+        let now = self.context.env.now();
+        let from = message.sender.identity;
+        let judgement = self.step(now, &message);
+        let name = || self.context.address_book().name_of(from.store);
+        for reply in judgement.replies {
+            self.context.network.reply(&message.via, reply);
+        }
+        if let Some(question) = judgement.question {
+            self.ask_older_build(&message, question);
+        }
+        if let Some(why) = judgement.report {
+            log::warn!("this node ignores {}; {COMPARE_FOLDERS}", refusal::ignored(&name(), why));
+        }
+        let mut passing = Vec::new();
+        if judgement.is_admitted {
+            passing = self.held.release(now, &from);
+            // Each of them moves the memory.
+            passing.retain(|held| self.step(now, held).passage == Passage::Deliver);
+            if !from.store.is_none() {
+                self.issuers.hear(Issuer::of(from.node, from.incarnation));
+            }
+        }
+        match judgement.passage {
+            Passage::Deliver => passing.push(message),
+            Passage::Hold => self.held.push(now, message),
+            Passage::Drop => {}
+            Passage::Exit(refusal) => {
+                let version = self.context.address_book().version;
+                // A full queue means that the node is ending already.
+                let _ = self.context.fatal.try_send(refusal::error(&self.context.config, version, refusal, &name()));
+            }
+        }
+        passing
+    }
+
+    fn step(&self, now: Instant, message: &Message) -> Judgement {
+        let (own, has_moved) = (self.context.identity.get(), self.context.network.allowed().is_set());
+        let standing = standing(&self.context.address_book(), &own, &message.sender.identity, has_moved);
+        self.context.admission().step(now, &caller(&message.sender), &standing, &message.body)
+    }
+
+    fn ask_older_build(&self, message: &Message, question: Body) {
+        if message.channel == Channel::Raft && self.context.address_book().version >= ClusterVersion::SESSIONS {
+            self.context.network.reply(&message.via, Body::AskAddresses);
+        }
+        let store = self.context.address_book().stores.get(&message.sender.identity.store).cloned();
+        if let Some(store) = store {
+            self.context.network.send(Channel::Client, &store.client_address, question);
+        }
+    }
+}
+
+#[inline]
+fn caller(sender: &Sender) -> Caller {
+    let Identity { node, store, incarnation, .. } = sender.identity;
+    Caller { node, store, incarnation, durable: sender.durable }
+}
+
+fn standing(book: &AddressBook, own: &Identity, from: &Identity, has_moved: bool) -> Standing {
+    let has_address = book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
+    let is_member = book.members.iter().any(|member| member.node == from.node);
+    // A folder that was copied before its registration knows nobody, and has no keys to lose.
+    let is_named = is_member || has_address && !book.unconfirmed.contains(&from.store) || own.store.is_none();
+    // A node without a cluster could be anybody's.
+    let is_known = is_named && !from.cluster.is_none();
+    Standing { is_gone: is_gone(book, from), is_known, has_address, has_moved, version: book.version }
+}
+
+fn is_gone(book: &AddressBook, from: &Identity) -> bool {
+    if planted(Bug::ListenToGivenUp) {
+        return false;
+    }
+    match book.stores.get(&from.store) {
+        Some(store) => store.node == from.node && store.state.is_gone(),
+        // A folder that was copied before its registration names no store.
+        None => book.is_gone(from.node),
+    }
+}
+
+struct Held {
+    message: Message,
+    bytes: usize,
+    at: Instant,
+}
+
+/// The messages whose senders are not admitted yet, in the order of their arrival.
+#[derive(Default)]
+struct HeldMessages {
+    queue: VecDeque<Held>,
+    bytes: usize,
+}
+
+impl HeldMessages {
+    fn push(&mut self, now: Instant, message: Message) {
+        probe!(Admission, "a message waits for the admission of its sender");
+        let bytes = encoded_bytes(&message.body);
+        self.bytes += bytes;
+        self.queue.push_back(Held { message, bytes, at: now });
+        // A request that is dropped gets no refusal, since a duplicate of it may still pass.
+        while self.queue.len() > HELD_MAX || self.bytes > HELD_BYTES_MAX {
+            self.bytes -= self.queue.pop_front().expect("it is over a limit").bytes;
+        }
+    }
+
+    /// Takes out the messages of this incarnation, and drops all that are too old.
+    fn release(&mut self, now: Instant, admitted: &Identity) -> Vec<Message> {
+        let mut released = Vec::new();
+        for held in std::mem::take(&mut self.queue) {
+            let from = held.message.sender.identity;
+            let is_fresh = now.since(held.at) <= HELD_FOR;
+            if is_fresh && (from.node, from.incarnation) != (admitted.node, admitted.incarnation) {
+                self.queue.push_back(held);
+                continue;
+            }
+            self.bytes -= held.bytes;
+            if is_fresh {
+                released.push(held.message);
+            }
+        }
+        released
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{ClusterId, Incarnation, NodeToken, StoreId},
+        wire::StoreInfo,
+    };
+
+    fn identity(id: u64) -> Identity {
+        Identity { cluster: ClusterId(1), node: NodeToken(id), store: StoreId(id), incarnation: Incarnation(1) }
+    }
+
+    #[test]
+    fn held_messages_are_limited() {
+        let sender = Sender { identity: identity(2), seq: 1, durable: 0 };
+        for (waited, released) in [(HELD_FOR, HELD_MAX), (HELD_FOR * 2, 0)] {
+            let mut held = HeldMessages::default();
+            for _ in 0..2 * HELD_MAX {
+                let message =
+                    Message { channel: Channel::Raft, sender, via: Via::Accepted(1), body: Body::AskAddresses };
+                held.push(Instant::default(), message);
+            }
+            assert!(held.release(Instant::default(), &identity(3)).is_empty());
+            assert_eq!(held.release(Instant::default() + waited, &identity(2)).len(), released);
+            assert_eq!(held.bytes, 0);
+        }
+    }
+
+    #[test]
+    fn a_store_that_introduces_itself_is_no_witness() {
+        let is_known = |book: &AddressBook, from| standing(book, &identity(1), &from, false).is_known;
+        let store = StoreInfo { id: StoreId(2), node: NodeToken(2), ..StoreInfo::default() };
+        let mut book = AddressBook::default();
+        book.learn_from_peer(vec![store.clone()]);
+        assert!(!is_known(&book, identity(2)));
+        assert!(!is_known(&book.essence(), identity(2)), "nor after a restart");
+
+        book.learn(vec![store.clone()], Vec::new());
+        assert!(is_known(&book, identity(2)));
+        assert!(!is_known(&book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
+
+        // A copy of the cluster gives the same ids to other folders.
+        book.learn_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
+        assert!(!is_known(&book, Identity { node: NodeToken(3), ..identity(2) }));
+    }
+}
