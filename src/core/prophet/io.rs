@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     config::Config,
-    raft::GroupConfig,
+    raft::{Fork, GroupConfig},
     types::{ClusterId, Fact, NodeToken, ReplicaId},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, ProphetRequest, RaftMessage},
 };
@@ -121,6 +121,8 @@ pub enum Ended {
     Removed,
     /// It founded a second cluster beside this one, and no other node has joined it.
     SecondCluster(ClusterId),
+    /// Its log differs from its leader's.
+    Forked(Fork),
 }
 
 /// The output of a turn.

@@ -437,7 +437,7 @@ impl Prophet {
     /// The reason why this member takes part no more. Then the driver stops.
     pub fn ended(&self) -> Option<Ended> {
         let is_removed = self.meta().is_some_and(|meta| meta.removed_member(self.group.replica()).is_some());
-        self.ended.or(is_removed.then_some(Ended::Removed))
+        self.ended.or(is_removed.then_some(Ended::Removed)).or(self.group.fork().map(Ended::Forked))
     }
 
     /// Prophet's state for publication.

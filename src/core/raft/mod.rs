@@ -27,7 +27,7 @@ use std::{fmt::Debug, time::Duration};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) use group::keeps_live_majority;
-pub use group::{Group, GroupReady, Outgoing, SnapshotUse, Status};
+pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotUse, Status};
 pub use log::unapplied;
 pub use row::GroupRow;
 pub(crate) use windows::{WINDOW_MIN, Windows};

@@ -69,7 +69,7 @@ use self::{
 };
 use crate::{
     engine::{EngineError, Table, View},
-    raft::{Group, GroupRow},
+    raft::{Fork, Group, GroupRow},
     shard::{Command, KvMachine},
     types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
 };
@@ -91,6 +91,8 @@ pub struct Store {
     /// Replicas whose leader may have to finish a merge or a deletion.
     unsettled: BTreeSet<ShardId>,
     recoveries: Recoveries,
+    /// The first forked log among the replicas.
+    fork: Option<Fork>,
     /// Orders for replicas, which the next turn writes.
     creations: Vec<lifecycle::PendingCreation>,
     early_messages: early::EarlyMessages,
@@ -146,6 +148,7 @@ impl Store {
             is_sweep_due: false,
             unsettled: BTreeSet::new(),
             recoveries: Recoveries::default(),
+            fork: None,
             creations: Vec::new(),
             early_messages: early::EarlyMessages::default(),
             dirty: BTreeSet::new(),
@@ -185,6 +188,11 @@ impl Store {
     /// This store.
     pub fn id(&self) -> StoreId {
         self.id
+    }
+
+    /// The forked log of a replica, if one was found. The node must exit, since others may have forked unnoticed.
+    pub fn fork(&self) -> Option<Fork> {
+        self.fork
     }
 
     /// The cluster has had this version. It never falls, though a new leader of Prophet may name an older one.

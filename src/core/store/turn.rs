@@ -130,11 +130,14 @@ impl Store {
         self.features.absorptions.hear(&message);
         self.features.lifetimes.pass_time(shard, &mut inner, &mut context!(self));
         let now = self.now;
+        let mut fork = None;
         let has_work = self.with_group(shard, |group| {
             group.note_arrival(&inner, now);
             group.step_decoded(&message, inner);
+            fork = group.fork();
             group.has_work()
         });
+        self.fork = self.fork.or(fork);
         // A turn also looks for keys that have expired.
         if has_work == Some(true) || self.features.lifetimes.has_clock(shard) {
             self.dirty.insert(shard);

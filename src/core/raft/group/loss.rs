@@ -10,8 +10,13 @@ impl<M: Machine> Group<M> {
     /// group: a membership change in the log could give it a majority among those that are left, and it would lead them
     /// in place of its successor.
     pub fn leave_with_all(&mut self) {
-        self.raft.step_down();
+        self.leave();
         self.raft.force_commit_all();
+    }
+
+    /// Takes no further message, and does not campaign, until the replica is opened again.
+    pub fn leave(&mut self) {
+        self.raft.step_down();
         self.has_left = true;
         self.notice_role_change();
     }

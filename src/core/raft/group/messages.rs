@@ -17,6 +17,10 @@ impl<M: Machine> Group<M> {
         if is_misaddressed || self.has_left || self.is_harmful(&inner) {
             return;
         }
+        self.look_for_fork(&inner);
+        if self.has_left {
+            return;
+        }
         self.remember_sender(message.from);
         let kind = inner.get_msg_type();
         let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
@@ -66,6 +70,7 @@ impl<M: Machine> Group<M> {
                 return;
             }
             MessageType::MsgTimeoutNow => self.take_over(inner),
+            MessageType::MsgAppend if inner.index < log.committed => self.raft.step_append_below_commit(inner),
             MessageType::MsgSnapshot => self.step_snapshot(inner),
             MessageType::MsgAppendResponse if !inner.reject && self.leads() && inner.term == self.raft.term => {
                 let (from, index) = (inner.from, inner.index);

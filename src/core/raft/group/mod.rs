@@ -9,6 +9,7 @@ mod compact;
 mod direct;
 mod fence;
 mod flow;
+mod fork;
 mod hand_over;
 mod hashes;
 mod invariants;
@@ -24,6 +25,7 @@ mod stall;
 mod turn;
 mod witness;
 
+pub use fork::Fork;
 pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
@@ -180,7 +182,7 @@ pub struct Group<M: Machine> {
     reported_commit: u64,
     /// Whether a replica has joined, returned or got a snapshot since [`Self::take_has_newcomer`] was called.
     has_newcomer: bool,
-    /// Whether it applies its log for a recovery. Then it takes no messages, and does not campaign.
+    /// Whether it has [left](Self::leave) its group. Then it takes no messages, and does not campaign.
     has_left: bool,
     /// Whether the simulator checks its facts.
     has_observer: bool,
@@ -191,6 +193,7 @@ pub struct Group<M: Machine> {
     growth: busy::Growth,
     peers: Peers,
     fence: Fence,
+    fork_check: fork::ForkCheck,
     /// Snapshot messages whose content the next turn reads from its view.
     unfilled_snapshots: Vec<Message>,
     quorum: QuorumCheck,
@@ -287,7 +290,10 @@ impl<M: Machine> Group<M> {
             row
         };
         let log = Log::open(shard, &row, view)?;
-        let raft = Node::open(&config, &row, log).map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
+        // A folder in its first run is no copy.
+        let may_be_restored = incarnation.number() > 1;
+        let raft = Node::open(&config, &row, log, may_be_restored)
+            .map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;
         let election_ticks = draw(&mut rng, config.election_ticks);
         let seen = (raft.term, raft.state);
         let mut next_ready = GroupReady::default();
@@ -328,6 +334,7 @@ impl<M: Machine> Group<M> {
             growth: busy::Growth::default(),
             peers: Peers::default(),
             fence: Fence::default(),
+            fork_check: fork::ForkCheck::default(),
             unfilled_snapshots: Vec::new(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),
@@ -372,7 +379,7 @@ impl<M: Machine> Group<M> {
         self.unapplied.grant_claim();
     }
 
-    /// Whether it applies its log for a recovery.
+    /// Whether it has [left](Self::leave) its group.
     pub(crate) fn has_left(&self) -> bool {
         self.has_left
     }

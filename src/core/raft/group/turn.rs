@@ -75,13 +75,13 @@ impl<M: Machine> Group<M> {
     }
 
     fn has_input(&self) -> bool {
-        self.reads.is_due(self.row.applied) || self.has_more_than_reads()
+        self.reads.is_due(self.readable_index()) || self.has_more_than_reads()
     }
 
     /// The reads that can be answered from the view, in place of [`Self::ready`]; `None` if that has more to do.
     pub(crate) fn take_reads_alone(&mut self) -> Option<Vec<Token>> {
         let is_alone = self.outstanding.is_none() && !self.has_more_than_reads();
-        is_alone.then(|| self.reads.due(self.row.applied))
+        is_alone.then(|| self.reads.due(self.readable_index()))
     }
 
     fn has_more_than_reads(&self) -> bool {
@@ -130,7 +130,7 @@ impl<M: Machine> Group<M> {
         let is_view_consistent = ready.snapshot().is_empty();
         let is_view_consistent = if planted(Bug::ReadDuringInstall) { true } else { is_view_consistent };
         if is_view_consistent {
-            out.reads.extend(self.reads.due(applied_in_view));
+            out.reads.extend(self.reads.due(self.readable_index()));
         }
         // raft-rs lets a leader's messages leave before the commit. But the only voter of a group leads before its own
         // vote is durable, and after a crash it could lead the same term again. So its first messages wait too.

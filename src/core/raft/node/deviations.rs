@@ -26,6 +26,7 @@
 //! - `group::apply` keeps a membership change from raft-rs if the state machine rejects it. Each replica rejects the same;
 //! - `group::stall` lets a leader apply an entry without a value that is lost everywhere, on an administrator's order. No
 //!   follower can apply that entry, so all get the result in a snapshot;
+//! - `group::fork` takes a follower out of its group whose committed entries differ from its leader's;
 //! - `group::loss` begins a new group after a lost majority, with a term and an index far beyond the old ones.
 
 use raft::{
@@ -34,27 +35,33 @@ use raft::{
 };
 
 use super::Node;
-use crate::raft::FIRST_INDEX;
+use crate::{
+    planted::{Bug, planted},
+    raft::FIRST_INDEX,
+};
+
+/// More elections than a group has between the snapshots of two volumes.
+const TERMS_SKIPPED: u64 = 1024;
 
 /// Timers. The safety of Raft depends on none: no read here trusts a lease.
 impl Node {
     /// A tick with our own election `timeout`. raft-rs draws one from the thread's generator whenever it resets, which no
     /// seed could repeat, so ours is set before the tick can look at it.
     pub fn tick(&mut self, timeout: usize) {
-        self.0.raft.set_randomized_election_timeout(timeout);
-        self.0.tick();
+        self.raw.raft.set_randomized_election_timeout(timeout);
+        self.raw.tick();
     }
 
     /// A leader that has been quiet gives its followers a whole election timeout before it checks the quorum.
     pub fn postpone_quorum_check(&mut self) {
         assert!(self.is_leader());
-        self.0.raft.election_elapsed = 0;
+        self.raw.raft.election_elapsed = 0;
     }
 
     /// A quiet follower counts `ticks` for which its leader's store was silent, and so campaigns earlier.
     pub fn count_leader_silence(&mut self, ticks: usize) {
         assert!(!self.is_leader());
-        self.0.raft.election_elapsed = self.election_elapsed.max(ticks);
+        self.raw.raft.election_elapsed = self.election_elapsed.max(ticks);
     }
 }
 
@@ -63,8 +70,37 @@ impl Node {
     /// Becomes a follower without a leader. The term and the vote stay, so this is what a restart would do.
     pub fn step_down(&mut self) {
         let (term, vote) = (self.term, self.vote);
-        self.0.raft.become_follower(term, INVALID_ID);
+        self.raw.raft.become_follower(term, INVALID_ID);
         assert_eq!((self.term, self.vote), (term, vote), "a replica votes once in a term");
+    }
+
+    /// After a step: a replica that has heard no leader since its node started takes a far later term for its first
+    /// campaign. Its voters may be restored from old snapshots, and would otherwise reuse the terms of a newer one.
+    ///
+    /// The pre-vote is won, and neither the vote nor a request for one has left. So this is a candidate that has timed
+    /// out many times, and whose requests were all lost.
+    #[cold]
+    pub(super) fn skip_terms(&mut self) {
+        let raft = &mut self.raw.raft;
+        self.must_skip_terms = raft.leader_id == INVALID_ID && raft.state != StateRole::Candidate;
+        if raft.state != StateRole::Candidate {
+            return;
+        }
+        assert!(raft.vote == raft.id && raft.store().vote().0 < raft.term);
+        raft.term += TERMS_SKIPPED - 1;
+        let term = raft.term;
+        for request in raft.msgs.iter_mut().filter(|message| message.get_msg_type() == MessageType::MsgRequestVote) {
+            request.term = term;
+        }
+    }
+
+    /// Before a campaign: as [`Self::skip_terms`] for the only voter, which leads without a step in between.
+    pub(super) fn skip_terms_alone(&mut self) {
+        if self.must_skip_terms && self.prs().is_singleton() && !self.is_leader() {
+            self.must_skip_terms = false;
+            let term = self.term + TERMS_SKIPPED - 1;
+            self.raw.raft.become_follower(term, INVALID_ID);
+        }
     }
 
     /// A leader that has applied its own removal sends the commit index once more, and steps down. raft-rs would let it
@@ -72,7 +108,7 @@ impl Node {
     pub fn step_down_as_removed(&mut self) -> Vec<Message> {
         self.broadcast_commit();
         // raft-rs would hold the messages of a follower back until the next sync, so they are taken out first.
-        let farewell = std::mem::take(&mut self.0.raft.msgs);
+        let farewell = std::mem::take(&mut self.raw.raft.msgs);
         self.step_down();
         farewell
     }
@@ -90,7 +126,7 @@ impl Node {
     /// votes in a later one. So the term has one leader (Raft, section 5.2), and nothing is committed before it.
     pub fn lead_first_term(&mut self) {
         assert!(self.is_untouched());
-        let raft = &mut self.0.raft;
+        let raft = &mut self.raw.raft;
         // raft-rs lets no follower become the leader.
         raft.state = StateRole::Candidate;
         raft.become_leader();
@@ -101,7 +137,7 @@ impl Node {
     /// A successor that has got the order still wins or loses an ordinary election.
     pub fn abort_transfer_to(&mut self, id: u64) {
         if self.lead_transferee == Some(id) {
-            self.0.raft.abort_leader_transfer();
+            self.raw.raft.abort_leader_transfer();
         }
     }
 
@@ -115,8 +151,8 @@ impl Node {
     /// so this is a duplicate, as the network may make it.
     pub fn repeat_timeout_now(&mut self, to: u64) {
         assert_eq!(self.ready_transferee(), Some(to));
-        self.0.raft.send_append(to);
-        self.0.raft.send_timeout_now(to);
+        self.raw.raft.send_append(to);
+        self.raw.raft.send_timeout_now(to);
     }
 }
 
@@ -126,12 +162,12 @@ impl Node {
     /// Sends the commit index now, instead of with the next entry. A leader may send an append at any time.
     pub fn broadcast_commit(&mut self) {
         assert!(self.is_leader());
-        self.0.raft.bcast_append();
+        self.raw.raft.bcast_append();
     }
 
     /// The append to `to` that follows the entry `index` does not leave, so raft-rs is to send its entries again.
     pub fn take_back_append(&mut self, to: u64, index: u64) {
-        let progress = self.0.raft.mut_prs().get_mut(to).expect("only a member gets appends");
+        let progress = self.raw.raft.mut_prs().get_mut(to).expect("only a member gets appends");
         assert!(progress.state == ProgressState::Replicate && progress.matched < index && index < progress.next_idx);
         progress.next_idx = index + 1;
         progress.ins.reset();
@@ -148,8 +184,8 @@ impl Node {
     /// purpose is met: the logs are known to match at `index`.
     pub fn end_probe(&mut self, id: u64, index: u64) {
         assert!(self.is_leader() && self.is_probed_at_match(id, index));
-        self.0.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
-        self.0.raft.send_append(id);
+        self.raw.raft.mut_prs().get_mut(id).expect("it was just checked").become_replicate();
+        self.raw.raft.send_append(id);
     }
 
     /// Sends an empty append behind the last entry that went to `to`, who rejects it if one before it was lost. It has a
@@ -161,13 +197,31 @@ impl Node {
         if let Ok(log_term @ 1..) = self.raft_log.term(index) {
             let append = self.message(MessageType::MsgAppend, to);
             let commit = self.raft_log.committed;
-            self.0.raft.msgs.push(Message { index, log_term, commit, ..append });
+            self.raw.raft.msgs.push(Message { index, log_term, commit, ..append });
+        }
+    }
+
+    /// Takes an append that begins below the commit index. raft-rs acknowledges all committed entries then, unseen. Until
+    /// one of them is of this leader's term, ours acknowledges only those that the append has shown, so that the leader
+    /// sends the others and `group::fork` can compare them. A lower acknowledgement promises less.
+    pub fn step_append_below_commit(&mut self, append: Message) {
+        assert!(append.index < self.raft_log.committed);
+        let shown = append.index + append.entries.len() as u64;
+        let sent = self.msgs.len();
+        self.step(append);
+        if planted(Bug::IgnoreForkedLog) {
+            return;
+        }
+        if !self.commit_to_current_term()
+            && let Some(answer) = self.raw.raft.msgs.get_mut(sent)
+        {
+            answer.index = answer.index.min(shown);
         }
     }
 
     /// Drops the messages of this type that have not left yet, as the network may.
     pub fn drop_messages(&mut self, kind: MessageType) {
-        self.0.raft.msgs.retain(|message| message.get_msg_type() != kind);
+        self.raw.raft.msgs.retain(|message| message.get_msg_type() != kind);
     }
 
     /// Answers a heartbeat that was never sent, so that a quiet leader wakes. The answer has no context, so it confirms
@@ -175,7 +229,7 @@ impl Node {
     pub fn wake_leader(&mut self) {
         assert!(self.has_leader());
         let answer = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
-        self.0.raft.msgs.push(answer);
+        self.raw.raft.msgs.push(answer);
     }
 
     fn message(&self, msg_type: MessageType, to: u64) -> Message {
@@ -195,7 +249,7 @@ impl Node {
         assert!(self.has_leader());
         let (answer, last) = (self.message(MessageType::MsgAppendResponse, self.leader_id), self.raft_log.last_index());
         let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..answer };
-        self.0.raft.msgs.push(request);
+        self.raw.raft.msgs.push(request);
     }
 
     /// Installs a snapshot of an entry that the log has, for which raft-rs would only raise the commit index. The
@@ -203,9 +257,9 @@ impl Node {
     pub fn step_covering_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
         assert_eq!(index, self.raft_log.last_index());
-        self.0.raft.pending_request_snapshot = index;
+        self.raw.raft.pending_request_snapshot = index;
         self.step(message);
-        self.0.raft.pending_request_snapshot = INVALID_INDEX;
+        self.raw.raft.pending_request_snapshot = INVALID_INDEX;
     }
 }
 
@@ -218,7 +272,7 @@ impl Node {
     /// `persisted` itself, so the leader does not count for them before [`Self::count_own_log`]. A new leader does count
     /// for its older entries, but those commit only with one of its term. A follower's answer waits for the sync anyway.
     pub fn allow_applying_unsynced(&mut self) {
-        let log = &mut self.0.raft.raft_log;
+        let log = &mut self.raw.raft.raft_log;
         assert!(log.persisted < log.last_index());
         log.persisted = log.last_index();
     }
@@ -227,7 +281,7 @@ impl Node {
     /// have been written in the present `term`, so that no other leader has replaced them. Whether that commits some.
     pub fn count_own_log(&mut self, term: u64, index: u64) -> bool {
         assert!(self.is_leader() && self.term == term && index <= self.raft_log.last_index());
-        let (id, raft) = (self.id, &mut self.0.raft);
+        let (id, raft) = (self.id, &mut self.raw.raft);
         let has_risen = raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
         let commits = has_risen && raft.maybe_commit();
         if commits && raft.should_bcast_commit() {
@@ -241,7 +295,7 @@ impl Node {
     pub fn commit_by_read_index(&mut self, from: u64, index: u64) {
         assert_eq!(from, self.leader_id);
         let term = self.term;
-        self.0.raft.raft_log.maybe_commit(index, term);
+        self.raw.raft.raft_log.maybe_commit(index, term);
     }
 
     /// Takes the whole log for committed. **This is not safe in Raft**: it may commit an entry that another replica has
@@ -250,6 +304,6 @@ impl Node {
     pub fn force_commit_all(&mut self) {
         assert!(!self.is_leader());
         let last = self.raft_log.last_index();
-        self.0.raft.raft_log.commit_to(last);
+        self.raw.raft.raft_log.commit_to(last);
     }
 }

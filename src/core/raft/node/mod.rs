@@ -13,7 +13,10 @@ use raft::{
 };
 
 use super::{GroupConfig, GroupRow, log::Log};
-use crate::threshold::{Threshold, threshold};
+use crate::{
+    planted::{Bug, planted},
+    threshold::{Threshold, threshold},
+};
 
 /// Bytes of committed entries that one turn applies, about.
 pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
@@ -21,7 +24,11 @@ pub(super) const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 <
 const UNCOMMITTED: u64 = 4;
 
 /// One replica in raft-rs.
-pub(super) struct Node(RawNode<Log>);
+pub(super) struct Node {
+    raw: RawNode<Log>,
+    /// Whether its next campaign [skips terms](Self::skip_terms).
+    must_skip_terms: bool,
+}
 
 /// There is no `DerefMut`, so the compiler keeps the list of deviations complete. The [`Log`] is ours, and asserts its
 /// own rules.
@@ -30,12 +37,12 @@ impl Deref for Node {
 
     #[inline]
     fn deref(&self) -> &Raft<Log> {
-        &self.0.raft
+        &self.raw.raft
     }
 }
 
 impl Node {
-    pub fn open(config: &GroupConfig, row: &GroupRow, log: Log) -> raft::Result<Node> {
+    pub fn open(config: &GroupConfig, row: &GroupRow, log: Log, may_be_restored: bool) -> raft::Result<Node> {
         let config = raft::Config {
             id: row.replica.0,
             election_tick: config.election_ticks,
@@ -50,7 +57,9 @@ impl Node {
             max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
             ..Default::default()
         };
-        RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).map(Node)
+        let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
+        let may_be_restored = if planted(Bug::IgnoreForkedLog) { false } else { may_be_restored };
+        Ok(Node { raw, must_skip_terms: may_be_restored })
     }
 
     #[inline]
@@ -67,82 +76,86 @@ impl Node {
     /// The storage, which raft-rs only reads.
     #[inline]
     pub fn mut_store(&mut self) -> &mut Log {
-        self.0.mut_store()
+        self.raw.mut_store()
     }
 
     /// raft-rs returns an error for the messages that it ignores, such as the responses of removed replicas.
     #[inline]
     pub fn step(&mut self, message: Message) {
-        let _ = self.0.step(message);
+        let _ = self.raw.step(message);
+        if self.must_skip_terms {
+            self.skip_terms();
+        }
     }
 
     /// raft-rs refuses while a membership change is unapplied, and the next election timeout tries again.
     pub fn campaign(&mut self) {
         // raft-rs checks this only when its own timer starts an election.
         if self.promotable() {
-            let _ = self.0.campaign();
+            self.skip_terms_alone();
+            let _ = self.raw.campaign();
         }
     }
 
     #[inline]
     pub fn propose(&mut self, data: Vec<u8>) -> raft::Result<()> {
-        self.0.propose(Vec::new(), data)
+        self.raw.propose(Vec::new(), data)
     }
 
     pub fn propose_conf_change(&mut self, context: Vec<u8>, change: ConfChange) -> raft::Result<()> {
-        self.0.propose_conf_change(context, change)
+        self.raw.propose_conf_change(context, change)
     }
 
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> raft::Result<ConfState> {
-        let conf = self.0.apply_conf_change(change)?;
+        let conf = self.raw.apply_conf_change(change)?;
         self.mut_store().set_conf(conf.clone());
         Ok(conf)
     }
 
     #[inline]
     pub fn read_index(&mut self, context: Vec<u8>) {
-        self.0.read_index(context);
+        self.raw.read_index(context);
     }
 
     pub fn transfer_leader(&mut self, to: u64) {
-        self.0.transfer_leader(to);
+        self.raw.transfer_leader(to);
     }
 
     /// A leader sends heartbeats now.
     pub fn ping(&mut self) {
-        self.0.ping();
+        self.raw.ping();
     }
 
     pub fn report_unreachable(&mut self, id: u64) {
-        self.0.report_unreachable(id);
+        self.raw.report_unreachable(id);
     }
 
     pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
-        self.0.report_snapshot(id, status);
+        self.raw.report_snapshot(id, status);
     }
 
     pub fn on_entries_fetched(&mut self, context: GetEntriesContext) {
-        self.0.on_entries_fetched(context);
+        self.raw.on_entries_fetched(context);
     }
 
     #[inline]
     pub fn has_ready(&self) -> bool {
-        self.0.has_ready()
+        self.raw.has_ready()
     }
 
     #[inline]
     pub fn ready(&mut self) -> Ready {
-        self.0.ready()
+        self.raw.ready()
     }
 
     /// The batch of `ready` is committed, and the entries up to `applied` are applied.
     #[inline]
     pub fn advance(&mut self, ready: Ready, applied: u64) -> LightReady {
-        let light = self.0.advance_append(ready);
+        let light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.mut_store().set_commit(commit);
         }
-        self.0.advance_apply_to(applied);
+        self.raw.advance_apply_to(applied);
         light
     }
 }

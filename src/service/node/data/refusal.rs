@@ -4,8 +4,9 @@ use crate::{
     admission::{Ignored, Refusal},
     config::Config,
     node::NodeError,
+    raft::Fork,
     router::AddressBook,
-    types::{ClusterVersion, Incarnation},
+    types::{ClusterVersion, Incarnation, ShardId},
 };
 
 /// The remedy for one node. Its folder may have the last copy of a write unless the others serve.
@@ -51,6 +52,19 @@ pub(in crate::node) fn error(config: &Config, version: ClusterVersion, refusal: 
              others with disown-incarnation = {number}; read docs/reference/copies.md first"
         )),
     }
+}
+
+/// The error of a node whose log has forked. Nothing is saved, so each start compares anew.
+pub(in crate::node) fn forked(config: &Config, version: ClusterVersion, Fork { shard, index }: Fork) -> NodeError {
+    let folder = config.dir_data.display().to_string();
+    let group = if shard == ShardId::METADATA { "Prophet".into() } else { shard.to_string() };
+    NodeError::Identity(format!(
+        "dir-data = {folder:?} has a forked log: the leader of {group} has another entry at index {index} than this node \
+         has committed, so the other nodes went on from older data. This folder may have the only copy of acknowledged \
+         writes, which `matrixkv inspect --rows` prints. {}. That discards the writes since the restore. You can also go \
+         on without the writes of this folder. {REFILL}",
+        restore_advice(version)
+    ))
 }
 
 /// The remedy for a whole cluster of this version.

@@ -12,7 +12,10 @@ use crate::{
     node::{
         NodeError,
         context::Context,
-        data::folder::{Membership, PROPHET_FILE, SharedFolder, second_cluster},
+        data::{
+            folder::{Membership, PROPHET_FILE, SharedFolder, second_cluster},
+            refusal,
+        },
         driver::{
             drive::{Driven, DriverSetup, Turn, drive},
             flusher::Flusher,
@@ -125,6 +128,9 @@ impl<E: Env> ProphetTask<E> {
                 self.publish_others(&prophet);
                 log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
                 Ok(())
+            }
+            Ended::Forked(fork) => {
+                Err(refusal::forked(&self.context.config, self.context.address_book().version, fork))
             }
             Ended::SecondCluster(first) => {
                 folder.record.membership = Membership::SecondCluster(first);

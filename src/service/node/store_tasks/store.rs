@@ -14,7 +14,7 @@ use crate::{
         NodeError,
         context::Context,
         damage::{contacts, disk_requests::DiskRequests, disk_state::DiskState, repair, scrub},
-        data::folder::STORE_FILE,
+        data::{folder::STORE_FILE, refusal},
         driver::{
             drive::{Driven, DriverSetup, Turn, drive},
             flusher::Flusher,
@@ -110,7 +110,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
     let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, inbox, setup, deliver));
     // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
-    poll_fn(|task| {
+    let store = poll_fn(|task| {
         // The CPU time comes first: the kernel may preempt a thread in that call, and the wait would count as busy.
         let (cpu_before, began) = (context.env.thread_cpu_time(), context.env.now());
         let polled = driver.as_mut().poll(task);
@@ -118,7 +118,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         polled
     })
     .await?;
-    Ok(())
+    store.fork().map_or(Ok(()), |fork| Err(refusal::forked(&context.config, context.address_book().version, fork)))
 }
 
 /// The settings of the cluster as this node heard them last. Without any it splits no shard.
@@ -134,6 +134,10 @@ impl Driven for Store {
 
     fn tick() -> Input {
         Input::Tick
+    }
+
+    fn is_over(&self) -> bool {
+        self.fork().is_some()
     }
 
     /// One commit may use up most of the free space.
