@@ -101,7 +101,7 @@ fn describe(envelope: &Envelope) -> Described {
             let (_, shard, text) = raft(message);
             ("prophet raft", shard, text)
         }
-        Body::MemberRemoved(_) => ("removal", 0, text),
+        Body::MemberRemoved(_) | Body::MemberReplaced(_) => ("removal", 0, text),
         Body::MemberCalls { .. } => ("prophet request", 0, text),
         Body::Chunk(chunk) => ("snapshot chunk", chunk.head.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),

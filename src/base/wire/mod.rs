@@ -158,6 +158,8 @@ pub enum Body {
     /// The state of the sending store's disk: when it changes, and with each [`Self::Alive`] while it is full. Since
     /// [`crate::types::ClusterVersion::REPAIRS`].
     Fullness(Fullness),
+    /// As [`Self::MemberRemoved`], for a member that is to join again. Since [`crate::types::ClusterVersion::RESTORES`].
+    MemberReplaced(ReplicaId),
 }
 
 impl Body {

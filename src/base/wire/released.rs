@@ -47,6 +47,11 @@ impl Refusal {
     }
 }
 
+impl super::JoinReply {
+    /// The words with which Prophet refuses a data folder whose member has left for good.
+    pub const WAS_REMOVED: &str = "this member was removed from Prophet; with an empty data folder it can join again";
+}
+
 impl StoreState {
     /// Whether Prophet refuses a store with these words because it is [`Self::Removed`].
     pub fn is_removal(refusal: &str) -> bool {

@@ -28,7 +28,7 @@ impl Body {
             Body::Chunk(chunk) => raft(&chunk.head),
             Body::Removed(known) => removal(known),
             Body::Addresses(own) => store(own),
-            Body::AskAddresses | Body::Fullness(_) => true,
+            Body::AskAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),

@@ -85,7 +85,7 @@ impl Prophet {
         // A learner asks for no votes, so these calls are all that the others hear of it.
         let removed = self.meta().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
-            return self.next_ready.send_before_commit.push(Send::Removed { address: from.peer_address, id: from.id });
+            return self.notify_removed(from.peer_address, from.id);
         }
         self.hear_member((*from).clone());
         let leader = self.group.status().leader;

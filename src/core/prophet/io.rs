@@ -52,6 +52,8 @@ pub enum Input {
     },
     /// Another member says that this replica was removed.
     Removed(ReplicaId),
+    /// Another member says that this replica was replaced.
+    Replaced(ReplicaId),
     /// A node of another cluster sent a raft message to this member's peer address: it counts this node among its own members.
     CalledFrom(ClusterId),
     /// The node stops: transfer the leadership.
@@ -98,6 +100,13 @@ pub enum Send {
         /// The replica.
         id: ReplicaId,
     },
+    /// Notifies a replica that it was replaced.
+    Replaced {
+        /// Its peer address.
+        address: String,
+        /// The replica.
+        id: ReplicaId,
+    },
     /// The answer to a request.
     Reply {
         /// The sender of the request.
@@ -117,8 +126,10 @@ pub enum Send {
 /// The reason why a member takes part no more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was removed from the group.
+    /// It was removed from the group for good.
     Removed,
+    /// Another folder has taken its place, or a recovery has dropped it. Its node joins again, under a new id.
+    Replaced,
     /// It founded a second cluster beside this one, and no other node has joined it.
     SecondCluster(ClusterId),
     /// Its log differs from its leader's.

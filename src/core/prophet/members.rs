@@ -50,9 +50,7 @@ impl Prophet {
             });
         }
         if meta.is_folder_removed(member.node) {
-            return Some(JoinReply::Refused(
-                "this member was removed from Prophet; with an empty data folder it can join again".into(),
-            ));
+            return Some(JoinReply::Refused(JoinReply::WAS_REMOVED.into()));
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {

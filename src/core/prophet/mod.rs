@@ -131,6 +131,12 @@ impl Prophet {
         Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
     }
 
+    /// Removes the log of a member that was replaced, in the batch of [`Self::write_joined`]. A leader has taken its node
+    /// in again, so the metadata have another copy. The first snapshot replaces their rows.
+    pub fn erase_replaced(batch: &mut Batch) -> Result<(), EngineError> {
+        Group::<MetaMachine>::erase_unopened(ShardId::METADATA, batch)
+    }
+
     /// Opens the member from `view`.
     pub fn open(
         now: Instant,
@@ -173,7 +179,8 @@ impl Prophet {
             Input::Request { ticket, node, request } => self.request(ticket, node, request),
             Input::Join { ticket, request } => self.join(ticket, request),
             Input::Called { from, is_passed_on } => self.called(from, is_passed_on),
-            Input::Removed(replica) => self.removed_from_group(replica),
+            Input::Removed(replica) => self.removed_from_group(replica, Ended::Removed),
+            Input::Replaced(replica) => self.removed_from_group(replica, Ended::Replaced),
             Input::CalledFrom(other) => self.called_from(other),
             Input::HandOver => self.group.hand_over(),
             Input::KeepHandingOver => _ = self.group.keep_handing_over(),
@@ -190,7 +197,7 @@ impl Prophet {
             }
             if let Some(removed) = meta.removed_member(sender) {
                 let address = from.map_or_else(|| removed.peer_address.clone(), |from| from.peer_address);
-                return self.next_ready.send_before_commit.push(Send::Removed { address, id: sender });
+                return self.notify_removed(address, sender);
             }
         }
         if let Some(from) = from.filter(|from| from.id == sender) {
@@ -436,8 +443,7 @@ impl Prophet {
 
     /// The reason why this member takes part no more. Then the driver stops.
     pub fn ended(&self) -> Option<Ended> {
-        let is_removed = self.meta().is_some_and(|meta| meta.removed_member(self.group.replica()).is_some());
-        self.ended.or(is_removed.then_some(Ended::Removed)).or(self.group.fork().map(Ended::Forked))
+        self.ended.or(self.end_of(self.group.replica())).or(self.group.fork().map(Ended::Forked))
     }
 
     /// Prophet's state for publication.

@@ -2,14 +2,14 @@
 //! successor. Also how a founder notices that its cluster is a second one.
 //!
 //! A member is removed only if the other voters are a healthy majority without it. It is notified at once, and whenever
-//! it calls a member that knows.
+//! it calls a member that knows. Unless an administrator has removed it, its node then joins again.
 
 use std::time::Duration;
 
 use super::{Command, Ended, Outcome, Prophet, Reply, Send, Ticket, Waiting};
 use crate::{
     probe::probe,
-    types::{ClusterId, ReplicaId},
+    types::{ClusterId, ClusterVersion, ReplicaId},
     wire::{JoinReply, MemberInfo, ProphetReply},
 };
 
@@ -66,14 +66,30 @@ impl Prophet {
 
     /// Another member says that `replica` was removed. A leader does not believe it, since leaders transfer their
     /// leadership first. If it was cut off at that time, it steps down, calls the others, and hears it again.
-    pub(super) fn removed_from_group(&mut self, replica: ReplicaId) {
+    pub(super) fn removed_from_group(&mut self, replica: ReplicaId, how: Ended) {
         if replica == self.group.replica() && !self.group.leads() {
-            self.ended = Some(Ended::Removed);
+            self.ended = Some(how);
         }
     }
 
+    /// How the member `id` has left the group, if these metadata know that it has.
+    pub(super) fn end_of(&self, id: ReplicaId) -> Option<Ended> {
+        let meta = self.meta()?;
+        Some(if meta.is_folder_removed(meta.removed_member(id)?.node) { Ended::Removed } else { Ended::Replaced })
+    }
+
+    /// Tells the former member `id` how it has left.
+    pub(super) fn notify_removed(&mut self, address: String, id: ReplicaId) {
+        self.next_ready.send_before_commit.push(match self.end_of(id) {
+            Some(Ended::Replaced) => Send::Replaced { address, id },
+            _ => Send::Removed { address, id },
+        });
+    }
+
     fn propose_removal(&mut self, ticket: Option<Ticket>, member: MemberInfo, reason: String) -> Result<(), String> {
-        let command = Command::RemoveMember(member.id);
+        // Only an administrator's removal has a ticket.
+        let may_return = ticket.is_none() && self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RESTORES);
+        let command = if may_return { Command::ReplaceMember(member.id) } else { Command::RemoveMember(member.id) };
         if !self.propose(Waiting::Removal(ticket, member), &command) {
             return Err("Prophet takes no change of its members just now".into());
         }
@@ -85,7 +101,7 @@ impl Prophet {
         match outcome {
             Outcome::Applied(Reply::Member { changed: true }) => {
                 probe!(Membership, self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
-                self.next_ready.send_before_commit.push(Send::Removed { address: member.peer_address, id: member.id });
+                self.notify_removed(member.peer_address, member.id);
                 ProphetReply::Accepted
             }
             Outcome::Applied(_) => ProphetReply::Refused(format!("{} is no member, or the only one", member.name)),

@@ -50,6 +50,7 @@ impl Group {
                 Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
                 Send::Call { address, from, is_passed_on } => (address, Input::Called { from, is_passed_on }),
                 Send::Removed { address, id } => (address, Input::Removed(id)),
+                Send::Replaced { address, id } => (address, Input::Replaced(id)),
                 answer => {
                     self.answers.push(answer);
                     continue;

@@ -62,6 +62,8 @@ pub enum Command {
     ShareSettings(Box<ClusterSettings>),
     /// These shards, with these first keys, have ended: a newer one has that key. Since `ClusterVersion::RANGES`.
     DropShards(Vec<(ShardId, Vec<u8>)>),
+    /// As [`Self::RemoveMember`], but its data folder may join again. Since `ClusterVersion::RESTORES`.
+    ReplaceMember(ReplicaId),
 }
 
 /// The result of a command.

@@ -2,11 +2,11 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{MEMBER, REMOVED_MEMBER},
+    rows::{MEMBER, REMOVED_MEMBER, REPLACED_MEMBER},
 };
 use crate::{
     engine::{Batch, EngineError},
-    types::ReplicaId,
+    types::{ClusterVersion, ReplicaId},
     wire::MemberInfo,
 };
 
@@ -35,6 +35,16 @@ impl MetaMachine {
         self.put(MEMBER, member.id.0, &member, batch)?;
         self.members.insert(member.id, member);
         Ok(Reply::Done)
+    }
+
+    /// Removes a member whose folder may join again, if all builds know that.
+    pub(super) fn replace_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
+        let reply = self.remove_member(id, batch)?;
+        if reply == (Reply::Member { changed: true }) && self.version() >= ClusterVersion::RESTORES {
+            self.put(REPLACED_MEMBER, id.0, &id, batch)?;
+            self.replaced.insert(id);
+        }
+        Ok(reply)
     }
 
     pub(super) fn remove_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {

@@ -57,6 +57,8 @@ pub struct MetaMachine {
     members: BTreeMap<ReplicaId, MemberInfo>,
     /// Removed members with their last addresses.
     removed: BTreeMap<ReplicaId, MemberInfo>,
+    /// Those of them that no administrator has removed.
+    replaced: BTreeSet<ReplicaId>,
     stores: BTreeMap<StoreId, StoreInfo>,
     shards: BTreeMap<ShardId, Shard>,
     /// The same by their first keys, which never change.
@@ -102,6 +104,7 @@ impl MetaMachine {
             head,
             members: BTreeMap::new(),
             removed: BTreeMap::new(),
+            replaced: BTreeSet::new(),
             stores: BTreeMap::new(),
             shards: BTreeMap::new(),
             starts: BTreeSet::new(),
@@ -159,9 +162,11 @@ impl MetaMachine {
         self.removed.get(&id)
     }
 
-    /// Whether a member with this data folder was removed.
+    /// Whether this data folder has left the group for good. The removal of its successor counts too, since an
+    /// administrator means the node.
     pub fn is_folder_removed(&self, node: NodeToken) -> bool {
-        self.removed.values().any(|member| member.node == node)
+        let Some(last) = self.removed.values().rfind(|member| member.node == node) else { return false };
+        self.removed.range(last.id..).any(|(id, member)| member.name == last.name && !self.replaced.contains(id))
     }
 
     /// All stores.
@@ -264,6 +269,7 @@ impl Machine for MetaMachine {
             Command::PutMember(member) => self.put_member(member, batch),
             Command::MoveMember(member) => self.move_member(&member, batch),
             Command::RemoveMember(id) => self.remove_member(id, batch),
+            Command::ReplaceMember(id) => self.replace_member(id, batch),
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
         }?;
@@ -285,7 +291,7 @@ impl Machine for MetaMachine {
     fn membership(command: &Command) -> Option<MemberChange> {
         match command {
             Command::PutMember(member) => Some(MemberChange::Put(peer_of(member))),
-            Command::RemoveMember(id) => Some(MemberChange::Remove(*id)),
+            Command::RemoveMember(id) | Command::ReplaceMember(id) => Some(MemberChange::Remove(*id)),
             _ => None,
         }
     }

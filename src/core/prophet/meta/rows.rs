@@ -13,6 +13,7 @@ use crate::{
 
 pub(super) const MEMBER: u8 = b'm';
 pub(super) const REMOVED_MEMBER: u8 = b'x';
+pub(super) const REPLACED_MEMBER: u8 = b'y';
 pub(super) const STORE: u8 = b's';
 pub(super) const SHARD: u8 = b'r';
 pub(super) const DROPPED: u8 = b'b';
@@ -63,6 +64,7 @@ impl MetaMachine {
                 let member: MemberInfo = read(value)?;
                 self.removed.insert(member.id, member);
             }
+            Some(&REPLACED_MEMBER) => _ = self.replaced.insert(read(value)?),
             Some(&STORE) => {
                 let store: StoreInfo = read(value)?;
                 self.stores.insert(store.id, store);

@@ -52,7 +52,7 @@ impl MetaMachine {
         self.members.insert(own.id, own.clone());
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != own.id).collect();
         for id in others {
-            self.remove_member(id, batch)?;
+            self.replace_member(id, batch)?;
         }
         self.head.next_id += IDS_SKIPPED;
         Ok(())

@@ -98,6 +98,7 @@ pub(in crate::node) struct Turn<S> {
 }
 
 /// The settings of a driver.
+#[derive(Clone)]
 pub(in crate::node) struct DriverSetup {
     pub tick_interval: Duration,
     /// The watchdog for turns that do not end.
@@ -118,7 +119,7 @@ pub(in crate::node) async fn drive<E: Env, M: Driven>(
     env: E,
     engine: Engine,
     machine: M,
-    mut inbox: Inbox<M::Input>,
+    inbox: &mut Inbox<M::Input>,
     setup: DriverSetup,
     deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
@@ -140,7 +141,7 @@ pub(in crate::node) async fn drive<E: Env, M: Driven>(
     };
     // The start may have left a full segment.
     driver.setup.flush.begin(&driver.env, &driver.engine);
-    while !driver.machine.is_over() && driver.take_inputs(&mut inbox).await {
+    while !driver.machine.is_over() && driver.take_inputs(inbox).await {
         driver.work().await?;
     }
     Ok(driver.machine)

@@ -22,7 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The time between two looks for space to give back.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Begins the flushes of one engine.
+/// Begins the flushes of one engine. Its clones run one flush at a time.
+#[derive(Clone)]
 pub(in crate::node) struct Flusher {
     /// The name of its file.
     pub file: &'static str,

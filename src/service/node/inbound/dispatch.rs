@@ -205,6 +205,9 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Member, Body::MemberRemoved(id)) => {
                 self.prophet.send(prophet::Input::Removed(id));
             }
+            (Channel::Member, Body::MemberReplaced(id)) => {
+                self.prophet.send(prophet::Input::Replaced(id));
+            }
             (_, Body::Response { call, response }) => self.context.router.rpc().answered(&via, call, response),
             (channel, Body::Request { call, request }) => self.request(channel, sender, via, call, request),
             (Channel::Bulk, Body::Chunk(chunk)) => {

@@ -37,6 +37,17 @@ const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// connects.
 const CALL_MARGIN: Duration = Duration::from_secs(2);
 
+/// The result of one round of join requests.
+enum Attempt {
+    Joined,
+    /// The node must wait, for this reason.
+    Later(String),
+    Refused {
+        address: String,
+        why: String,
+    },
+}
+
 impl<E: Env> ProphetTask<E> {
     /// Joins a cluster or founds one.
     pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
@@ -78,8 +89,9 @@ impl<E: Env> ProphetTask<E> {
                     None => return self.found(engine).await,
                 },
                 _ => match self.try_to_join(engine, &mut members).await? {
-                    Ok(()) => return Ok(()),
-                    Err(why) => why,
+                    Attempt::Joined => return Ok(()),
+                    Attempt::Later(why) => why,
+                    Attempt::Refused { address, why } => return Err(refused(&address, &why)),
                 },
             };
             self.report_wait(why, &mut logged);
@@ -211,35 +223,61 @@ impl<E: Env> ProphetTask<E> {
     /// Asks `members`, and all that call meanwhile, until one takes this node in.
     async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
         let mut logged = String::new();
-        while let Err(why) = self.try_to_join(engine, &mut members).await? {
-            self.report_wait(why, &mut logged);
+        loop {
+            match self.try_to_join(engine, &mut members).await? {
+                Attempt::Joined => return Ok(()),
+                Attempt::Later(why) => self.report_wait(why, &mut logged),
+                Attempt::Refused { address, why } => return Err(refused(&address, &why)),
+            }
             self.listen_for_members(inbox, &mut members).await?;
         }
-        Ok(())
     }
 
-    /// Asks each of `members` once, and adds the leaders that they name. The inner error says why this node must wait.
-    async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Result<(), String>, NodeError> {
+    /// As [`Self::join`], for a member that was replaced. Its store serves meanwhile, so no refusal ends the node. False if
+    /// an administrator has removed the member since.
+    pub(super) async fn join_again(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<bool, NodeError> {
+        probe!(Membership, "a member of Prophet that was replaced joins again");
+        log::info!("this member of Prophet was replaced, and joins again");
+        let mut members = self.context.config.join_addresses();
+        let mut logged = String::new();
+        loop {
+            // The founder has no `join`, and the members may change while this node waits.
+            members.extend(self.context.address_book().members.iter().map(|member| member.peer_address.clone()));
+            members.retain(|address| *address != self.context.config.peer_address());
+            members.sort();
+            members.dedup();
+            match self.try_to_join(engine, &mut members).await? {
+                Attempt::Joined => return Ok(true),
+                Attempt::Refused { why, .. } if why == JoinReply::WAS_REMOVED => return Ok(false),
+                Attempt::Later(why) | Attempt::Refused { why, .. } => self.report_wait(why, &mut logged),
+            }
+            self.listen_for_members(inbox, &mut members).await?;
+        }
+    }
+
+    /// Asks each of `members` once, and adds the leaders that they name.
+    async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Attempt, NodeError> {
         let request = JoinRequest { member: self.own_info(), build: self.context.build };
         let mut later = None;
         for address in members.clone() {
             match ask(self.context.router.rpc(), &address, &request).await {
                 Some(JoinReply::Joined { cluster, id }) => {
                     let mut batch = Batch::new(engine.view());
+                    Prophet::erase_replaced(&mut batch)?;
                     Prophet::write_joined(id, &mut batch);
                     self.commit(engine, batch).await?;
                     log::info!(%cluster, %id, "joined Prophet");
-                    return self.become_member(cluster, id).await.map(Ok);
+                    return self.become_member(cluster, id).await.map(|()| Attempt::Joined);
                 }
-                Some(JoinReply::Refused(why)) => {
-                    return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
-                }
+                Some(JoinReply::Refused(why)) => return Ok(Attempt::Refused { address, why }),
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
                 Some(JoinReply::Later(why)) => _ = later.get_or_insert(format!("{address} lets it wait: {why}")),
                 Some(JoinReply::NotLeader(_)) | None => {}
             }
         }
-        Ok(Err(later.unwrap_or_else(|| format!("it asks to join, and no leader of Prophet answers at {members:?}"))))
+        Ok(Attempt::Later(
+            later.unwrap_or_else(|| format!("it asks to join, and no leader of Prophet answers at {members:?}")),
+        ))
     }
 
     /// Pauses, and adds the members that call meanwhile. Whether one has called.
@@ -274,6 +312,10 @@ impl<E: Env> ProphetTask<E> {
         self.context.status().explain_wait("it is a member of Prophet, and registers its store");
         Ok(())
     }
+}
+
+fn refused(address: &str, why: &str) -> NodeError {
+    NodeError::Identity(format!("Prophet at {address} refuses this node: {why}"))
 }
 
 fn refuse_to_found(peer: &Identity) -> NodeError {

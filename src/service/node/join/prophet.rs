@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::discovery::publish;
 use crate::{
-    engine::{Batch, EngineError},
+    engine::{Batch, Engine, EngineError},
     env::{Channel, Env, Identity, Network, Signal},
     log,
     node::{
@@ -88,13 +88,9 @@ impl<E: Env> ProphetTask<E> {
         if membership == Membership::None {
             self.enter(&engine, &mut inbox).await?;
         }
-        let incarnation = self.context.identity.get().incarnation;
-        let config = ProphetConfig::new(&self.context.config);
-        let prophet =
-            Prophet::open(self.context.env.now(), incarnation, config, self.context.env.rng(), &engine.view())?;
         if let Membership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
-            self.publish_others(&prophet);
+            self.publish_others(&self.open(&engine)?);
             return Ok(());
         }
         let setup = DriverSetup {
@@ -105,27 +101,38 @@ impl<E: Env> ProphetTask<E> {
             flush: Flusher::new(&self.context.config.dir_data, PROPHET_FILE, &self.context.config.limits),
             metrics: self.context.metrics.clone(),
         };
-        let mut status = Default::default();
-        let deliver = |prophet: &Prophet, sends: Vec<Send>| {
-            sends.into_iter().for_each(|send| carry_out(&self.context.network, &self.prophet, send));
-            publish(prophet, &mut status, &self.discovery);
-        };
-        let prophet = drive(self.context.env.clone(), engine, prophet, inbox, setup, deliver).await?;
-        match prophet.ended() {
-            Some(ended) => self.leave(prophet, ended).await,
-            None => Ok(()),
+        loop {
+            let mut status = Default::default();
+            let deliver = |prophet: &Prophet, sends: Vec<Send>| {
+                sends.into_iter().for_each(|send| carry_out(&self.context.network, &self.prophet, send));
+                publish(prophet, &mut status, &self.discovery);
+            };
+            let prophet = self.open(&engine)?;
+            let prophet =
+                drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
+            let Some(ended) = prophet.ended() else { return Ok(()) };
+            self.context.metrics.cluster(None);
+            self.publish_others(&prophet);
+            // Nothing is saved before it has joined: after a crash the old replica hears again that it was replaced.
+            let is_member = ended == Ended::Replaced && self.join_again(&engine, &mut inbox).await?;
+            if !is_member {
+                return self.leave(prophet.replica(), ended).await;
+            }
         }
     }
 
+    fn open(&self, engine: &Engine) -> Result<Prophet, EngineError> {
+        let Context { env, config, identity, .. } = &*self.context;
+        Prophet::open(env.now(), identity.get().incarnation, ProphetConfig::new(config), env.rng(), &engine.view())
+    }
+
     /// Records that the member takes part no more, so that the next start does not bring it back.
-    async fn leave(&self, prophet: Prophet, ended: Ended) -> Result<(), NodeError> {
-        self.context.metrics.cluster(None);
+    async fn leave(&self, id: ReplicaId, ended: Ended) -> Result<(), NodeError> {
         let mut folder = self.folder.lock().await;
         match ended {
-            Ended::Removed => {
-                folder.record.membership = Membership::Removed(prophet.replica());
+            Ended::Removed | Ended::Replaced => {
+                folder.record.membership = Membership::Removed(id);
                 folder.save(&self.context.env).await?;
-                self.publish_others(&prophet);
                 log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
                 Ok(())
             }
@@ -168,6 +175,7 @@ fn carry_out<E: Env>(network: &impl Network, mailbox: &ProphetMailbox<E>, send: 
             network.send(Channel::Member, &address, Body::MemberCalls { from, is_passed_on });
         }
         Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
+        Send::Replaced { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
         Send::Reply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Prophet(reply)),
         Send::JoinReply { ticket: Ticket(ticket), reply } => mailbox.answer(ticket, Response::Join(reply)),
     }

@@ -85,7 +85,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         elections: Elections::default(),
         scans,
     };
-    let inbox = mailbox.open(&context.config);
+    let mut inbox = mailbox.open(&context.config);
     context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
     context.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
     context.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
@@ -108,7 +108,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         metrics: context.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
-    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, inbox, setup, deliver));
+    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, &mut inbox, setup, deliver));
     // The driver is one task, so the time within its polls is the share of one core that it cannot exceed.
     let store = poll_fn(|task| {
         // The CPU time comes first: the kernel may preempt a thread in that call, and the wait would count as busy.
