@@ -9,6 +9,7 @@ pub mod folder_life;
 pub mod health;
 pub mod prophet;
 pub mod raft;
+pub mod restore;
 pub mod shard;
 pub mod store;
 

@@ -52,6 +52,6 @@ mod watch;
 
 pub use matrixkv_base::{config, log, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]
-pub use matrixkv_core::{admission, engine, folder_life, health, prophet, raft, shard, store};
+pub use matrixkv_core::{admission, engine, folder_life, health, prophet, raft, restore, shard, store};
 #[cfg(feature = "server")]
 pub use matrixkv_etcd as etcd_layer;

@@ -60,6 +60,8 @@ pub enum Note {
     Console,
     /// It ignores other stores because of their data folders, with their names and the reasons.
     Ignores,
+    /// It waits for a restore from snapshots, with the reason.
+    RestoreWaits,
 }
 
 impl Note {
@@ -75,6 +77,7 @@ impl Note {
             Note::Alone => "other machines",
             Note::Console => "its console",
             Note::Ignores => "folders of its own history",
+            Note::RestoreWaits => "a decided restore",
         }
     }
 

@@ -44,6 +44,8 @@ pub enum ProblemCode {
     NodeReplaced,
     /// A node ignores another one, whose data folder is an old copy, was given up, or is of another history.
     FolderIgnored,
+    /// The node was started with `restored`, and waits for the other nodes or for an administrator.
+    RestoreWaits,
     /// A member of Prophet does not answer.
     MemberSilent,
     /// A member of Prophet does not follow its leader.

@@ -27,6 +27,7 @@ mod prophet;
 mod range;
 mod released;
 mod replay;
+mod restore;
 mod shared;
 mod snapshot;
 mod sound;
@@ -64,6 +65,7 @@ pub use prophet::{
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use replay::{Remember, Replay};
+pub use restore::{RestoreAnswer, RestoreLoss, RestorePlan, RestoreQuestion, RestoreReport};
 pub use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
@@ -274,6 +276,8 @@ pub enum Request {
     Etcd(EtcdMessage),
     /// To a store: the samples and events that the sender lacks. Since [`crate::types::ClusterVersion::TELEMETRY`].
     Telemetry(TelemetryCursor),
+    /// To any node: its part in a restore from snapshots. Since [`crate::types::ClusterVersion::RESTORES`].
+    Restore(Box<RestoreQuestion>),
 }
 
 impl Request {
@@ -359,4 +363,6 @@ pub enum Response {
     Etcd(EtcdMessage),
     /// To [`Request::Telemetry`].
     Telemetry(Box<TelemetryPage>),
+    /// To [`Request::Restore`].
+    Restore(RestoreAnswer),
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::{
     Activity, Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless,
     MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response,
-    ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, TxnOp,
+    RestoreAnswer, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -35,6 +35,7 @@ impl Body {
                 Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),
                 Request::Forward(request) => forward(request),
                 Request::Join(request) => member(&request.member),
+                Request::Restore(question) => store(&question.from),
                 Request::Routes
                 | Request::LastVersion
                 | Request::NewVersion
@@ -58,6 +59,7 @@ impl Body {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Telemetry(_) => true,
+                Response::Restore(answer) => restore_answer(answer),
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
@@ -205,6 +207,20 @@ fn knowledge(Knowledge { stores, shards, members, policy, .. }: &Knowledge) -> b
         && are_members_sound
         && shards.iter().all(shard)
         && policy.as_ref().is_none_or(|policy| number(policy.stamp))
+}
+
+fn restore_answer(answer: &RestoreAnswer) -> bool {
+    match answer {
+        RestoreAnswer::NotWaiting(_) | RestoreAnswer::Used(_) => true,
+        RestoreAnswer::Waiting(report) => {
+            report.callers.iter().chain([&report.store]).all(store)
+                && report.replicas.iter().all(shard)
+                && report.member.iter().all(|(info, _)| member(info))
+                && knowledge(&report.knowledge)
+                && number(report.last_id)
+        }
+        RestoreAnswer::Decided(_, plan) => known_member(&plan.survivor) && knowledge(&plan.knowledge),
+    }
 }
 
 fn prophet_request(request: &ProphetRequest) -> bool {

@@ -196,6 +196,19 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Follow a restore from snapshots of volumes, after all nodes were started with `restored = NAME`. Waits until every
+    /// shard is served, and fails if keys would be lost. For a backup, see `restore`
+    Restored {
+        /// Give up this store for good, since it has no snapshot
+        #[arg(long, value_name = "STORE")]
+        without: Vec<String>,
+        /// Go on although the listed keys lose writes or begin empty
+        #[arg(long)]
+        accept_loss: bool,
+        /// The time limit.
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Wait until the cluster is healthy, fully replicated and balanced, and no replica is moving
     Settled {
         /// Voting replicas that each shard must have. 0 means max-replicas, reduced to the number of stores but not

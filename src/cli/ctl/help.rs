@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Data sets", &["load", "verify", "backup", "restore", "etcd"]),
     ("State of the cluster", &["status", "timeline", "top", "health", "settled", "stores", "operators"]),
     ("Shards", &["shards", "shard", "where", "split", "merge", "transfer-leader", "add-replica", "remove-replica"]),
-    ("Nodes", &["drain", "undrain", "remove-store", "recover", "prophet", "upgrade"]),
+    ("Nodes", &["drain", "undrain", "remove-store", "recover", "restored", "prophet", "upgrade"]),
     ("Administration", &["config", "user", "bench"]),
 ];
 const OTHERS: &str = "Other commands";

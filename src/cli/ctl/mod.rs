@@ -22,6 +22,7 @@ mod recover;
 #[cfg(test)]
 mod reference;
 mod restore;
+mod restored;
 mod rows;
 mod scan;
 mod scrub;
@@ -228,6 +229,9 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             wait.asker(env, nodes).about_store(&store, order).await
         }
         CtlCommand::Recover { stores, yes, wait } => wait.asker(env, nodes).recover(&stores, yes).await,
+        CtlCommand::Restored { without, accept_loss, wait } => {
+            wait.asker(env, nodes).restored(without, accept_loss).await
+        }
         CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads } => {
             let (clients, value_bytes) = (clients as usize, value_bytes as usize);
             let duration = Duration::from_secs(seconds);

@@ -256,11 +256,11 @@ fn report_once(why: String, reported: &mut String) {
     }
 }
 
-fn keys_of(range: &Range) -> KeyRange {
+pub(super) fn keys_of(range: &Range) -> KeyRange {
     KeyRange { start: range.start_key(), end: range.end_key() }
 }
 
-fn span(keys: &KeyRange) -> String {
+pub(super) fn span(keys: &KeyRange) -> String {
     let [start, end] = [&keys.start, &keys.end].map(|key| json(String::from_utf8_lossy(key)));
     format!("from {start} to {end}")
 }

@@ -93,6 +93,18 @@ impl Diagnosis {
     pub fn health(&self) -> Health {
         let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
         let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
+        // A waiting node talks to no other, so all else that it sees is a symptom, with a misleading remedy.
+        if let Some(why) = self.call.nodes().iter().find_map(|node| node.note(Note::RestoreWaits)) {
+            health.problems = vec![Problem {
+                code: ProblemCode::RestoreWaits,
+                severity: Severity::Outage,
+                what: why.into(),
+                since_ms: None,
+                under_way: String::new(),
+                remedy: "see docs/snapshots.md".into(),
+            }];
+            return health;
+        }
         if self.is_alone_on_purpose() {
             health.problems.retain(|problem| problem.code != ProblemCode::FewReplicas);
             health.problems.push(Problem {

@@ -199,7 +199,7 @@ fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
                     COMPARE_FOLDERS,
                 ),
                 Note::Doubt => problem(ProblemCode::Configuration, Severity::Notice, format!("on {names}: {text}"), ""),
-                Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console => continue,
+                Note::NotRejoined | Note::NotReady | Note::Alone | Note::Console | Note::RestoreWaits => continue,
             });
         }
     }

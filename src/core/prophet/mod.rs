@@ -142,11 +142,23 @@ impl Prophet {
         now: Instant,
         incarnation: Incarnation,
         config: ProphetConfig,
+        rng: Rng,
+        view: &View,
+    ) -> Result<Prophet, EngineError> {
+        let mut prophet = Prophet::open_idle(now, incarnation, config, rng, view)?;
+        prophet.group.campaign_alone();
+        Ok(prophet)
+    }
+
+    /// As [`Self::open`], but not even the only voter campaigns, so that the log stays as the folder has it.
+    pub fn open_idle(
+        now: Instant,
+        incarnation: Incarnation,
+        config: ProphetConfig,
         mut rng: Rng,
         view: &View,
     ) -> Result<Prophet, EngineError> {
-        let mut group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), 0, view)?;
-        group.campaign_alone();
+        let group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), 0, view)?;
         Ok(Prophet {
             group,
             incarnation,
@@ -443,6 +455,10 @@ impl Prophet {
 
     /// The reason why this member takes part no more. Then the driver stops.
     pub fn ended(&self) -> Option<Ended> {
+        // The member that goes on after a restore does so even if its own log removes it.
+        if self.survivor.is_some() {
+            return None;
+        }
         self.ended.or(self.end_of(self.group.replica())).or(self.group.fork().map(Ended::Forked))
     }
 

@@ -229,7 +229,9 @@ impl Prophet {
         let may_free_a_store = heartbeats.iter().any(is_of_operator);
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
-            if self.has_ended(&heartbeat.route.shard, &mut ended) {
+            // Such a leader is on a folder that has missed the restore.
+            let is_fenced = heartbeat.route.leader.is_some_and(|leader| self.is_fenced(&leader));
+            if is_fenced || self.has_ended(&heartbeat.route.shard, &mut ended) {
                 continue;
             }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);

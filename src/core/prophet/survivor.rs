@@ -3,11 +3,11 @@
 //! It takes its whole log for committed and applies it. It may have missed splits, moves, stores, users and settings,
 //! so it takes over the [`Knowledge`] of all nodes that are left. Then it writes a group whose only member it is, and
 //! opens that one in the next turn. The lost members may have given ids that no node has heard of, so many ids are
-//! skipped.
+//! skipped. A [restore](crate::restore) from snapshots takes the same way.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Prophet, Send, Ticket, requests::STORES_MAX};
+use super::{Ended, Prophet, Send, Ticket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
     log,
@@ -15,7 +15,7 @@ use crate::{
     probe::probe,
     raft::Group,
     types::{Instant, NodeToken, ShardId, StoreId},
-    wire::{Knowledge, MemberInfo, ProphetReply, ProphetRequest, StoreInfo},
+    wire::{Knowledge, MemberInfo, ProphetReply, ProphetRequest, RestorePlan, RestoreReport, StoreInfo},
 };
 
 /// The time that a heartbeat spends at silent members before it reaches this one, about.
@@ -25,8 +25,10 @@ const DETOUR: Duration = Duration::from_secs(2);
 pub(super) enum Survivor {
     /// It applies its log, and then takes over the knowledge.
     Applies(Ticket, Option<Box<Knowledge>>),
+    /// It applies its log, and then follows the plan.
+    Restores(Box<RestorePlan>),
     /// The last batch has the new group.
-    IsWritten(Ticket),
+    IsWritten(Option<Ticket>),
 }
 
 /// The stores that have sent heartbeats to a member without a leader. No other node may know them.
@@ -109,6 +111,26 @@ impl Prophet {
         None
     }
 
+    /// Adds this member to the `report` of its folder, if it has data. `own` has its present addresses.
+    pub fn report_for_restore(&self, own: MemberInfo, report: &mut RestoreReport) {
+        let Some(meta) = self.meta() else { return };
+        report.member = Some((MemberInfo { id: self.replica(), ..own }, self.group.log_end()));
+        report.knowledge.merge(Knowledge { shards: Vec::new(), members: Vec::new(), ..meta.knowledge() });
+        report.last_id = report.last_id.max(meta.next_id());
+    }
+
+    /// Starts a member that was [opened idle](Self::open_idle) in the folder `node`, whose last restore had this `plan`.
+    pub fn resume(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
+        match plan.filter(|plan| self.replica().0 < plan.first_id()) {
+            None => self.group.campaign_alone(),
+            Some(plan) if plan.survivor.node == node => {
+                self.group.leave_with_all();
+                self.survivor = Some(Survivor::Restores(Box::new(plan.clone())));
+            }
+            Some(_) => self.ended = Some(Ended::Replaced),
+        }
+    }
+
     /// Opens the new group, if the last batch has one.
     pub(super) fn open_successor(&mut self, view: &View) -> Result<(), EngineError> {
         let Some(Survivor::IsWritten(ticket)) = self.survivor else { return Ok(()) };
@@ -117,22 +139,32 @@ impl Prophet {
         self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
         self.group.campaign_alone();
         log::warn!("this node goes on as the only member of Prophet");
-        self.next_ready.send_before_commit.push(Send::Reply { ticket, reply: ProphetReply::Accepted });
+        if let Some(ticket) = ticket {
+            self.next_ready.send_before_commit.push(Send::Reply { ticket, reply: ProphetReply::Accepted });
+        }
         Ok(())
     }
 
     /// Writes the new group once the whole log is applied.
     pub(super) fn write_successor(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let has_applied = |survivor: &mut _| matches!(survivor, Survivor::Applies(..)) && self.group.has_applied_all();
-        let Some(Survivor::Applies(ticket, knowledge)) = self.survivor.take_if(has_applied) else { return Ok(()) };
-        // Its own log may have removed it.
-        let (Some(machine), Some(own)) = (self.group.machine(), self.own_info()) else { return Ok(()) };
-        let own = MemberInfo { voter: true, ..own };
-        let mut machine = machine.clone();
-        let knowledge = if planted(Bug::RecoverAlone) { None } else { knowledge };
-        if let Some(knowledge) = knowledge {
-            machine.catch_up(*knowledge, batch)?;
-        }
+        let Some(survivor) = self.survivor.take_if(|_| self.group.has_applied_all()) else { return Ok(()) };
+        let Some(mut machine) = self.meta().cloned() else { return Ok(()) };
+        let (own, ticket) = match survivor {
+            Survivor::Applies(ticket, knowledge) => {
+                // Its own log may have removed it.
+                let Some(own) = self.own_info() else { return Ok(()) };
+                let knowledge = if planted(Bug::RecoverAlone) { None } else { knowledge };
+                if let Some(knowledge) = knowledge {
+                    machine.catch_up(*knowledge, batch)?;
+                }
+                (MemberInfo { voter: true, ..own }, Some(ticket))
+            }
+            Survivor::Restores(plan) => {
+                machine.begin_restore(&plan, batch)?;
+                (plan.survivor, None)
+            }
+            Survivor::IsWritten(_) => unreachable!("this turn has opened the new group"),
+        };
         machine.lose_all_but(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");
         self.group.erase(batch);

@@ -390,6 +390,8 @@ pub struct StoreConfig {
     /// Free bytes of the disk below which clients' writes are refused. Below half of it, entries of leaders are
     /// dropped.
     pub disk_reserve: u64,
+    /// Replicas with a lower id are from before a [restore](crate::restore). They only keep their data for a recovery.
+    pub first_replica: ReplicaId,
     /// Bytes of rows in one chunk of a snapshot, about.
     pub snapshot_chunk_bytes: u64,
     /// Snapshots that are sent at once, and twice the number of exports.
@@ -416,6 +418,7 @@ impl StoreConfig {
             requests_bytes_max: config.limits.requests_bytes_max(),
             answers_bytes_max: config.limits.turn_answers_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
+            first_replica: ReplicaId::NONE,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
             snapshots_max: config.limits.snapshots_max(),
             snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,

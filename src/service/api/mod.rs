@@ -16,6 +16,7 @@ pub mod operators;
 pub mod recovery;
 #[cfg(test)]
 mod reference;
+pub mod restored;
 pub mod settings;
 pub mod status;
 pub mod timeline;

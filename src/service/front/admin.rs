@@ -173,6 +173,16 @@ impl<E: Env> Admin<E> {
         self.recovery.recover_prophet(lost, stores).await
     }
 
+    /// Lets the restore `name` go on `without` some stores, or in spite of its losses.
+    pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
+        let loss = if accepts_loss { ", and accept its losses" } else { "" };
+        self.audit(&format!("go on with the restore {name:?} without {without:?}{loss}"));
+        match self.status.restore().wait.as_mut().filter(|wait| wait.name() == name) {
+            Some(wait) => wait.confirm(without, accepts_loss).map_err(Error::invalid),
+            None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
+        }
+    }
+
     /// Ends the hold of an upgrade on all nodes.
     pub fn finish_upgrade(&self) {
         self.audit(&"finish the upgrade");

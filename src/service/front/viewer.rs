@@ -1,6 +1,6 @@
 //! The state of the cluster, for a caller with the role viewer.
 
-use std::{collections::BTreeSet, ops::Deref};
+use std::{collections::BTreeSet, ops::Deref, sync::MutexGuard};
 
 use super::Front;
 use crate::{
@@ -13,6 +13,7 @@ use crate::{
     },
     env::Env,
     error::Error,
+    restore::Restore,
     router::{ClusterStatus, KnownOperators},
     types::{ReplicaId, Role, ShardId, ShardRoute},
     wire::{DiskReport, DiskRequest, StoreInfo},
@@ -73,6 +74,11 @@ impl<E: Env> Viewer<E> {
     /// The result that giving up these nodes would have; `None` in a cluster with older builds.
     pub async fn preview_recovery(&self, lost: &[String]) -> Result<Option<Preview>, Error> {
         self.0.recovery.preview(lost).await
+    }
+
+    /// This node's part in restores from snapshots.
+    pub fn restore(&self) -> MutexGuard<'_, Restore> {
+        self.0.status.restore()
     }
 
     /// The report of each store on its disk.

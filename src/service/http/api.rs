@@ -16,6 +16,7 @@ use super::{
     event_source::{self, EventSource},
     export, json_keys, kv, operate, parse, ranges, recovery,
     request::unknown,
+    restored,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     scan, settings, timeline, top, txn, upgrade, users, verify,
 };
@@ -155,6 +156,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/watch": GET ranges::watch::<E>, POST ranges::watch::<E>;
         "/explain": GET operate::explain::<E>;
         "/recovery": GET recovery::preview::<E>;
+        "/restored": GET restored::show::<E>, POST restored::confirm::<E>;
         "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
         "/upgrade": GET upgrade::show::<E>, POST upgrade::finish::<E>;
         "/keyspaces": GET keyspaces::<E>;

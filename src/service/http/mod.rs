@@ -25,6 +25,7 @@ mod parse;
 mod ranges;
 mod recovery;
 mod request;
+mod restored;
 mod routing;
 pub mod rows;
 mod samples;

@@ -71,7 +71,9 @@ impl<E: Env> Context<E> {
 
     /// Makes the address book durable.
     pub async fn save_address_book(&self) -> Result<(), EngineError> {
-        self.saved.write(&self.env, &self.engine, || (self.address_book().essence(), self.identity.get())).await
+        self.saved
+            .write(&self.env, &self.engine, Vec::new(), || (self.address_book().essence(), self.identity.get()))
+            .await
     }
 
     /// Runs `task`. Its error ends the node.

@@ -26,7 +26,7 @@ use super::{
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
     first_clients,
     inbound::{admission::Gate, dedup::Dedup, dispatch::Dispatcher, forward::Forwarder},
-    join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask},
+    join::{copies, forming, mistakes, moves, peer_list, peers::Peers, prophet::ProphetTask, restore},
     monitor::{
         checkup::{self, Checkups},
         isolation, rejoin, sampler,
@@ -207,7 +207,20 @@ impl<E: Env> Node<E> {
         let moved = moves::begin(&context, &folder).await?;
         sampler::start(&context);
         let (contact, contacted) = watch::channel(None);
-        let (discovery, discovered) = watch::channel(Discovery::default());
+        let client = HeartbeatClient {
+            context: context.clone(),
+            store: store.clone(),
+            folder: folder.clone(),
+            users: users.clone(),
+        };
+        let (discovery, discovered) = {
+            let folder = folder.lock().await;
+            watch::channel(restore::begin(
+                &context,
+                &folder,
+                client.first_info(folder.record.store, folder.record.version),
+            )?)
+        };
         let (env, limits) = (context.env.clone(), context.config.limits.clone());
         let (transactions, watches) = (services.transactions.clone(), services.watches.clone());
         let front = Front::over(env, services, &limits);
@@ -223,7 +236,7 @@ impl<E: Env> Node<E> {
             peers: peers.clone(),
             disk_requests: disk_requests.clone(),
             checkups: checkups.clone(),
-            users: users.clone(),
+            users,
             transactions: transactions.clone(),
             watches,
             cursors: cursors.clone(),
@@ -255,7 +268,7 @@ impl<E: Env> Node<E> {
             context.spawn("prophet", task.run(inbox));
         }
         let task = StoreTask {
-            client: HeartbeatClient { context: context.clone(), store: store.clone(), folder, users },
+            client,
             disk_requests,
             checkups,
             transactions,
@@ -337,7 +350,8 @@ impl<E: Env> Node<E> {
     }
 }
 
-/// Raises `may_start` when the node knows which nodes it calls, and none of them takes its folder for an old copy.
+/// Raises `may_start` when the node knows which nodes it calls, waits for no restore, and none of them takes its
+/// folder for an old copy.
 async fn clear_start<E: Env>(
     context: Arc<Context<E>>,
     folder: SharedFolder,
@@ -346,15 +360,19 @@ async fn clear_start<E: Env>(
     discovered: watch::Receiver<Discovery>,
     may_start: Raise,
 ) -> Result<(), NodeError> {
-    if let Some(moved) = moved
-        && let Err(error) = moved.decide(&context, &folder).await
-    {
+    let prepared = async {
+        if let Some(moved) = moved {
+            moved.decide(&context, &folder).await?;
+        }
+        if context.network.allowed().is_set() {
+            context.spawn("keep the allow-list", moves::keep(context.clone(), discovered));
+        }
+        restore::wait(&context).await
+    };
+    if let Err(error) = prepared.await {
         // Dropping it would let the store start before the node has ended.
         std::mem::forget(may_start);
         return Err(error);
-    }
-    if context.network.allowed().is_set() {
-        context.spawn("keep the allow-list", moves::keep(context.clone(), discovered));
     }
     copies::ask(context, peers, may_start).await;
     Ok(())

@@ -35,6 +35,8 @@ impl<E: Env> Router<E> {
             self.refresh();
         }
         let patience = self.prophet_patience();
+        let no_store =
+            self.node.why_restore_waits().unwrap_or_else(|| "the store is not registered with Prophet yet".into());
         let state = lock(&self.state);
         let trouble = |is_bad: bool, why: &str| is_bad.then(|| why.to_owned());
         let silence = state.prophet_heard.map(|heard| self.env.now().since(heard));
@@ -47,7 +49,7 @@ impl<E: Env> Router<E> {
         let leaderless = state.local.values().find(|route| route.leader.is_none());
         let check = |name, is_needed, trouble| Check { name, is_needed, trouble };
         vec![
-            check("store", true, trouble(state.store.is_none(), "the store is not registered with Prophet yet")),
+            check("store", true, trouble(state.store.is_none(), &no_store)),
             check(
                 "company",
                 true,

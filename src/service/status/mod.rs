@@ -7,7 +7,7 @@ mod upgrade;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
@@ -16,7 +16,11 @@ use tokio::sync::Notify;
 
 pub(crate) use self::rejoin::Rejoined;
 use self::{rejoin::Rejoin, upgrade::Upgrade};
-use crate::{health::JOIN_CLUSTERS, mutex::lock};
+use crate::{
+    health::JOIN_CLUSTERS,
+    mutex::lock,
+    restore::{Restore, Wait},
+};
 
 /// The trouble of a node that is [`State::CutOff`].
 pub(crate) const NO_SERVICE: &str = "no shard can be read through this node";
@@ -83,6 +87,7 @@ pub(crate) struct NodeStatus {
     why_not_joined: Mutex<Option<Arc<str>>>,
     /// The likely mistakes of its start, by topic.
     doubts: Mutex<BTreeMap<&'static str, String>>,
+    restore: Mutex<Restore>,
     pub rejoin: Rejoin,
     pub upgrade: Upgrade,
 }
@@ -112,6 +117,16 @@ impl NodeStatus {
             State::DiskFull | State::Serving => return None,
         };
         Some(Check { name, is_needed: true, trouble: Some(trouble) })
+    }
+
+    /// This node's part in restores from snapshots.
+    pub fn restore(&self) -> MutexGuard<'_, Restore> {
+        lock(&self.restore)
+    }
+
+    /// The reason why the node waits for a restore, if it does. It runs neither its store nor Prophet then.
+    pub fn why_restore_waits(&self) -> Option<String> {
+        self.restore().wait.as_ref().map(Wait::why)
     }
 
     pub fn begin_shutdown(&self) {

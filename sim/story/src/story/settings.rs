@@ -53,6 +53,7 @@ impl Default for Settings {
             ..Config::default().cluster
         };
         let config = StoreConfig {
+            first_replica: Default::default(),
             group,
             store_heartbeat: SELDOM,
             shard_heartbeat: SELDOM,

@@ -64,6 +64,8 @@ pub enum Command {
     DropShards(Vec<(ShardId, Vec<u8>)>),
     /// As [`Self::RemoveMember`], but its data folder may join again. Since `ClusterVersion::RESTORES`.
     ReplaceMember(ReplicaId),
+    /// Every shard has gone on after a restore from snapshots. Since `ClusterVersion::RESTORES`.
+    FinishRestore,
 }
 
 /// The result of a command.

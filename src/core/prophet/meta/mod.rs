@@ -10,9 +10,12 @@
 //! - while there are users, one of them is an administrator;
 //! - each change of users, settings or drains takes an id, so that `next_id` orders the copies that nodes have;
 //! - a command changes one setting by name, so that two changes at once do not undo each other.
+//!
+//! Only a [`restore`] from snapshots takes stores and shards back, to what the folders have.
 
 mod command;
 mod members;
+mod restore;
 mod rows;
 mod shards;
 mod stores;
@@ -67,6 +70,8 @@ pub struct MetaMachine {
     dropped: BTreeMap<ShardId, Vec<u8>>,
     /// Recoveries that no leader of a shard has confirmed yet, by the shard whose replica has the data.
     recoveries: BTreeMap<ShardId, Recovery>,
+    /// The first id after a restore from snapshots, until every shard has gone on.
+    restoring: Option<ReplicaId>,
     /// By name.
     users: Vec<User>,
     /// Shards that never changed, under the store of their only replica.
@@ -110,6 +115,7 @@ impl MetaMachine {
             starts: BTreeSet::new(),
             dropped: BTreeMap::new(),
             recoveries: BTreeMap::new(),
+            restoring: None,
             users: Vec::new(),
             new_shards: ByStore::default(),
             places: Vec::new(),
@@ -270,6 +276,7 @@ impl Machine for MetaMachine {
             Command::MoveMember(member) => self.move_member(&member, batch),
             Command::RemoveMember(id) => self.remove_member(id, batch),
             Command::ReplaceMember(id) => self.replace_member(id, batch),
+            Command::FinishRestore => self.finish_restore(batch),
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
         }?;

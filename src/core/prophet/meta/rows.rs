@@ -19,6 +19,7 @@ pub(super) const SHARD: u8 = b'r';
 pub(super) const DROPPED: u8 = b'b';
 pub(super) const RECOVERY: u8 = b'v';
 pub(super) const USERS: u8 = b'u';
+pub(super) const RESTORE: u8 = b'z';
 
 impl MetaMachine {
     pub(super) fn put<T: Serialize>(
@@ -78,6 +79,7 @@ impl MetaMachine {
                 self.recoveries.insert(recovery.shard, recovery);
             }
             Some(&OWN_SETTINGS) => self.has_own_settings = true,
+            Some(&RESTORE) => self.restoring = Some(read(value)?),
             Some(&USERS) => self.users = read(value)?,
             _ => return Err(EngineError::Damaged(format!("metadata row {key:?}"))),
         }

@@ -2,7 +2,8 @@
 //!
 //! An administrator gives up stores whose data are lost ([`StoreState::Lost`]). Shards that keep a majority get new
 //! replicas as usual. Each of the others goes on with the data of one replica: the one with the longest log, which may
-//! lack the last writes. If no replica is left, the shard begins empty.
+//! lack the last writes. If no replica is left, the shard begins empty. After a [restore](crate::restore) from
+//! snapshots no replica counts for a majority, so every shard goes on in this way.
 //!
 //! Invariants:
 //! - a shard is recovered only after a time in which no leader reported it, and every store that may have its data did
@@ -27,7 +28,8 @@ use crate::{
 /// The refusal of a store that was given up.
 pub(super) fn given_up(store: &StoreInfo) -> String {
     format!(
-        "{} was given up: its shards went on without it. With an empty data folder the node returns as a new store",
+        "{} was given up: its shards went on without it. Move its folder away and keep it, since it may have \
+         writes that they lack. With an empty data folder the node returns as a new store",
         store.full_name()
     )
 }
@@ -42,7 +44,8 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let lost: Vec<StoreId> =
             meta.stores().values().filter(|store| store.state == StoreState::Lost).map(|store| store.id).collect();
-        if lost.is_empty() {
+        let is_restoring = meta.is_restoring();
+        if lost.is_empty() && !is_restoring {
             self.leader.get_mut().replace_search(None);
             return;
         }
@@ -80,11 +83,18 @@ impl Prophet {
             self.decide(reason);
         }
         // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
+        if is_restoring && is_confirmed && is_done && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
+            self.decide("the restore from snapshots is finished: every shard has gone on".into());
+        }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {
                 self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
             }
         }
+    }
+
+    pub(super) fn is_fenced(&self, peer: &Peer) -> bool {
+        self.meta().is_some_and(|meta| meta.is_fenced(peer.replica))
     }
 
     fn holds_replicas(&self, store: StoreId) -> bool {
@@ -96,7 +106,10 @@ impl Prophet {
         let is_in_use =
             |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_gone(store);
         let is_left = |peer: &&Peer| {
-            is_in_use(peer.store) && !self.has_failed(shard.id, peer.store) && !self.has_moved(shard.id, peer)
+            !self.is_fenced(peer)
+                && is_in_use(peer.store)
+                && !self.has_failed(shard.id, peer.store)
+                && !self.has_moved(shard.id, peer)
         };
         2 * shard.voters().filter(is_left).count() > shard.voters().count()
     }

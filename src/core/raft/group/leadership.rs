@@ -22,6 +22,9 @@ impl<M: Machine> Group<M> {
 
     /// Starts an election now instead of after a time-out.
     pub fn campaign(&mut self) {
+        if self.has_left {
+            return;
+        }
         self.raft.campaign();
         self.notice_role_change();
     }
@@ -90,7 +93,7 @@ impl<M: Machine> Group<M> {
     /// Leads a new group in its first term, without an election. Only the store that has proposed the split may call
     /// this, in the incarnation that proposed it. If a later term was heard of already, this replica campaigns.
     pub fn lead_first_term(&mut self) {
-        if !self.raft.is_untouched() || !self.row.voters.contains(&self.row.replica.0) {
+        if self.has_left || !self.raft.is_untouched() || !self.row.voters.contains(&self.row.replica.0) {
             return self.campaign();
         }
         probe!(Raft, "the proposer of a split leads the new shard without an election");

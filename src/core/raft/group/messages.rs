@@ -11,6 +11,16 @@ impl<M: Machine> Group<M> {
         }
     }
 
+    /// As [`Self::step`], for a snapshot whose rows are in place. A replica that has left its group takes it too, since it
+    /// no longer has the rows of its own log.
+    pub fn step_installed(&mut self, snapshot: RaftMessage) {
+        let had_left = std::mem::take(&mut self.has_left);
+        self.step(snapshot);
+        if had_left {
+            self.leave();
+        }
+    }
+
     /// As [`Self::step`], for a caller that has decoded raft-rs's part of the message already.
     pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
         let is_misaddressed = inner.to != self.row.replica.0 || inner.from != message.from.replica.0;

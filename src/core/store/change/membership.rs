@@ -46,7 +46,7 @@ impl Store {
     pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.hear_store(message.from.store);
-        if message.to.store != self.id {
+        if message.to.store != self.id || self.is_fenced(message.to.replica) {
             return false;
         }
         if self.was_destroyed(shard, message.to.replica) {
@@ -156,7 +156,7 @@ impl Store {
         if group.replica() == removed.replica {
             // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
             // committed, and may need its vote. So it stays until the next leader or Prophet reports the removal.
-            if !group.leads() {
+            if !group.leads() && !self.is_fenced(removed.replica) {
                 self.mark_removed(shard);
             }
         } else if group.leads() {

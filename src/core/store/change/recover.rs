@@ -17,7 +17,7 @@ use crate::{
     raft::Group,
     shard::{KvMachine, erase_sessions},
     store::{Store, StoreConfig, lifecycle::replica::State},
-    types::{Epoch, Fact, Instant, KeyRange, Shard, ShardId},
+    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Leaderless, RaftMessage, Recovery},
 };
 
@@ -79,6 +79,12 @@ impl Recoveries {
 }
 
 impl Store {
+    /// Whether the replica is from before a restore. It takes part in nothing, and stays even if its own log removes it,
+    /// since the other snapshots may lack its successor.
+    pub(in crate::store) fn is_fenced(&self, replica: ReplicaId) -> bool {
+        replica < self.config.first_replica
+    }
+
     /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));

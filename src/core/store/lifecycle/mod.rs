@@ -126,7 +126,11 @@ impl Store {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
         let opened = contained_rows(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.ticks, view)?;
-            group.campaign_alone();
+            if self.is_fenced(group.replica()) {
+                group.leave();
+            } else {
+                group.campaign_alone();
+            }
             Ok(Box::new(Open { group, announced: None }))
         });
         match opened?.and_then(|open| self.first_state(shard, open)) {
@@ -158,7 +162,7 @@ impl Store {
             self.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
-        Ok(if is_member { Replica::Serving(open) } else { Replica::Removing(open) })
+        Ok(if is_member || self.is_fenced(replica) { Replica::Serving(open) } else { Replica::Removing(open) })
     }
 }
 

@@ -191,7 +191,7 @@ impl Store {
         for installing in &installed {
             let head = installing.head.clone();
             let shard = head.shard;
-            self.with_group(shard, |group| group.step(head));
+            self.with_group(shard, |group| group.step_installed(head));
             self.touch(shard);
         }
         Ok(installed)

@@ -12,6 +12,7 @@ use crate::api::{
     keyspaces::Keyspaces,
     operators::{Admin, Explained, Operators},
     recovery::{Lost, Recovery},
+    restored::{ConfirmRestore, Restored},
     settings::{self, Settings},
     status::{Alive, Ready, Status, Version},
     timeline::Timeline,
@@ -392,6 +393,14 @@ fn commands(api: &mut Description) {
         .details("If most members are on the lost nodes, one of the others goes on alone.")
         .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })
         .command("Prophet has a leader.");
+    api.route("GET /restored", "restored", "Shows this node's part in a restore from snapshots of volumes.")
+        .needs(Role::Viewer)
+        .answers::<Restored>(200, "The restore for which the node waits, or its last one.");
+    api.route("POST /restored", "confirmRestore", "Lets a waiting restore go on without some stores, or with a loss.")
+        .details("The waiting nodes keep this in memory only, so repeat it if all of them restart before the decision.")
+        .needs(Role::Admin)
+        .takes(ConfirmRestore { name: "monday".into(), without: vec!["node2".into()], accept_loss: false })
+        .answers::<Restored>(200, "The restore afterwards.");
 }
 
 fn settings_and_users(api: &mut Description) {

@@ -70,8 +70,8 @@ pub async fn take_back<E: Env>(
     let engine = open(reader, &path(STORE_FILE)).map_err(not_whole)?.ok_or_else(|| not_whole(missing(STORE_FILE)))?;
     let prophet = open(reader, &path(PROPHET_FILE)).map_err(not_whole)?;
     let (record, book, ..) = folder::read(&engine).map_err(|error| not_whole(text(error)))?;
-    refusal::check(config, book.version, refusal::saved(config, &book, record.incarnation)).map_err(text)?;
     let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
+    refusal::check(config, book.version, refusal::saved(config, &book, last)).map_err(text)?;
     let mut record = folder::admit(env, config, ClusterVersion::BUILD, record).map_err(text)?;
     if matches!(record.membership, Membership::Member(_)) && prophet.is_none() {
         return Err(not_whole(missing(PROPHET_FILE)));

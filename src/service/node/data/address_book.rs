@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::folder::{ADDRESS_BOOK, put};
+use super::folder::{ADDRESS_BOOK, put_all};
 use crate::{
     engine::{Engine, EngineError, Table},
     env::{Env, Identity},
@@ -31,16 +31,19 @@ impl Saved {
     }
 
     /// Makes the book durable that `look` gives when it is this writer's turn, as far as that is [`safe_to_copy`].
+    /// The other `rows` go into the same batch.
     pub async fn write<E: Env>(
         &self,
         env: &E,
         engine: &Engine,
+        mut rows: Vec<(&[u8], Vec<u8>)>,
         look: impl FnOnce() -> (AddressBook, Identity),
     ) -> Result<(), EngineError> {
         let _turn = self.turn.lock().await;
         let (book, own) = look();
         let book = safe_to_copy(book, own);
-        put(env, engine, ADDRESS_BOOK, encode(&book)).await?;
+        rows.push((ADDRESS_BOOK, encode(&book)));
+        put_all(env, engine, rows).await?;
         *self.address_book() = book;
         Ok(())
     }

@@ -20,6 +20,7 @@ use crate::{
     log,
     node::NodeError,
     planted::{Bug, planted},
+    restore::RestoreRecord,
     router::AddressBook,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
     wire::{Policy, decode, encode},
@@ -29,6 +30,7 @@ const RECORD: &[u8] = b"node";
 pub(super) const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 const POLICY: &[u8] = b"policy";
+pub(in crate::node) const RESTORE: &[u8] = b"restore";
 /// This row is there only while the node waits for its new cluster, see [`crate::node::join::forming`].
 const FORMING: &[u8] = b"forming";
 
@@ -93,6 +95,8 @@ pub(in crate::node) struct Folder {
     pub policy: Option<Policy>,
     /// Whether the node has `peers`, and has not seen its cluster replicated yet.
     pub is_forming: bool,
+    /// Its restores, as of this start.
+    pub restores: RestoreRecord,
     /// The refusal of an earlier start. Only a folder that waits for a restore opens with one.
     refusal: Option<Refusal>,
     users: Option<Vec<User>>,
@@ -117,8 +121,18 @@ impl Folder {
             true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
         };
-        let (record, address_book, users, policy) = read(&engine)?;
-        let refusal = check_refusal(config, record.as_ref(), &address_book)?;
+        let (record, mut address_book, users, policy) = read(&engine)?;
+        let mut restores = read_restores(&engine)?;
+        let refusal = check_refusal(config, record.as_ref(), &address_book, &restores)?;
+        if let Some(name) = new_restore(config, &restores) {
+            // The snapshots of the replicas may be older than these, and a router takes no older route than it has.
+            address_book.routes.clear();
+            // A new folder has nothing to restore, and must not wait at its next start either.
+            if record.as_ref().is_none_or(|record| record.store.is_none()) {
+                restores.used.push(name.clone());
+                put(env, &engine, RESTORE, encode(&restores)).await?;
+            }
+        }
         let has_peers = !config.peers.is_empty();
         // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
         if has_peers && record.as_ref().is_none_or(|record| record.store.is_none()) {
@@ -127,7 +141,7 @@ impl Folder {
         let is_forming = has_peers && engine.view().get(Table::Meta, FORMING)?.is_some();
         let mut record = admit(env, config, build, record)?;
         record.begin_version(&engine, prophet.as_ref());
-        let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, refusal, users };
+        let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, restores, refusal, users };
         folder.save(env).await?;
         Ok(folder)
     }
@@ -168,10 +182,29 @@ impl Folder {
     }
 }
 
-/// Fails if an earlier start was refused.
-fn check_refusal(config: &Config, record: Option<&Record>, book: &AddressBook) -> Result<Option<Refusal>, NodeError> {
-    let saved = record.and_then(|record| refusal::saved(config, book, record.incarnation));
-    refusal::check(config, book.version, saved)?;
+fn read_restores(engine: &Engine) -> Result<RestoreRecord, EngineError> {
+    Ok(engine.view().get(Table::Meta, RESTORE)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
+}
+
+/// The value of `restored`, unless the folder has used that name.
+pub(in crate::node) fn new_restore<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
+    config.restored.as_ref().filter(|name| !restores.used.contains(name))
+}
+
+/// Fails if an earlier start was refused, unless the folder is to wait for a restore. Gives the refusal in that case.
+fn check_refusal(
+    config: &Config,
+    record: Option<&Record>,
+    book: &AddressBook,
+    restores: &RestoreRecord,
+) -> Result<Option<Refusal>, NodeError> {
+    let Some(record) = record else { return Ok(None) };
+    let saved = refusal::saved(config, book, record.incarnation);
+    if new_restore(config, restores).is_none() || record.store.is_none() {
+        refusal::check(config, book.version, saved)?;
+    } else if record.version < ClusterVersion::RESTORES {
+        return Err(refusal::too_old_to_restore(config, record.version));
+    }
     Ok(saved)
 }
 
@@ -275,7 +308,7 @@ pub(in crate::node) async fn put<E: Env>(
     put_all(env, engine, vec![(key, value)]).await
 }
 
-async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) -> Result<(), EngineError> {
+pub(super) async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     rows.into_iter().for_each(|(key, value)| batch.put(Table::Meta, key.to_vec(), value.into()));
     let engine = engine.clone();
@@ -304,7 +337,7 @@ pub fn doubt_of_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Re
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let (record, address_book, ..) = read(&engine)?;
-    check_refusal(config, record.as_ref(), &address_book)?;
+    check_refusal(config, record.as_ref(), &address_book, &read_restores(&engine)?)?;
     let record = admit(env, config, ClusterVersion::BUILD, record)?;
     Ok(unlisted_member(config).filter(|_| matches!(record.membership, Membership::Member(_))))
 }

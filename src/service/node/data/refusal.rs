@@ -67,6 +67,16 @@ pub(in crate::node) fn forked(config: &Config, version: ClusterVersion, Fork { s
     ))
 }
 
+/// The error of a folder of this `version` that is started with `restored`.
+pub(super) fn too_old_to_restore(config: &Config, version: ClusterVersion) -> NodeError {
+    NodeError::Start(format!(
+        "`restored` needs {}, and dir-data = {:?} has {version}; remove the key. {}",
+        ClusterVersion::RESTORES,
+        config.dir_data.display().to_string(),
+        restore_advice(version)
+    ))
+}
+
 /// The remedy for a whole cluster of this version.
 fn restore_advice(version: ClusterVersion) -> &'static str {
     if version >= ClusterVersion::RESTORES {

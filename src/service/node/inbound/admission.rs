@@ -13,7 +13,7 @@ use crate::{
     router::AddressBook,
     types::{ClusterVersion, Instant},
     watch::{Issuer, Issuers},
-    wire::{Body, encoded_bytes},
+    wire::{Body, Request, Response, encoded_bytes},
 };
 
 /// Limits of the held messages. A greeting takes a round trip; older messages count as lost.
@@ -53,6 +53,17 @@ impl<E: Env> Gate<E> {
 
     /// Gives the messages that pass now, in the order of their arrival.
     pub(super) fn judge(&mut self, message: Message) -> Vec<Message> {
+        // Snapshots of different moments object to each other. These messages promise nothing, and move no memory.
+        if matches!(
+            message.body,
+            Body::Request { request: Request::Restore(_), .. } | Body::Response { response: Response::Restore(_), .. }
+        ) {
+            return vec![message];
+        }
+        // No greeting is answered either, so that no node exits, and none is admitted.
+        if self.context.status().restore().wait.is_some() {
+            return Vec::new();
+        }
         let now = self.context.env.now();
         let from = message.sender.identity;
         let judgement = self.step(now, &message);

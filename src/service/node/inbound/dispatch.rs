@@ -253,6 +253,7 @@ impl<E: Env> Dispatcher<E> {
             // Only nodes of this cluster may ask this.
             Request::LastVersion
             | Request::NewVersion
+            | Request::Restore(_)
             | Request::Checkup
             | Request::Ping
             | Request::Inventory
@@ -307,6 +308,10 @@ impl<E: Env> Dispatcher<E> {
             // Admission has remembered the sender, as for any message that it lets through.
             (Channel::Client, Request::NewVersion) => {
                 self.context.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
+            }
+            (Channel::Client | Channel::Member, Request::Restore(question)) => {
+                let answer = self.context.status().restore().answer(self.context.identity.get().store, *question);
+                self.context.network.reply(&via, Body::Response { call, response: Response::Restore(answer) });
             }
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes() });
@@ -442,7 +447,7 @@ impl<E: Env> Dispatcher<E> {
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
             Request::Ping => drop(reply.send(Response::Pong)),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
-            Request::Etcd(_) => drop(reply.send(Response::NotForwarded)),
+            Request::Etcd(_) | Request::Restore(_) => drop(reply.send(Response::NotForwarded)),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.checkups.traffic())),
             Request::Top => drop(reply.send(self.checkups.top())),

@@ -127,19 +127,6 @@ impl<E: Env> ProphetTask<E> {
         }
     }
 
-    fn own_info(&self) -> MemberInfo {
-        let config = &self.context.config;
-        MemberInfo {
-            id: ReplicaId::NONE,
-            node: self.context.identity.get().node,
-            name: config.prophet.name.clone(),
-            peer_address: config.peer_address(),
-            client_url: config.prophet.embed_etcd.advertise_client_urls.clone(),
-            rpc_address: config.prophet.rpc_advertise_addr.clone(),
-            voter: false,
-        }
-    }
-
     /// Waits for a call from a running cluster, and gives the caller's address. `None` if this node must found a
     /// cluster.
     async fn listen(&self, inbox: &mut Inbox<Input>) -> Result<Option<String>, NodeError> {
@@ -210,7 +197,7 @@ impl<E: Env> ProphetTask<E> {
     async fn found(&self, engine: &Engine) -> Result<(), NodeError> {
         // Exact as a JSON number, for readers that have only doubles.
         let cluster = ClusterId(self.context.env.rng().id() >> 11);
-        let founder = MemberInfo { id: ReplicaId(1), voter: true, ..self.own_info() };
+        let founder = MemberInfo { id: ReplicaId(1), voter: true, ..own_info(&self.context) };
         let mut batch = Batch::new(engine.view());
         let (version, settings) = (self.context.build, self.context.config.cluster.known_in(self.context.build));
         Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
@@ -257,7 +244,7 @@ impl<E: Env> ProphetTask<E> {
 
     /// Asks each of `members` once, and adds the leaders that they name.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Attempt, NodeError> {
-        let request = JoinRequest { member: self.own_info(), build: self.context.build };
+        let request = JoinRequest { member: own_info(&self.context), build: self.context.build };
         let mut later = None;
         for address in members.clone() {
             match ask(self.context.router.rpc(), &address, &request).await {
@@ -311,6 +298,20 @@ impl<E: Env> ProphetTask<E> {
         self.context.identity.set_cluster(cluster);
         self.context.status().explain_wait("it is a member of Prophet, and registers its store");
         Ok(())
+    }
+}
+
+/// This node as a new member.
+pub(super) fn own_info<E: Env>(context: &Context<E>) -> MemberInfo {
+    let config = &context.config;
+    MemberInfo {
+        id: ReplicaId::NONE,
+        node: context.identity.get().node,
+        name: config.prophet.name.clone(),
+        peer_address: config.peer_address(),
+        client_url: config.prophet.embed_etcd.advertise_client_urls.clone(),
+        rpc_address: config.prophet.rpc_advertise_addr.clone(),
+        voter: false,
     }
 }
 

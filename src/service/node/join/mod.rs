@@ -9,3 +9,4 @@ pub(super) mod moves;
 pub(super) mod peer_list;
 pub(super) mod peers;
 pub(super) mod prophet;
+pub(super) mod restore;

@@ -150,7 +150,7 @@ fn configured_peers(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
 }
 
-fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
+pub(super) fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
     [member.peer_address.clone(), member.rpc_address.clone()].into_iter().chain(host_port(&member.client_url).ok())
 }
 

@@ -123,7 +123,11 @@ impl<E: Env> ProphetTask<E> {
 
     fn open(&self, engine: &Engine) -> Result<Prophet, EngineError> {
         let Context { env, config, identity, .. } = &*self.context;
-        Prophet::open(env.now(), identity.get().incarnation, ProphetConfig::new(config), env.rng(), &engine.view())
+        let Identity { node, incarnation, .. } = identity.get();
+        let mut prophet =
+            Prophet::open_idle(env.now(), incarnation, ProphetConfig::new(config), env.rng(), &engine.view())?;
+        prophet.resume(node, self.context.status().restore().record.plan.as_ref());
+        Ok(prophet)
     }
 
     /// Records that the member takes part no more, so that the next start does not bring it back.

@@ -48,6 +48,7 @@ impl<E: Env> Checkups<E> {
             self.context.status().rejoin.lack().map(|lack| Note::NotRejoined.entry(&lack)),
             self.context.status().rejoin.is_out_of_service().then(|| Note::NotReady.entry("")),
             self.context.status().other_clusters().map(|others| Note::OtherClusters.entry(&others.what)),
+            self.context.status().why_restore_waits().map(|why| Note::RestoreWaits.entry(&why)),
             self.ignored().map(|stores| Note::Ignores.entry(&stores)),
             self.context.status().doubts().map(|doubts| Note::Doubt.entry(&doubts)),
             self.context.config.is_alone().then(|| Note::Alone.entry("")),

@@ -62,11 +62,9 @@ impl<E: Env> HeartbeatClient<E> {
         if !known.store.is_none() {
             return Ok((known.cluster, known.store));
         }
-        let first =
-            StoreStats { heartbeat: self.context.config.replication.store_heartbeat_duration, ..StoreStats::default() };
         let mut warn_at = self.context.env.now() + UNREGISTERED_MAX;
         loop {
-            let request = ProphetRequest::Register(self.info(StoreId::NONE, ClusterVersion::FIRST, &first));
+            let request = ProphetRequest::Register(self.first_info(StoreId::NONE, ClusterVersion::FIRST));
             let answer = self.context.router.prophet().ask(request).await;
             // Before that a member of Prophet has a better reason: it waits to found or to join.
             let has_other_reason =
@@ -116,6 +114,12 @@ impl<E: Env> HeartbeatClient<E> {
         Ok(())
     }
 
+    /// This store before it runs, in a folder of this version.
+    pub fn first_info(&self, store: StoreId, folder: ClusterVersion) -> StoreInfo {
+        let heartbeat = self.context.config.replication.store_heartbeat_duration;
+        self.info(store, folder, &StoreStats { heartbeat, ..StoreStats::default() })
+    }
+
     fn info(&self, store: StoreId, folder: ClusterVersion, stats: &StoreStats) -> StoreInfo {
         let identity = self.context.identity.get();
         let mut info = StoreInfo {
@@ -144,6 +148,10 @@ impl<E: Env> HeartbeatClient<E> {
             self.context.status().upgrade.mark(&mut info, version);
             if version >= ClusterVersion::ETCD_MEMBERS {
                 info.labels.extend(etcd::labels(&self.context.config));
+            }
+            let restored = self.context.address_book().restored();
+            if restored > 0 {
+                info.labels.push((StoreInfo::RESTORED.into(), restored.to_string()));
             }
         }
         info

@@ -23,7 +23,7 @@ use crate::{
     },
     store::{Input, Send, Store, StoreConfig},
     txn::Transactions,
-    types::Instant,
+    types::{Instant, ReplicaId},
 };
 
 /// Heartbeats that may wait for the answer to the one before.
@@ -51,7 +51,10 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     may_start.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
-    let config = StoreConfig::new(&context.config, last_settings(&context));
+    let mut config = StoreConfig::new(&context.config, last_settings(&context));
+    if let Some(plan) = &context.status().restore().record.plan {
+        config.first_replica = ReplicaId(plan.first_id());
+    }
     let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(mark) = mark.filter(Mark::needs_witnesses) {

@@ -1,0 +1,85 @@
+//! `ctl restored`: follows a restore from snapshots of volumes, and makes the decisions for which it waits.
+
+use super::{
+    End, ask, decode,
+    goal::{Asker, Goal},
+    operate::{PAUSE, refused},
+    reason,
+    recover::{keys_of, span},
+    show::json,
+};
+use crate::{
+    api::restored::{ConfirmRestore, RestoreState, Restored},
+    cli::out::print_line,
+    client::http::Answer,
+    env::Env,
+    text::printable,
+};
+
+impl<E: Env> Asker<'_, E> {
+    /// Waits until the restore is decided, and then until every shard is served.
+    pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> End {
+        match self.await_decision(without, accept_loss).await {
+            Ok(restore) => {
+                print_toll(&restore);
+                print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
+                self.wait_for(Goal::Served).await
+            }
+            Err(why) => refused(&why),
+        }
+    }
+
+    async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
+        let deadline = self.env.now() + self.patience;
+        let mut restore: Restored = self.get("/restored").await?;
+        if restore.state != RestoreState::None && (accept_loss || !without.is_empty()) {
+            let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
+            restore = match ask(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
+                Ok(Answer { status: 200, body, .. }) => decode(&body)?,
+                Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
+                Err(error) => return Err(error.to_string()),
+            };
+        }
+        let mut reported = String::new();
+        while restore.state == RestoreState::Waiting {
+            if !restore.losses.is_empty() && !accept_loss {
+                print_toll(&restore);
+                return Err(
+                    "no data are changed yet. Stop all nodes and bring other snapshots, or go on with --accept-loss"
+                        .into(),
+                );
+            }
+            if self.env.now() >= deadline {
+                return Err(restore.why);
+            }
+            if restore.why != reported {
+                eprintln!("matrixkv: {}", printable(&restore.why));
+                reported = restore.why;
+            }
+            self.env.sleep(PAUSE).await;
+            restore = self.get("/restored").await?;
+        }
+        if restore.state == RestoreState::None {
+            return Err(
+                "this node takes part in no restore from snapshots: it has no `restored`, a used name, or a new data \
+                        folder. See docs/snapshots.md; for a backup use `matrixkv ctl restore DIR`"
+                    .into(),
+            );
+        }
+        Ok(restore)
+    }
+}
+
+fn print_toll(restore: &Restored) {
+    for store in &restore.given_up {
+        print_line!("given up: {} (store {})", printable(&store.name), store.store_id);
+    }
+    for loss in &restore.losses {
+        let fate = if loss.is_empty {
+            "are in no folder, and begin empty"
+        } else {
+            "may lack writes from before the oldest snapshot"
+        };
+        print_line!("the keys {} {fate}", span(&keys_of(&loss.range)));
+    }
+}
