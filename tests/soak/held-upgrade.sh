@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# An upgrade from release 0.1.2 is held open, used, rolled back node by node, done again and finished, while a client
-# writes. The release refuses an incremental backup of this build.
+# An upgrade from the last release is held open, used, rolled back node by node, done again and finished, while a client
+# writes. Release 0.1.2 refuses an incremental backup of this build.
 #   tests/soak/held-upgrade.sh [OLD_SERVER]
+#   RELEASE=COMMIT   an earlier release, from 0.1.2 on
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=c0d92ee7
+release=${RELEASE:-2002c912}
 git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the release $release"; exit 77; }
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
@@ -15,11 +16,11 @@ trap 'kill_writer; cleanup' EXIT
 new=$binary old=${1:-}
 if [ -z "$old" ]; then
     mkdir "$work/release"
-    git archive $release | tar -x -C "$work/release"
+    git archive "$release" | tar -x -C "$work/release"
     (cd "$work/release" && cargo build --quiet --bin matrixkv --target-dir target)
     old=$work/release/target/debug/matrixkv
 fi
-# The release lacks `--host` and `--peers`, so the file has each address and the node's role.
+# Release 0.1.2 lacks `--host` and `--peers`, so the file has each address and the node's role.
 start() {
     local at=$((base + 10 * $1))
     {
@@ -80,8 +81,10 @@ for node in "${nodes[@]}"; do ! is_final "$node" || fail "node$node has raised i
 
 roll "$old"
 use back
-if said=$("$old" ctl --node "$all" restore "$work/held" --overwrite 2>&1); then fail "the release restores an increment"; fi
-say "the release refuses an increment: $said"
+if [ "$release" = c0d92ee7 ]; then
+    if said=$("$old" ctl --node "$all" restore "$work/held" --overwrite 2>&1); then fail "the release restores an increment"; fi
+    say "the release refuses an increment: $said"
+fi
 
 roll "$new"
 all_ctl upgrade --finish

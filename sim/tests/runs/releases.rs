@@ -89,6 +89,11 @@ fn commands_and_a_test_of_a_program_of_819765a0_work() {
 }
 
 #[test]
+fn commands_of_2002c912_work() {
+    replay("2002c912", |_| ());
+}
+
+#[test]
 fn every_fault_profile_and_target_of_a_release_is_read() {
     for path in files("vocabulary") {
         PlanFile::read(&path).unwrap();

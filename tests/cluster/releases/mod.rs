@@ -108,6 +108,11 @@ fn requests_commands_and_a_program_of_819765a0_work() {
 }
 
 #[test]
+fn requests_and_commands_of_2002c912_work() {
+    serve("2002c912", &Folder::new());
+}
+
+#[test]
 fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
@@ -232,4 +237,14 @@ fn a_killed_cluster_of_version_14_opens_whole_with_its_keyspaces() {
 #[test]
 fn a_chain_of_backups_of_version_14_is_restored_whole_with_its_keyspaces() {
     restore_backup("version14", |host| format!("etcd.addr = \"{host}:2479\""));
+}
+
+#[test]
+fn a_killed_cluster_of_version_15_opens_whole_with_its_keyspaces() {
+    open_killed_cluster("version15");
+}
+
+#[test]
+fn a_chain_of_backups_of_version_15_is_restored_whole_with_its_keyspaces() {
+    restore_backup("version15", |host| format!("etcd.addr = \"{host}:2479\""));
 }
