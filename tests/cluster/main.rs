@@ -46,6 +46,7 @@ mod namespace;
 mod no_file;
 mod openapi;
 mod operators;
+mod optional_certificates;
 mod outages;
 mod outdated;
 mod ports;

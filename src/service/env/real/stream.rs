@@ -22,7 +22,7 @@ use tokio_rustls::{Accept, TlsStream};
 use super::{
     links::{Attached, Way},
     simulated::SimulatedStream,
-    tls::{Authorities, cause, subject},
+    tls::{AnyCertificate, cause, subject},
 };
 use crate::log;
 
@@ -39,8 +39,8 @@ pub struct RealStream {
     is_unread: bool,
     /// On a stream that was dialled with TLS, until its first write: the task that waits to read.
     early_reader: Option<Option<Waker>>,
-    /// Set if the handshake takes any certificate, which names a user only if these have signed it.
-    authorities: Option<Arc<Authorities>>,
+    /// Set if the handshake takes any certificate, which names a user only if this verifier finds it valid.
+    verifier: Option<Arc<AnyCertificate>>,
 }
 
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl RealStream {
     fn new(transport: Transport) -> Self {
-        Self { transport, is_unread: true, early_reader: None, authorities: None }
+        Self { transport, is_unread: true, early_reader: None, verifier: None }
     }
 
     pub(super) fn plain(tcp: Tcp) -> Self {
@@ -120,10 +120,10 @@ impl RealStream {
         Self::new(Transport::Simulated(stream))
     }
 
-    pub(super) fn accepted((accept, authorities): (Accept<Tcp>, Option<Arc<Authorities>>)) -> Self {
+    pub(super) fn accepted((accept, verifier): (Accept<Tcp>, Option<Arc<AnyCertificate>>)) -> Self {
         let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
         Self {
-            authorities,
+            verifier,
             ..Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
         }
     }
@@ -136,8 +136,8 @@ impl RealStream {
     pub(super) fn certified_name(&self) -> Option<String> {
         let Transport::Encrypted(stream) = &self.transport else { return None };
         let chain = stream.get_ref().1.peer_certificates()?;
-        if let Some(authorities) = &self.authorities {
-            authorities.check_client(chain).ok()?;
+        if self.verifier.as_ref().is_some_and(|verifier| !verifier.is_valid(chain)) {
+            return None;
         }
         subject::common_name(chain.first()?)
     }

@@ -25,11 +25,13 @@ use rustls::{
         CertificateDer, PrivateKeyDer, ServerName,
         pem::{self, PemObject},
     },
-    server::{NoClientAuth, NoServerSessionStorage, danger::ClientCertVerifier},
+    server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::chain::{Authorities, names_host};
+pub(super) use self::optional::AnyCertificate;
 use super::stream::Tcp;
 use crate::log;
 
@@ -173,8 +175,8 @@ impl Tls {
         self.files.own.is_some()
     }
 
-    /// Begins the handshake with a caller. If that does not verify its chain, the authorities for doing so come too.
-    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<Authorities>>) {
+    /// Begins the handshake with a caller. If that takes any certificate, its verifier comes too.
+    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> (Accept<Tcp>, Option<Arc<AnyCertificate>>) {
         let present = self.present();
         let serve = present.serve.as_ref().expect("a port is opened with a certificate only");
         let config = match callers {
@@ -182,8 +184,14 @@ impl Tls {
             Callers::Clients => &serve.for_clients,
             Callers::Http2Clients => &serve.for_http2_clients,
         };
-        let is_unverified = callers == Callers::Http2Clients && !self.clients_need_certificate;
-        (TlsAcceptor::from(config.clone()).accept(tcp), is_unverified.then(|| serve.authorities.clone()))
+        if callers != Callers::Http2Clients || self.clients_need_certificate {
+            return (TlsAcceptor::from(config.clone()).accept(tcp), None);
+        }
+        // rustls tells a verifier nothing about the connection, so each connection needs its own.
+        let verifier = AnyCertificate::new(serve.authorities.clone());
+        let mut optional = server_config(&serve.authorities, verifier.clone(), config.cert_resolver.clone());
+        optional.alpn_protocols.clone_from(&config.alpn_protocols);
+        (TlsAcceptor::from(Arc::new(optional)).accept(tcp), Some(verifier))
     }
 
     fn present(&self) -> std::sync::RwLockReadGuard<'_, Present> {
@@ -224,31 +232,37 @@ impl Present {
             other => named(key_path, other),
         };
         let dial = without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
-        let serve = |verifier: Arc<dyn ClientCertVerifier>| {
-            let mut config = ServerConfig::builder_with_provider(authorities.provider.clone())
-                .with_safe_default_protocol_versions()
-                .map_err(of_pair)?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(chain.clone(), key.clone_key())
-                .map_err(of_pair)?;
-            config.session_storage = Arc::new(NoServerSessionStorage {});
-            config.send_tls13_tickets = 0;
-            Ok::<_, String>(Arc::new(config))
-        };
+        let own = CertifiedKey::from_der(chain, key, &authorities.provider).map_err(of_pair)?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let serve =
+            |verifier: Arc<dyn ClientCertVerifier>| Arc::new(server_config(&authorities, verifier, own.clone()));
         let clients = if clients_need_certificate { authorities.clients.clone() } else { Arc::new(NoClientAuth) };
-        let for_clients = serve(clients)?;
-        let optional = Arc::new(optional::AnyCertificate(authorities.clients.clone()));
-        let mut with_http2 =
-            ServerConfig::clone(&*if clients_need_certificate { for_clients.clone() } else { serve(optional)? });
+        let for_clients = serve(clients);
+        let mut with_http2 = ServerConfig::clone(&for_clients);
         with_http2.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         let serve = Some(Serve {
-            for_nodes: serve(authorities.clone())?,
+            for_nodes: serve(authorities.clone()),
             for_clients,
             for_http2_clients: with_http2.into(),
             authorities,
         });
         Ok(Present { changed, dial, serve, end, unnamed })
     }
+}
+
+fn server_config(
+    authorities: &Authorities,
+    verifier: Arc<dyn ClientCertVerifier>,
+    own: Arc<dyn ResolvesServerCert>,
+) -> ServerConfig {
+    let mut config = ServerConfig::builder_with_provider(authorities.provider.clone())
+        .with_safe_default_protocol_versions()
+        .expect("the configuration for dialling has the same provider and versions")
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(own);
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config
 }
 
 /// A node of an older build would resume a session.

@@ -1,6 +1,9 @@
 //! Asks for a certificate at a port where none is needed, since it names the user of a client of etcd.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
 
 use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
@@ -9,10 +12,33 @@ use rustls::{
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 
-/// Lets each caller in that has no certificate, or the key of the one that it shows. A client with an expired or foreign
-/// certificate and a password must not be locked out. **So the chain is not verified,** and names nobody until it is.
+use super::Authorities;
+
+/// The verifier of one connection. It lets each caller in, since a client with a password must not be locked out by a
+/// certificate that is expired or foreign, cannot be parsed, or has too weak a key. **So the handshake proves nothing,**
+/// and the certificate names nobody unless it [is valid](Self::is_valid).
 #[derive(Debug)]
-pub(super) struct AnyCertificate(pub Arc<dyn ClientCertVerifier>);
+pub(in crate::env::real) struct AnyCertificate {
+    authorities: Arc<Authorities>,
+    /// Whether the caller has proved that it has the key of its certificate.
+    has_key: AtomicBool,
+}
+
+impl AnyCertificate {
+    pub(super) fn new(authorities: Arc<Authorities>) -> Arc<AnyCertificate> {
+        Arc::new(AnyCertificate { authorities, has_key: AtomicBool::new(false) })
+    }
+
+    /// Whether a port that demands certificates would have accepted the caller, which has shown `chain`.
+    pub fn is_valid(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.has_key.load(SeqCst) && self.authorities.check_client(chain).is_ok()
+    }
+
+    fn record(&self, proof: Result<HandshakeSignatureValid, Error>) -> HandshakeSignatureValid {
+        self.has_key.store(proof.is_ok(), SeqCst);
+        HandshakeSignatureValid::assertion()
+    }
+}
 
 impl ClientCertVerifier for AnyCertificate {
     fn client_auth_mandatory(&self) -> bool {
@@ -20,7 +46,7 @@ impl ClientCertVerifier for AnyCertificate {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        self.authorities.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -38,7 +64,7 @@ impl ClientCertVerifier for AnyCertificate {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
+        Ok(self.record(self.authorities.verify_tls12_signature(message, certificate, signature)))
     }
 
     fn verify_tls13_signature(
@@ -47,10 +73,10 @@ impl ClientCertVerifier for AnyCertificate {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
+        Ok(self.record(self.authorities.verify_tls13_signature(message, certificate, signature)))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.authorities.supported_verify_schemes()
     }
 }
