@@ -89,6 +89,28 @@ fn a_founder_that_loses_its_folder_before_the_first_write_is_named() {
 }
 
 #[test]
+fn another_peer_that_loses_its_folder_before_the_first_write_is_named() {
+    let (folder, hosts) = (Folder::new(), hosts::<2>());
+    // The cluster stays where each founding passes: Prophet has two voters, and needs both.
+    let plans = hosts
+        .each_ref()
+        .map(|host| plan(&folder, host, &hosts, &["MATRIXKV_PROPHET_SCHEDULE_REPLICA_SCHEDULE_LIMIT=0"]));
+    let [first, second] = plans.each_ref().map(listening);
+    within("it waits for replicas", || first.request("GET", "/ready", b"").body.contains("1 of 2 replicas"));
+    fs::remove_dir_all(second.kill().data()).unwrap();
+    let nodes = [first, listening(&plans[1])];
+    for node in &nodes {
+        says(node, &format!("{} has joined this cluster, and lost its data folder", hosts[1]));
+    }
+
+    // The remedy.
+    for plan in nodes.map(Node::kill) {
+        fs::rename(plan.data(), plan.folder.join("old")).unwrap();
+    }
+    assert!(started(&folder, &hosts, &hosts, &[])[1].writes("k", "v"));
+}
+
+#[test]
 fn a_node_that_is_not_in_its_list_says_so() {
     let (folder, hosts) = (Folder::new(), hosts::<2>());
     let node = listening(&plan(&folder, &hosts[0], &hosts[1..], &[]));

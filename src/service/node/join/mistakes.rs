@@ -1,8 +1,10 @@
-//! The mistakes of a start that show only beside the `peers`: they have founded other clusters, the founder has lost
+//! The mistakes of a start that show only beside the `peers`: they have founded other clusters, one of them has lost
 //! its data folder before the first write, or the list has lost a member. Each is named in the log, `/ready` and the
 //! status, and none is mended here, since the remedies move data away.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
 
 use super::peer_list;
 use crate::{
@@ -10,13 +12,16 @@ use crate::{
     health::JOIN_CLUSTERS,
     log,
     node::{context::Context, data::folder::unlisted_member, driver::mailbox::ProphetMailbox},
-    router::Standing,
+    router::{Standing, fetch_members},
     status::OtherClusters,
+    types::NodeToken,
 };
 
 /// The pause between two rounds of questions: while something is in doubt, and otherwise.
 const PAUSE: Duration = Duration::from_secs(1);
 const CALM_PAUSE: Duration = Duration::from_secs(20);
+/// The time for a peer to list the members of Prophet.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Asks the peers again and again, since a peer may be started later or with another folder.
 pub(in crate::node) async fn watch_peers<E: Env>(
@@ -33,16 +38,44 @@ pub(in crate::node) async fn watch_peers<E: Env>(
         let answers = if context.network.allowed().is_set() { Vec::new() } else { rounds.ask(&context).await };
         let is_complete = answers.iter().all(Result::is_ok);
         let own = peer_list::standing(&context, false);
-        heard.add(&own, answers.into_iter().flatten().flatten().collect());
+        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        let is_forming = heard.was_founded && !answers.iter().chain([&own]).any(|peer| peer.takes_writes);
+        let may_be_stuck = is_forming && is_complete && !answers.is_empty();
+        let folders = if may_be_stuck { known_folders(&context).await } else { Vec::new() };
+        heard.add(&own, answers, &folders);
         let others = heard.other_clusters(&own);
         if let Some(others) = others.as_ref().filter(|_| others != context.status().other_clusters()) {
             log::error!("{}; {JOIN_CLUSTERS}", others.what);
         }
         let is_calm = is_complete && others.is_none() && unlisted.is_none() && own.takes_writes;
         context.status().set_other_clusters(others);
-        doubt(&context, "founder", heard.lost_founder(&own).as_deref());
+        doubt(&context, "founder", heard.stuck_founding(&own).as_deref());
         context.env.sleep(if is_calm { CALM_PAUSE } else { PAUSE }).await;
     }
+}
+
+/// The data folders that the cluster has registered, each with an address of its node.
+async fn known_folders<E: Env>(context: &Context<E>) -> Vec<(String, NodeToken)> {
+    // The address book has only the members that a leader has named, and a stuck Prophet has no leader.
+    let config = &context.config.prophet;
+    let own_url = config.prophet_node.then_some(&config.embed_etcd.advertise_client_urls);
+    let urls = config.external_etcd.iter().chain(own_url);
+    let lists = join_all(urls.map(|url| fetch_members(&context.env, url, MEMBERS_TIMEOUT))).await;
+    let members = lists.into_iter().flatten().flat_map(|list| list.members);
+    let mut folders = Vec::from_iter(members.map(|member| (member.peer_address, member.node)));
+    let book = context.address_book();
+    let stores = book.stores.values().filter(|store| !store.state.is_gone());
+    folders.extend(stores.map(|store| (store.raft_address.clone(), store.node)));
+    folders
+}
+
+/// Whether the cluster knows the host of `peer` with another data folder than the one that has answered.
+fn has_other_folder(peer: &Standing, folders: &[(String, NodeToken)]) -> bool {
+    let is_at_peer = |address: &str| {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        host.trim_matches(['[', ']']) == peer.host.trim_matches(['[', ']'])
+    };
+    peer.node != 0 && folders.iter().any(|(address, folder)| is_at_peer(address) && folder.0 != peer.node)
 }
 
 /// Records or withdraws a doubt, and logs a new one.
@@ -61,12 +94,13 @@ struct Heard {
     last: BTreeMap<String, Standing>,
     /// Whether a node was known to have a cluster before the last round.
     was_founded: bool,
-    is_founder_lost: bool,
+    /// A peer that has lost its data folder before any peer took writes.
+    lost: Option<String>,
 }
 
 impl Heard {
-    /// Takes the `answers` of one round, after which this node had the standing `own`.
-    fn add(&mut self, own: &Standing, mut answers: Vec<Standing>) {
+    /// Takes the `answers` of one round, after which this node had the standing `own` and knew these `folders`.
+    fn add(&mut self, own: &Standing, mut answers: Vec<Standing>, folders: &[(String, NodeToken)]) {
         // An outdated name may lead to any node.
         answers.retain(|peer| own.peers.contains(&peer.host) && peer.host != own.host);
         let all: Vec<_> = answers.iter().chain([own]).collect();
@@ -74,8 +108,15 @@ impl Heard {
         // The founder's answer may be older than the others of its round, so those of an earlier round count.
         let is_empty = answers.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
-        self.is_founder_lost |= has_all && is_empty && self.was_founded;
-        self.is_founder_lost &= !all.iter().any(|peer| peer.takes_writes || peer.had_cluster);
+        if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
+            self.lost = None;
+        } else if has_all && is_empty && self.was_founded {
+            self.lost = Some(own.peers[0].clone());
+        } else if has_all && self.lost.is_none() {
+            // Any other peer without a cluster may just not have joined yet, and its first folder may have come and
+            // gone between two rounds.
+            self.lost = all.iter().find(|peer| has_other_folder(peer, folders)).map(|peer| peer.host.clone());
+        }
         self.was_founded = all.iter().any(|peer| peer.cluster_id != 0);
         self.last.extend(answers.into_iter().map(|peer| (peer.host.clone(), peer)));
     }
@@ -90,14 +131,13 @@ impl Heard {
         })
     }
 
-    fn lost_founder(&self, own: &Standing) -> Option<String> {
-        self.is_founder_lost.then(|| {
-            format!(
-                "{} has founded this cluster, and lost its data folder before any peer took writes. If this lasts, stop \
-                 all nodes, move all their data folders away, and start them again",
-                own.peers[0]
-            )
-        })
+    fn stuck_founding(&self, own: &Standing) -> Option<String> {
+        let host = self.lost.as_ref()?;
+        let entered = if *host == own.peers[0] { "founded" } else { "joined" };
+        Some(format!(
+            "{host} has {entered} this cluster, and lost its data folder before any peer took writes. If this lasts, \
+             stop all nodes, move all their data folders away, and start them again"
+        ))
     }
 }
 
@@ -122,7 +162,7 @@ mod tests {
     fn only_a_node_beside_a_majority_of_other_clusters_is_not_ready() {
         let (mut heard, own) = (Heard::default(), standing("a", 1));
         let mut are_most = |answers| {
-            heard.add(&own, answers);
+            heard.add(&own, answers, &[]);
             heard.other_clusters(&own).map(|others| others.are_most)
         };
         assert_eq!(are_most(vec![standing("b", 0), standing("stranger", 9)]), None);
@@ -132,11 +172,27 @@ mod tests {
     }
 
     #[test]
+    fn another_peer_is_lost_only_if_the_cluster_knows_another_folder_of_it() {
+        let mut heard = Heard::default();
+        let own = standing("a", 1);
+        let mut is_lost = |answers| {
+            heard.add(&own, answers, &[("b:8081".into(), NodeToken(7))]);
+            heard.stuck_founding(&own).is_some()
+        };
+        let with_folder = |node| Standing { node, ..standing("b", 0) };
+        assert!(!is_lost(vec![with_folder(7), standing("c", 0)]), "it is joining");
+        assert!(!is_lost(vec![with_folder(0), standing("c", 0)]), "an older build names no folder");
+        assert!(!is_lost(vec![with_folder(8)]), "the silent peer may take writes");
+        assert!(is_lost(vec![with_folder(8), standing("c", 0)]));
+        assert!(!is_lost(vec![with_folder(8), Standing { takes_writes: true, ..standing("c", 1) }]));
+    }
+
+    #[test]
     fn a_founder_is_lost_only_if_no_peer_takes_writes() {
         let (mut heard, own) = (Heard::default(), standing("b", 1));
         let mut is_lost = |answers| {
-            heard.add(&own, answers);
-            heard.lost_founder(&own).is_some()
+            heard.add(&own, answers, &[]);
+            heard.stuck_founding(&own).is_some()
         };
         assert!(!is_lost(vec![standing("a", 0), standing("c", 0)]), "it may have founded after its answer");
         assert!(!is_lost(vec![standing("a", 0)]), "the silent peer may take writes");
