@@ -25,7 +25,8 @@ pub(super) async fn load<E: Env>(env: &E, nodes: &[String], mut pairs: Pairs, tr
     if outcomes.iter().any(Result::is_ok) {
         eprintln!(
             "matrixkv: warning: a keyspace has only the keys that were in this file. If other files have more of them, \
-             run `ctl etcd delete`, join the files with `cat`, and load the result"
+             save what clients have written since with `ctl backup`, run `ctl etcd delete`, join the files with `cat`, and \
+             load the result"
         );
     }
     let of_keyspaces = report_keyspaces(outcomes);

@@ -39,9 +39,15 @@ impl RollCall {
         let stalls = self.disks.values().flat_map(|disk| &disk.stalls);
         let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
         let mut problems = Vec::new();
+        // Repairs search the flushed values of such files, but not their journal.
+        let first = if self.disks.values().any(|disk| disk.has_files_aside) {
+            "; first look for them in the files that were set aside, with `matrixkv inspect --rows`"
+        } else {
+            ""
+        };
         for (shard, key) in stopped {
             let what = format!("{shard} has stopped: a write needs the value of {}, which is lost", quoted([&key[..]]));
-            let remedy = format!("{DELETE_LOST} lets it go on as if that key were missing");
+            let remedy = format!("{DELETE_LOST} lets it go on as if the lost keys were missing{first}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -52,11 +58,7 @@ impl RollCall {
         }
         if !lost.is_empty() {
             let what = format!("the values of {} are damaged on all their replicas", quoted(lost));
-            let mut remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}");
-            // Repairs search the flushed values of such files, but not their journal.
-            if self.disks.values().any(|disk| disk.has_files_aside) {
-                remedy += "; first look for them in the files that were set aside, with `matrixkv inspect --rows`";
-            }
+            let remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}{first}");
             problems.push(problem(
                 ProblemCode::ValuesLost,
                 Severity::Outage,
@@ -85,8 +87,8 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
     let what = format!("{name} has a damaged file: {}{waits}", disk.damaged_file.as_ref()?);
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";
-    let remedy = "bring all other nodes into service, and delete lost keys; docs/disasters.md has what to do if several \
-                  nodes have damaged files";
+    let remedy = "bring all other nodes into service, and overwrite or delete the keys that are reported as lost; \
+                  docs/disasters.md has what to do if several nodes have damaged files";
     Some(problem(ProblemCode::FileDamaged, Severity::Risk, what, under_way, remedy.into()))
 }
 
@@ -105,8 +107,8 @@ fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
 fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
     if let (true, Some(why), None) = (disk.has_files_aside, &disk.obstacle, &disk.damaged_file) {
         let what = format!("{name} keeps files that it has set aside, since {why}");
-        let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; remove `damaged-*` from its \
-                      data folder when you need them no more";
+        let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; move `damaged-*` out of its \
+                      data folder, and keep them until you know that no write is missing";
         return Some(problem(ProblemCode::DamageRepaired, Severity::Notice, what, "", remedy.into()));
     }
     let code = if disk.has_files_aside { ProblemCode::FilesAside } else { ProblemCode::DamageRepaired };

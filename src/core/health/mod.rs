@@ -441,8 +441,8 @@ impl Observed {
             since_ms: silence.map(millis),
             under_way: format!("Prophet works with {answering} of its {all} members, and needs {needed}"),
             remedy: format!(
-                "start it again, with an empty folder if its disk is lost, or repair its connections; if it is not to \
-                 come back, `matrixkv ctl prophet remove {name}`"
+                "start it again, or repair its connections. Give it an empty folder only if its disk is lost and all \
+                 shards serve without it; if it is not to come back, `matrixkv ctl prophet remove {name}`"
             ),
         })
     }

@@ -172,7 +172,7 @@ impl<'a, E: Env> Keyspaces<'a, E> {
                 let title = keyspace.title();
                 let why = format!(
                     "the keyspace {title} is in use, and stays; `ctl etcd delete {title}` empties it, and `ctl restore \
-                     --keyspace {title} --overwrite` replaces it"
+                     --keyspace {title} --overwrite` replaces it. Save its keys with `ctl backup` first"
                 );
                 return Err(Failure::Invalid(why));
             }

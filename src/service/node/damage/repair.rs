@@ -142,7 +142,7 @@ impl<E: Env> Repairer<E> {
             }
             if fate == Fate::Lost && sought.fate != Fate::Lost {
                 let key = brief(&sought.value.key);
-                log::error!(key, "a value is damaged on all its replicas: overwrite or delete its key");
+                log::error!(key, "a value is damaged on all its replicas: `matrixkv ctl status` says what to do");
                 self.context.env.observe(&Fact::Disk(DiskFact::ValueLost(key)));
             }
             sought.fate = fate;
