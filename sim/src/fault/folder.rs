@@ -203,7 +203,7 @@ pub struct OldFolder {
 impl OldFolder {
     async fn copy(&self, world: &World) -> Option<Image> {
         let node = self.node;
-        // Others save the batches of one incarnation only in steps, so they may forget them in an outage.
+        // Others save what they have heard only every few seconds, so an outage may make them forget the last batches.
         if node % 2 == 1 && self.ahead.is_zero() {
             return Some(world.disk(node).image());
         }
