@@ -1,9 +1,13 @@
 //! The simulator's knowledge of the cluster's administration: the decisions that were acknowledged, and the procedure
 //! that an administrator is in the midst of. Answers to administrators are judged by it.
 
-use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::MutexGuard,
+    time::Duration,
+};
 
-use matrixkv::types::{DiskFact, Fact, ShardId};
+use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
 use super::{World, tap::Tapped};
 use crate::{
@@ -34,6 +38,11 @@ pub struct Truth {
     pub settings: Settings,
     /// The nodes that are to be members of Prophet.
     pub members: BTreeSet<usize>,
+    /// The members that a recovery has dropped during an upgrade. They join again only if the
+    /// cluster had the version for that.
+    pub dropped_members: BTreeSet<usize>,
+    /// The replica of Prophet's group that each node has opened last.
+    pub member_replicas: BTreeMap<usize, ReplicaId>,
     /// The stores whose removal was acknowledged, each with the time.
     pub removed_stores: Vec<(u64, Duration)>,
     /// The step at which an administrator's procedure stands. It goes on after the healing, and the cluster has not
@@ -64,6 +73,8 @@ impl Truth {
             progress: Progress::default(),
             settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
             members: (0..knobs.prophet_nodes).collect(),
+            dropped_members: BTreeSet::new(),
+            member_replicas: BTreeMap::new(),
             removed_stores: Vec::new(),
             procedure: None,
             has_disaster: false,
@@ -72,6 +83,14 @@ impl Truth {
             settled_since: None,
             clients_wait_until: Duration::ZERO,
             tapped: Tapped::new(knobs.seed),
+        }
+    }
+
+    /// `node` opens this `replica` of Prophet's group.
+    fn opens_member(&mut self, node: usize, replica: ReplicaId) {
+        let is_new = self.member_replicas.insert(node, replica) != Some(replica);
+        if is_new && self.dropped_members.remove(&node) {
+            self.members.insert(node);
         }
     }
 
@@ -118,6 +137,9 @@ impl World {
         }
         truth.progress.fact(node, fact);
         truth.folders.fact(node, fact);
+        if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = fact {
+            truth.opens_member(node, *replica);
+        }
         // Prophet may have a single member.
         if let Fact::BecameLeader { shard, .. } = fact
             && truth.has_only_copy_and_witness

@@ -11,12 +11,12 @@ mod comeback;
 mod merging;
 mod preview;
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use futures_util::future::join;
 use matrixkv::{
     env::Disk,
-    types::{KeyRange, Rng, Shard, ShardId},
+    types::{ClusterVersion, KeyRange, ReplicaId, Rng, Shard, ShardId},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -437,11 +437,13 @@ impl Disaster {
         if may_start_at_once {
             administrator.start_lost(procedure);
         }
+        let members = world.truth().member_replicas.clone();
         administrator.reach_prophet(procedure).await;
         if let Some(left) = left {
             world.record().count("majorities of Prophet lost", 1);
-            let survivor = world.resolve(Target::ProphetLeader);
-            world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
+            if !world.knobs().all_know(ClusterVersion::RESTORES) {
+                self.excuse_dropped(&left, &members);
+            }
         }
         if !may_start_at_once {
             administrator.start_lost(procedure);
@@ -457,6 +459,19 @@ impl Disaster {
         join(administrator.give_up_stores(procedure), returning).await;
         // Prophet may have replaced the replicas of the node that was away.
         preview.filter(|_| late.is_none()).inspect(|preview| preview.judge(world));
+    }
+
+    /// One of the members that are `left` has gone on alone. The others may stay out, unless they have joined already,
+    /// and so have another replica than `before`.
+    fn excuse_dropped(&self, left: &[usize], before: &BTreeMap<usize, ReplicaId>) {
+        let survivor = self.world.resolve(Target::ProphetLeader);
+        let mut truth = self.world.truth();
+        for node in left.iter().filter(|node| Some(**node) != survivor) {
+            if before.get(node) == truth.member_replicas.get(node) {
+                truth.members.remove(node);
+                truth.dropped_members.insert(*node);
+            }
+        }
     }
 
     /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.

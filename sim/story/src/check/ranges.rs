@@ -232,7 +232,10 @@ impl Ranges {
         let (node, shard, replica) = key;
         self.lost.remove(&replica);
         let other = self.living.insert((node, shard), replica).filter(|other| *other != replica);
-        if let Some(other) = other {
+        if let Some(replaced) = other.filter(|other| shard == ShardId::METADATA && *other < replica) {
+            // A member of Prophet has joined again, in the batch that erases its old replica.
+            self.destroyed.insert((node, shard, replaced));
+        } else if let Some(other) = other {
             return Some(format!("{replica} of {shard} is opened on node{node}, which has {other} of it already"));
         }
         let before = (node, shard, ReplicaId(0))..key;
