@@ -18,7 +18,7 @@ pub(crate) struct Call {
     /// Milliseconds for which the caller still waits. No write begins later.
     #[prost(uint64, tag = 2)]
     pub timeout: u64,
-    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
+    #[prost(oneof = "Command", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     pub command: Option<Command>,
 }
 
@@ -56,6 +56,9 @@ pub(crate) enum Command {
     /// Since [`matrixkv_base::types::ClusterVersion::ETCD_BATCHES`].
     #[prost(message, tag = 15)]
     Writes(Writes),
+    /// To any node: start [the repair](crate::restore). Since [`matrixkv_base::types::ClusterVersion::RESTORES`].
+    #[prost(message, tag = 16)]
+    Repair(Empty),
 }
 
 /// Writes that [travel together](crate::forward).

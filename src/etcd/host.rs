@@ -64,6 +64,9 @@ pub trait Host: Send + Sync + 'static {
     fn demand_version(&self) -> Result<(), Status>;
     /// Whether all nodes know what this version has added.
     fn knows(&self, version: ClusterVersion) -> bool;
+    /// A number that is higher after each restore of the cluster from snapshots, or zero. It is final once this node has
+    /// read a row.
+    fn restored(&self) -> u64;
     /// Whether the range of the layer is reserved. Until it is, its keys are those of other clients.
     fn is_reserved(&self) -> Pending<'_, bool>;
     /// Reserves that range for good, if the cluster has the version and no key lies in the range.

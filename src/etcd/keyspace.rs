@@ -31,6 +31,7 @@ use crate::{
     log::{Batch, History, Tail, TailSize},
     overlay::Overlays,
     proto::{Event, KeyValue},
+    restore,
     rows::{self, Head, Rows},
     subscriptions::{Alarm, Subscription, Subscriptions},
 };
@@ -56,6 +57,8 @@ pub(crate) struct Shared {
     pub log_readers: Semaphore,
     /// The value of [`rows::default_owner`], which is written once.
     pub default_owner: OnceLock<Bytes>,
+    /// Whether this node runs the repair after a [`restore`].
+    pub is_repairing: AtomicBool,
 }
 
 struct Known {
@@ -231,6 +234,7 @@ impl Keyspace {
     async fn read_head(&self) -> Result<Head, Status> {
         let head_key = self.rows.head();
         let mut pages = 0;
+        let mut is_repaired = false;
         loop {
             let (before, end) = {
                 let known = self.lock();
@@ -248,6 +252,13 @@ impl Keyspace {
                 None if has_all => None,
                 None => self.host().get(head_key.clone()).await?,
             };
+            // Only after the read does the node know of a restore. Each restore starts a new process, so only a first
+            // head can be from before the repair.
+            if before.is_none() && !is_repaired && self.host().restored() != 0 {
+                Box::pin(restore::wait(&self.shared)).await?;
+                is_repaired = true;
+                continue;
+            }
             let head = Head::read(row.as_ref())?;
             let batches = rows.into_iter().map(|(_, row)| Batch::decode(row)).collect::<Result<_, _>>()?;
             self.learn(before.as_ref(), &head, batches);

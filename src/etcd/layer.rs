@@ -21,7 +21,7 @@ use crate::{
     keyspace::{Keyspace, Shared, replaced},
     meter::Meter,
     proto::{Empty, Member, ResponseHeader},
-    routing,
+    restore, routing,
     rows::{self, Head, Rows},
 };
 
@@ -63,6 +63,7 @@ impl Layer {
             streams,
             log_readers,
             default_owner: OnceLock::new(),
+            is_repairing: false.into(),
         });
         let (keyspaces, meters, urls) = Default::default();
         Layer { shared, keyspaces, meters, url: url.unwrap_or_default(), urls }
@@ -96,6 +97,10 @@ impl Layer {
                 None => Err(Status::unavailable("the node of the sequencer runs an older build")),
                 Some(Command::Url(_)) => Ok(Reply { text: self.url.clone(), ..Reply::default() }),
                 Some(Command::Watchers(_)) => Ok(Reply { watchers: self.own_watchers(), ..Reply::default() }),
+                Some(Command::Repair(_)) => {
+                    restore::start(&self.shared);
+                    Ok(Reply::default())
+                }
                 Some(command) => {
                     routing::execute(&self.keyspace(&keyspace), command, Duration::from_millis(timeout)).await
                 }
@@ -116,10 +121,9 @@ impl Layer {
         if own.is_replaced() { self.keyspace("") } else { own }.known().map_or(0, |head| head.revision)
     }
 
-    /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
-    pub(crate) async fn is_in_use(&self) -> Result<bool, Status> {
-        self.shared.host.demand_version()?;
-        self.shared.host.is_reserved().await
+    /// After a restore from snapshots, waits until the keyspaces are repaired. The range must be reserved.
+    pub async fn wait_for_repair(&self) -> Result<(), Status> {
+        restore::wait(&self.shared).await
     }
 
     /// The first session of a cluster reserves the range.
@@ -147,30 +151,16 @@ impl Layer {
 
     /// Starts the timers of all leases, which must expire although no client comes after a restart of all nodes.
     pub async fn resume(&self) -> Result<(), Status> {
-        for name in self.names().await? {
-            if self.first_key(Rows::of(&name).leases()).await?.is_some() {
+        let names = self.shared.names().await?;
+        if !names.is_empty() {
+            self.wait_for_repair().await?;
+        }
+        for name in names {
+            if self.shared.first_key(Rows::of(&name).leases()).await?.is_some() {
                 self.follow(&self.keyspace(&name));
             }
         }
         Ok(())
-    }
-
-    /// The names of the keyspaces that have a row.
-    pub(crate) async fn names(&self) -> Result<Vec<String>, Status> {
-        let (mut names, mut rest) = (Vec::new(), rows::keyspaces());
-        while self.is_in_use().await?
-            && let Some(name) =
-                self.first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from))
-        {
-            rest.start = Rows::of(&name).all().end;
-            names.push(name);
-        }
-        Ok(names)
-    }
-
-    async fn first_key(&self, range: KeyRange) -> Result<Option<Bytes>, Status> {
-        let (rows, next) = self.shared.host.scan(range, ScanDetail::Keys, 1, self.shared.limits.part_bytes).await?;
-        Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
     }
 
     /// The keyspace of a user whose own one seems unused. A program that gets a login must not find its keys gone, so
@@ -220,6 +210,30 @@ impl Layer {
 }
 
 impl Shared {
+    /// Whether a client of etcd or a tool has reserved the range. It fails before the cluster knows the layer.
+    pub async fn is_in_use(&self) -> Result<bool, Status> {
+        self.host.demand_version()?;
+        self.host.is_reserved().await
+    }
+
+    /// The names of the keyspaces that have a row.
+    pub async fn names(&self) -> Result<Vec<String>, Status> {
+        let (mut names, mut rest) = (Vec::new(), rows::keyspaces());
+        while self.is_in_use().await?
+            && let Some(name) =
+                self.first_key(rest.clone()).await?.and_then(|key| Rows::name_in(&key).map(String::from))
+        {
+            rest.start = Rows::of(&name).all().end;
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    async fn first_key(&self, range: KeyRange) -> Result<Option<Bytes>, Status> {
+        let (rows, next) = self.host.scan(range, ScanDetail::Keys, 1, self.limits.part_bytes).await?;
+        Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
+    }
+
     /// The header of a response at `revision`. No term means anything for a keyspace.
     pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let (cluster_id, member_id) = self.host.identity();

@@ -38,6 +38,7 @@ mod proposal;
 pub mod proto;
 mod range;
 mod report;
+mod restore;
 mod routing;
 pub mod rows;
 mod schema;

@@ -119,7 +119,7 @@ async fn with_majority(
     route: &Route,
 ) -> Result<(StatusResponse, Option<String>), Status> {
     // A session would reserve the range, and start a sequencer in it.
-    if !layer.is_in_use().await? {
+    if !layer.shared.is_in_use().await? {
         let _in_flight = caller.admit(route.kind)?;
         let leader = layer.shared.host.leader_of(&Rows::of(caller.keyspace()).head(), 0).unwrap_or_default();
         return Ok((StatusResponse { leader, ..status_of_node(layer, Head::empty().revision) }, None));

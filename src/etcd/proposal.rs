@@ -54,6 +54,7 @@ impl Proposal<'_> {
             Command::KeepAlive(_)
             | Command::Follow(_)
             | Command::Url(_)
+            | Command::Repair(_)
             | Command::Resign(_)
             | Command::Watchers(_)
             | Command::Writes(_) => {

@@ -38,7 +38,7 @@ impl Layer {
         if !host.knows(ClusterVersion::ETCD) {
             return Ok(reports);
         }
-        let names = self.names().await?;
+        let names = self.shared.names().await?;
         if names.is_empty() {
             return Ok(reports);
         }

@@ -43,6 +43,12 @@ pub fn default_owner() -> Bytes {
     [RESERVED, b"o"].concat().into()
 }
 
+/// The row with the number of the last restore from snapshots after which all keyspaces were repaired. During a repair
+/// it has a zero and a random claim instead. A cluster that was never restored lacks it.
+pub fn restored() -> Bytes {
+    [RESERVED, b"r"].concat().into()
+}
+
 /// The rows of all keyspaces.
 pub fn keyspaces() -> KeyRange {
     KeyRange::of_prefix(&[RESERVED, b"s"].concat())
@@ -92,7 +98,8 @@ pub struct Head {
     /// Whether a tool is filling or deleting the keyspace, which serves nothing meanwhile.
     #[prost(bool, tag = 8)]
     pub is_closed: bool,
-    /// A tool that has replaced the contents draws a new one, so that nodes drop what they have cached.
+    /// A tool that has replaced the contents draws a new one, so that nodes drop what they have cached. After a
+    /// restore from snapshots it is the number of that restore.
     #[prost(uint64, tag = 9)]
     pub generation: u64,
     /// The node of the sequencer; zero if there is none.

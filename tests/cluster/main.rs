@@ -20,6 +20,7 @@ mod drills;
 mod etcd;
 mod etcd_clients;
 mod etcd_load;
+mod etcd_snapshots;
 mod failover;
 mod files;
 mod first_start;

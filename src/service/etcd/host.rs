@@ -91,6 +91,10 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.knows(version)
     }
 
+    fn restored(&self) -> u64 {
+        self.router.address_book().restored()
+    }
+
     fn is_reserved(&self) -> Pending<'_, bool> {
         self.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
     }

@@ -19,6 +19,11 @@ impl<E: Env> Front<E> {
     pub async fn cut(&self) -> Result<CutId, Error> {
         self.caller.demand(Role::Client)?;
         let is_admin = self.caller.demand(Role::Admin).is_ok();
+        // A backup must not copy keyspaces that a restore from snapshots has torn.
+        let is_restored = self.router.address_book().restored() != 0;
+        if is_admin && is_restored && self.router.is_reserved().await? {
+            self.wait_for_keyspaces().await?;
+        }
         self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), is_admin)).await
     }
 

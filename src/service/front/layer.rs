@@ -41,6 +41,12 @@ impl<E: Env> Front<E> {
         Ok(reports.into_iter().map(figures).collect())
     }
 
+    /// See [`Layer::wait_for_repair`]. The repair would take the rows that a tool writes before it for restored ones.
+    pub(super) async fn wait_for_keyspaces(&self) -> Result<(), Error> {
+        let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(()) };
+        layer.wait_for_repair().await.map_err(|status| Error::new(Cause::Unavailable, status.to_string()))
+    }
+
     /// The keyspaces as this node knows them, see [`Layer::own_report`].
     pub(super) fn own_keyspaces(&self) -> Vec<Keyspace> {
         let layer = self.layer.get().and_then(|layer| layer.upgrade());

@@ -63,10 +63,13 @@ impl<E: Env> Front<E> {
             if self.has_etcd_rows {
                 if may_write {
                     self.reserve_range().await?;
+                    self.wait_for_keyspaces().await?;
                     self.audit(&"write rows of the etcd layer");
                 } else {
                     // Each tool begins with a read, and must find the reservation also after a recovery.
-                    self.router.read_reservation().await?;
+                    if self.router.read_reservation().await? {
+                        self.wait_for_keyspaces().await?;
+                    }
                 }
                 return request().await;
             }
