@@ -24,8 +24,16 @@ pub(super) fn losses(reports: &[&RestoreReport]) -> Vec<RestoreLoss> {
         }
     }
     for range in gaps {
-        let has_old_rows = held.values().filter_map(|keys| keys.overlapping(&range)).any(|old| old.covers(&range));
-        losses.push(RestoreLoss { range, is_empty: !has_old_rows });
+        // No folder has the shard that was split off with these keys, so the replicas from before the split count.
+        let unsplit = reports.iter().flat_map(|report| &report.replicas).filter(|old| old.range.covers(&range));
+        let Some(old) = unsplit.max_by_key(|old| (old.epoch.version, old.epoch.conf_ver)) else {
+            losses.push(RestoreLoss { range, is_empty: true });
+            continue;
+        };
+        let with_keys = old.voters().filter_map(|peer| held.get(&peer.store)?.overlapping(&range));
+        if 2 * with_keys.filter(|keys| keys.covers(&range)).count() <= old.voters().count() {
+            losses.push(RestoreLoss { range, is_empty: false });
+        }
     }
     losses.sort_by(|a, b| a.range.start.cmp(&b.range.start));
     losses.dedup_by(|next, last| {
