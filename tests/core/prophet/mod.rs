@@ -5,6 +5,7 @@ mod garbled;
 mod members;
 mod recovery;
 mod removals;
+mod restore;
 mod users;
 mod version;
 

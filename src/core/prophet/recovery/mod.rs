@@ -131,6 +131,18 @@ impl Prophet {
         2 * shard.voters().filter(lacks).count() >= shard.voters().count()
     }
 
+    /// Whether a store has yet to make this shard from a replica of its snapshot. A second order would outdate the first
+    /// one, which may take those rows at any moment.
+    fn awaits_restored_rows(&self, shard: &Shard) -> bool {
+        let Some(order) = self.open_recoveries().find(|order| order.into.iter().any(|target| target.id == shard.id))
+        else {
+            return false;
+        };
+        let heard = self.leader.view().stores.get(&order.into[0].peers[0].store);
+        self.meta().is_some_and(|meta| meta.is_fenced(order.replica))
+            && heard.is_some_and(|heard| heard.leaderless.iter().any(|own| own.replica == order.replica))
+    }
+
     /// Whether the store has reported that it lacks a replica of an unconfirmed descriptor.
     fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.is_unconfirmed(shard)

@@ -76,7 +76,8 @@ impl Prophet {
                 continue;
             }
             // A replica of a merged shard is in the layout if the other one has gone on without its keys.
-            let is_merged = meta.dropped(shard.id).is_some() || before == Some(Left::Lost) && self.is_evicted(shard);
+            let is_absorbed = before == Some(Left::Lost) && self.is_evicted(shard) && !self.awaits_restored_rows(shard);
+            let is_merged = meta.dropped(shard.id).is_some() || is_absorbed;
             if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
                 left = Left::Silent;
                 if self.is_unconfirmed(shard.id) {
@@ -140,10 +141,26 @@ impl Prophet {
             let is_chosen = |(_, replica): &(_, &Leaderless)| drafts.iter().any(|draft| draft.source == **replica);
             // The stores of an older build take rows only from a replica whose own shard goes on with it.
             let is_usable = |report: &_| meta.version() >= ClusterVersion::REPORTS || is_chosen(report);
-            let best = longest(reports.iter().copied().filter(has_rows).filter(is_usable));
+            let best = match meta.is_restoring() {
+                true => last_owner(reports.iter().copied().filter(|report| has_rows(report) || had_rows(report))),
+                false => longest(reports.iter().copied().filter(has_rows).filter(is_usable)),
+            };
             match best.or_else(|| longest(reports.iter().copied().filter(had_rows))) {
                 Some((store, source)) => add_rows(&mut drafts, store, source, shard),
                 None => empty.push(shard),
+            }
+        }
+        let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
+        // The replicas of a merged shard are destroyed once its first key is served. A snapshot from before a split of
+        // that shard may have the only rows of other keys, so those go on first.
+        let sources = drafts.iter().map(|draft| draft.source.replica);
+        let sources: BTreeSet<_> = sources.chain(self.open_recoveries().map(|recovery| recovery.replica)).collect();
+        for (_, replica) in reports.iter().filter(|(_, replica)| meta.is_fenced(replica.replica)) {
+            let Shard { id, range, .. } = &replica.shard;
+            if !outvoted.contains(id) && (has_open_rows(replica) || sources.contains(&replica.replica)) {
+                let has_first_key = |shard: &Shard| shard.range.contains(&range.start);
+                drafts.retain(|draft| draft.source.shard.id == *id || !draft.shards.iter().any(has_first_key));
+                empty.retain(|shard| !has_first_key(shard));
             }
         }
         // One replica of a shard at a time is a source, and the last one is that of the shard itself: the others are
@@ -153,7 +170,6 @@ impl Prophet {
             self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
-        let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
         // A shard that waits keeps its replicas, since a source is destroyed with all rows that do not go on.
         let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
@@ -216,6 +232,15 @@ fn longest<'a>(reports: impl Iterator<Item = (StoreId, &'a Leaderless)>) -> Opti
     // Of two shards with the same keys, the one with the higher id was split off the other.
     reports
         .max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.shard.id, replica.log_end, replica.replica))
+}
+
+/// As [`longest`], among the replicas of the shard that has had some keys last. After a merge that shard may have the
+/// lower id.
+fn last_owner<'a>(
+    reports: impl Iterator<Item = (StoreId, &'a Leaderless)> + Clone,
+) -> Option<(StoreId, &'a Leaderless)> {
+    let (_, newest) = reports.clone().max_by_key(|(_, replica)| replica.shard.epoch.version)?;
+    longest(reports.filter(|(_, replica)| replica.shard.id == newest.shard.id))
 }
 
 /// `shard` goes on with its rows in `source`, a replica of the shard that it was split off.
