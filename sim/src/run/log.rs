@@ -14,7 +14,8 @@ pub(super) fn write(world: &World, path: &Path) -> Option<DefaultGuard> {
     let hear = move |text: &str| {
         // Clients and the nodes of other clusters, such as that of a restore, have only the number of their machine.
         let machine = madsim::plugin::node();
-        let name = world.node_on(machine).map_or_else(|| format!("machine{machine}"), Knobs::host);
+        let node = world.node_on(machine).or_else(|| world.truth().side_nodes.get(&machine).copied());
+        let name = node.map_or_else(|| format!("machine{machine}"), Knobs::host);
         let line = format!("{:10.6} {name} {text}\n", world.now().as_secs_f64());
         // The verdict is about the seed, so a full disk only shortens the log.
         let _ = (&file).write_all(line.as_bytes());

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use madsim::task::NodeId;
 use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
 use super::{World, tap::Tapped};
@@ -58,6 +59,8 @@ pub struct Truth {
     pub settled_since: Option<Duration>,
     /// Until when clients begin no request.
     pub clients_wait_until: Duration,
+    /// The node of a side cluster that runs, or has run, on each machine.
+    pub(crate) side_nodes: BTreeMap<NodeId, usize>,
     /// The raft messages of all nodes.
     pub(crate) tapped: Tapped,
 }
@@ -82,6 +85,7 @@ impl Truth {
             row_sources: Vec::new(),
             settled_since: None,
             clients_wait_until: Duration::ZERO,
+            side_nodes: BTreeMap::new(),
             tapped: Tapped::new(knobs.seed),
         }
     }

@@ -280,7 +280,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
         ),
 
-        Bug::RoundSavedVersions | Bug::ObeyAnyWitness | Bug::IgnoreForkedLog => (ANY, &[]),
+        Bug::RoundSavedVersions => (&[Durable, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
+        Bug::ObeyAnyWitness => (&[Stopped], &[Plan("copy-from-a-drill.toml")]),
+        Bug::IgnoreForkedLog => (&[Durable], &[Plan("newest-snapshot-starts-last.toml")]),
         Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
         Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
 

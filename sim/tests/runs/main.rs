@@ -9,6 +9,7 @@ mod backups;
 mod bugs;
 mod causes;
 mod connections;
+mod copies;
 mod crashes;
 mod damage;
 mod disasters;

@@ -1,33 +1,35 @@
-//! A copy of a cluster is a cluster of its own. For a restore drill, an administrator copies all disks at one moment,
-//! and starts the copies at new addresses on the same network, while faults harm the originals. No message of a copy
-//! may go to an original, and the copy must come to serve.
+//! Copies of data folders. In a [drill] they run beside the cluster of the run, and never call it.
+//!
+//! A copy that is put back makes history go back or fork, which the checks of the run cannot follow. So that happens to
+//! a [side cluster](side) with a judge of its own, after the first cluster has stopped.
 
-use std::{sync::Arc, time::Duration};
+mod drill;
+mod members;
+mod old_copies;
+mod side;
+mod snapshots;
 
-use madsim::{runtime::Handle, task::NodeId};
-use matrixkv::{env::Raise, node::NodeOptions, probe::Area, types::ClusterVersion};
+use std::time::Duration;
+
+use matrixkv::{
+    probe::Area,
+    types::{ClusterVersion, Rng},
+};
 use serde::{Deserialize, Serialize};
 
+use self::side::{Judged, SideCluster};
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
 };
 use crate::{
-    check::Invariant,
-    cluster::{Cluster, PATIENCE, call::Call, login::with_token, probe},
-    env::{Cpu, KillKind, SimDisk, SimEnv, SimEnvSetup, Tap, run_node},
-    knobs::{HTTP_PORT, Knobs, Place, seeded_rng},
+    knobs::{KeyShape, Knobs, LONG_DOWN_TIME, PROPHET_NODES, pick, seeded_rng},
     plan::Plan,
     world::World,
 };
 
-/// The copy of node `n` is node `FIRST_COPY + n` of the network.
-const FIRST_COPY: usize = 20;
-
-/// A node writes the addresses of the others to its disk within this time.
-const ADDRESSES_SAVED: Duration = Duration::from_secs(5);
-
-const GLANCE: Duration = Duration::from_millis(500);
+/// The share of the seeds that have a side cluster.
+const WITH_SIDE_CLUSTER: f64 = 0.2;
 
 /// The knobs of copies.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -36,6 +38,36 @@ pub struct Copies {
     /// Whether copies of all disks are started at new addresses, beside the cluster. There is no drill after a
     /// fault that takes a voter away.
     pub has_drill: bool,
+    /// Which data folders come back in a side cluster, at the end of a run without a lasting fault.
+    pub put_back: PutBack,
+}
+
+/// What happens to the side cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum PutBack {
+    /// The run has no side cluster.
+    #[default]
+    Nothing,
+    /// A copy that has run in a drill replaces its node.
+    DrilledCopy,
+    /// The same for a copy that has given the other nodes up in its drill.
+    RecoveredCopy,
+    /// Some nodes, or most, return with copies from before their last restarts.
+    OlderCopies,
+    /// A copy returns to a cluster that has had few writes, and has stopped gracefully.
+    QuietCopy,
+    /// Nodes that were given up return, and an administrator overrules their refusal.
+    GivenUpFolders,
+    /// All nodes return from skewed snapshots of their volumes, with the key `restored`.
+    Snapshots,
+    /// The same without that key. The newest snapshot starts last.
+    SnapshotsWithoutKey,
+    /// A member of Prophet runs with an empty folder, and then with its own again.
+    LateMount,
+    /// Two of five members of Prophet survive, so that the recovery drops one.
+    DroppedMember,
 }
 
 impl Workload for Copies {
@@ -43,12 +75,17 @@ impl Workload for Copies {
         name: "copies",
         weight: 2,
         knobs: |knobs, _| {
-            knobs.set(Copies { has_drill: knobs.all_know(ClusterVersion::SESSIONS) });
+            knobs.set(Copies { has_drill: knobs.all_know(ClusterVersion::SESSIONS), ..knobs.get() });
             knobs.starts.fill(Duration::ZERO);
         },
         faults: &["restart", "kill", "pause", "new-ports"],
         areas: &[Area::Admission],
     }];
+
+    fn draw(rng: &mut Rng) -> Self {
+        let put_back = if rng.chance(WITH_SIDE_CLUSTER) { PutBack::draw(rng) } else { PutBack::Nothing };
+        Copies { has_drill: false, put_back }
+    }
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         if self.has_drill && !knobs.all_know(ClusterVersion::SESSIONS) {
@@ -59,81 +96,87 @@ impl Workload for Copies {
     }
 
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
-        if !self.has_drill {
+        if self.has_drill {
+            drill::run(&world, &plan, &phases).await;
+        }
+        if self.put_back == PutBack::Nothing {
             return;
         }
-        world.sleep_until(seeded_rng(world.knobs().seed, "drill").duration(Duration::ZERO, plan.heal_at / 4)).await;
-        while probe::is_replicated(&world).await.is_err() {
-            world.sleep(GLANCE).await;
-        }
-        world.sleep(ADDRESSES_SAVED).await;
-        if plan.faults.iter().any(|timed| timed.fault.takes_a_voter() && timed.at <= world.now()) {
+        phases.wait_for(Phase::Stopped).await;
+        if world.record().observer.is_violated() {
             return;
         }
-        let stop = Raise::new();
-        let copies: Vec<_> = (0..world.knobs().nodes).map(|node| start_copy(&world, node, &stop)).collect();
-        world.record().observer.event(world.now(), "copies of all disks start".into());
-        phases.wait_for(Phase::Healed).await;
-        for node in 0..world.knobs().nodes {
-            probe::eventually(&world, async || read_copy(&world, node).await).await;
-        }
-        for (node, (machine, disk)) in (FIRST_COPY..).zip(copies) {
-            disk.fence();
-            world.net().kill_node(node, KillKind::Process);
-            Handle::current().kill(machine);
-        }
-        world.record().count("drills", 1);
+        let mut rng = seeded_rng(world.knobs().seed, "side cluster");
+        let cluster = SideCluster::new(&world, self.put_back.knobs(world.knobs(), &mut rng));
+        cluster.run(self.put_back.happen(&cluster, &mut rng)).await;
+        world.record().count(&format!("folders put back: {}", self.put_back), 1);
     }
 }
 
-fn place(node: usize) -> Place {
-    Place::simulated(FIRST_COPY + node)
-}
-
-fn address(node: usize) -> String {
-    format!("{}:{HTTP_PORT}", place(node).host)
-}
-
-/// The checks of the cluster hear no fact of a copy.
-fn start_copy(world: &World, original: usize, stop: &Raise) -> (NodeId, SimDisk) {
-    let (node, knobs) = (FIRST_COPY + original, world.knobs());
-    let (disk, trace) = world.spare_disk(node);
-    disk.put_back(&world.disk(original).image());
-    let (config, http_address) = (knobs.config(original, &place), address(original));
-    let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
-    let (seed, net, facts) = (knobs.seed, world.net().clone(), Arc::new(|_: &_| {}));
-    let setup = SimEnvSetup { node, seed, disk: disk.clone(), net, trace, facts };
-    let (world, stop) = (world.clone(), stop.signal());
-    let machine = Handle::current().create_node().name(Knobs::host(node)).build();
-    machine.spawn(async move {
-        let env = SimEnv::of_server(setup, Cpu::default(), Some(tap(world.clone(), original)));
-        if let Err(why) = run_node(env, options, stop).await {
-            world.record().violation(
-                Invariant::Stopped,
-                world.now(),
-                format!("the copy of node{original} ends: {why}"),
-            );
+impl PutBack {
+    /// Snapshots of all nodes get most seeds, since their outcome depends most on timing.
+    fn draw(rng: &mut Rng) -> PutBack {
+        use PutBack::*;
+        match rng.below(20) {
+            0..8 => Snapshots,
+            8..11 => SnapshotsWithoutKey,
+            _ => pick(
+                rng,
+                &[DrilledCopy, RecoveredCopy, OlderCopies, QuietCopy, GivenUpFolders, LateMount, DroppedMember],
+            ),
         }
-    });
-    (machine.id(), disk)
-}
+    }
 
-fn tap(world: World, original: usize) -> Tap {
-    Arc::new(move |address, _| {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        if (0..world.knobs().nodes).any(|node| Knobs::host(node) == host) {
-            let message = format!("the copy of node{original} sends a message to the original cluster, at {address}");
-            world.record().violation(Invariant::Ranges, world.now(), message);
+    /// The side cluster has the timers, logs and disks of the `first` one, and a size of its own.
+    fn knobs(self, first: &Knobs, rng: &mut Rng) -> Knobs {
+        let nodes = match self {
+            PutBack::QuietCopy | PutBack::GivenUpFolders => 3,
+            PutBack::DroppedMember => 5,
+            _ => rng.between(3, 5) as usize,
+        };
+        let usual = Knobs::usual();
+        let mut knobs = Knobs {
+            nodes,
+            prophet_nodes: pick(rng, &[PROPHET_NODES, PROPHET_NODES, nodes]),
+            replicas: 3,
+            joiners_replicas: None,
+            shards: rng.between(1, 4) as usize,
+            keys: 8,
+            key_shape: KeyShape::Short,
+            shard_capacity: usual.shard_capacity,
+            split_load: 0,
+            disk_stall_max: usual.disk_stall_max,
+            workloads: usual.workloads,
+            etcd_clients: usize::from(self == PutBack::Snapshots && rng.chance(0.3)),
+            old_builds: false,
+            ..first.clone()
+        };
+        if self == PutBack::DroppedMember {
+            // Each survivor has every write, so the recovery may lose none.
+            knobs.replicas = nodes;
+            knobs.prophet_nodes = nodes;
         }
-    })
-}
+        if self != PutBack::Snapshots {
+            // A folder must find its replicas still in use, or it could do no harm.
+            knobs.peer_down_time = LONG_DOWN_TIME;
+            knobs.store_down_time = LONG_DOWN_TIME;
+        }
+        knobs
+    }
 
-async fn read_copy(world: &World, node: usize) -> Result<(), String> {
-    let address = if world.knobs().has_users { with_token(&address(node)) } else { address(node) };
-    let called = Call::get("/scan?limit=1000").at(world, address, PATIENCE * 4).await;
-    if called.status() == Some(200) {
-        Ok(())
-    } else {
-        Err(format!("the copy of node{node} answers a scan with {called}"))
+    async fn happen(self, cluster: &SideCluster, rng: &mut Rng) -> Judged {
+        cluster.found(rng).await?;
+        match self {
+            PutBack::Nothing => Ok(()),
+            PutBack::DrilledCopy => old_copies::drilled(cluster, rng).await,
+            PutBack::RecoveredCopy => old_copies::recovered(cluster, rng).await,
+            PutBack::OlderCopies => old_copies::from_before_restarts(cluster, rng).await,
+            PutBack::QuietCopy => old_copies::in_quiet_cluster(cluster, rng).await,
+            PutBack::GivenUpFolders => old_copies::given_up(cluster, rng).await,
+            PutBack::Snapshots => snapshots::with_key(cluster, rng).await,
+            PutBack::SnapshotsWithoutKey => snapshots::without_key(cluster, rng).await,
+            PutBack::LateMount => members::late_mount(cluster, rng).await,
+            PutBack::DroppedMember => members::dropped(cluster, rng).await,
+        }
     }
 }

@@ -352,6 +352,11 @@ impl Observer {
         inner.coverage.healed();
     }
 
+    /// The report is about another cluster, whose stores may have the same numbers. So it names no node for them.
+    pub fn forget_homes(&self) {
+        self.lock().events.homes.clear();
+    }
+
     /// A node reports that this store is its own.
     pub fn home(&self, store: StoreId, node: usize) {
         self.lock().events.homes.insert(store, node);

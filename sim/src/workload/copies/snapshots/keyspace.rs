@@ -1,0 +1,70 @@
+//! A keyspace of etcd's API in a restore. Its revisions must not repeat those that its clients saw after the snapshots.
+
+use std::sync::Arc;
+
+use matrixkv::{
+    env::{Env, within},
+    etcd_layer::{
+        Spawner, Status,
+        client::Connection,
+        proto::{AuthenticateRequest, AuthenticateResponse, PutRequest, PutResponse},
+    },
+    types::Rng,
+};
+
+use crate::{
+    check::Invariant,
+    cluster::{PATIENCE, login},
+    env::SimEnv,
+    knobs::{etcd_address, pick},
+    workload::copies::side::{Failure, Judged, SideCluster, http_address},
+};
+
+/// Writes one key, always the same, and gives the revision. `None` if the nodes do not serve etcd's API.
+pub async fn write(cluster: &SideCluster, rng: &mut Rng) -> Result<Option<i64>, Failure> {
+    if !cluster.knobs.has_etcd() {
+        return Ok(None);
+    }
+    Ok(Some(put(cluster, rng).await?.header.unwrap_or_default().revision))
+}
+
+/// The key is still there, and its next revision is beyond the `highest` from before the restore.
+pub async fn demand_jump(cluster: &SideCluster, highest: i64, rng: &mut Rng) -> Judged {
+    let response = put(cluster, rng).await?;
+    let revision = response.header.unwrap_or_default().revision;
+    if response.prev_kv.is_none() {
+        return Err(Failure(Invariant::Durable, "a key of etcd's API from before the snapshots is lost".into()));
+    }
+    if revision <= highest {
+        let why = format!("etcd's API gives revision {revision} after the restore, and gave {highest} before");
+        return Err(Failure(Invariant::Keys, why));
+    }
+    cluster.count("restores of volumes with a keyspace");
+    Ok(())
+}
+
+async fn put(cluster: &SideCluster, rng: &mut Rng) -> Result<PutResponse, Failure> {
+    let has_users = cluster.knobs.has_users;
+    let try_any_node = async || {
+        let node = pick(rng, &cluster.serving());
+        let env = cluster.world.watcher_env();
+        let call = async move { within(&env, PATIENCE * 2, put_at(&env, node, has_users)).await };
+        let outcome = cluster.world.watcher().spawn(call).await.ok().flatten().unwrap_or(Err(Status::TIMED_OUT));
+        outcome.map_err(|status| format!("node{node} answers a put of etcd's API with {status:?}"))
+    };
+    cluster.eventually(try_any_node).await
+}
+
+async fn put_at(env: &SimEnv, node: usize, has_users: bool) -> Result<PutResponse, Status> {
+    let address = etcd_address(&http_address(node));
+    let socket = env.connect(&address).await.map_err(Status::unavailable)?;
+    let spawning = env.clone();
+    let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
+    let mut connection = Connection::with_window(Box::new(socket), &address, spawner, None).await?;
+    if has_users {
+        let login = AuthenticateRequest { name: login::NAME.into(), password: login::TOKEN.into() };
+        let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
+        connection.token = Some(response.token.try_into().map_err(Status::invalid)?);
+    }
+    connection.call("KV/Put", &PutRequest { key: "key".into(), prev_kv: true, ..PutRequest::default() }).await
+}
