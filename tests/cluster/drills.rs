@@ -12,7 +12,7 @@ use crate::{
 const PORTS: [u16; 4] = [20001, 20002, 10001, 2380];
 
 /// Three members and a store, all stopped, with the key `k`.
-fn stopped_cluster(folder: &Folder) -> Vec<Plan> {
+pub fn stopped_cluster(folder: &Folder) -> Vec<Plan> {
     let mut nodes = three(folder);
     let store = Plan::store(&folder.0, &next_host(), &[&nodes[0].plan.host]);
     nodes.extend(start_all(&[with_key(store, "replication.store-heartbeat-duration = \"200ms\"")]));
@@ -23,12 +23,12 @@ fn stopped_cluster(folder: &Folder) -> Vec<Plan> {
     nodes.into_iter().map(Node::stop).collect()
 }
 
-fn with_key(plan: Plan, key: &str) -> Plan {
+pub fn with_key(plan: Plan, key: &str) -> Plan {
     Plan { config: format!("{key}\n{}", plan.config), ..plan }
 }
 
 /// A copy of each stopped node, whose file names new addresses for the hosts of all `plans`.
-fn copies(folder: &Folder, plans: &[Plan]) -> Vec<Plan> {
+pub fn copies(folder: &Folder, plans: &[Plan]) -> Vec<Plan> {
     let hosts: Vec<_> = plans.iter().map(|plan| (plan.host.clone(), next_host())).collect();
     let copy_of = |original: &Plan| {
         let plan = moved(original.clone(), &hosts);
@@ -60,7 +60,7 @@ impl Vacant {
 }
 
 /// Each node takes a write of `key`.
-fn all_write(nodes: &[Node], key: &str) {
+pub fn all_write(nodes: &[Node], key: &str) {
     for node in nodes {
         within("the node writes", || node.writes(key, &node.plan.host));
     }
@@ -73,7 +73,7 @@ fn assert_lacks(nodes: &[Node], key: &str) {
     }
 }
 
-fn stop_all(nodes: Vec<Node>) {
+pub fn stop_all(nodes: Vec<Node>) {
     nodes.into_iter().for_each(|node| drop(node.stop()));
 }
 

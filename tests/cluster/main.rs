@@ -72,6 +72,7 @@ mod signals;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod slow;
+mod snapshots;
 mod snippets;
 mod splits;
 mod starting;

@@ -1,9 +1,11 @@
 //! Tests of the engine, Prophet, the diagnosis and the configuration, which need no node.
 
+mod admission;
 mod config;
 mod config_sources;
 mod engine;
 mod folder_life;
+mod forks;
 #[path = "../support/garble.rs"]
 mod garble;
 mod health;
@@ -11,6 +13,7 @@ mod instructions;
 mod planted;
 mod prophet;
 mod raft_messages;
+mod restore;
 mod schedule;
 #[path = "../support/skipped.rs"]
 mod skipped;

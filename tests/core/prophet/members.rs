@@ -180,6 +180,32 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
     assert_eq!(group.remove(second), ProphetReply::Accepted);
 }
 
+/// A volume is mounted late, so that an empty folder has taken the member's place.
+#[test]
+fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
+    for is_removed in [false, true] {
+        let mut group = Group::of_three();
+        let original = group.members.remove("third:1").unwrap();
+        let successor = group.join(33, "third");
+        group.run(30);
+        if is_removed {
+            assert_eq!(group.remove(successor), ProphetReply::Accepted);
+        }
+        group.members.insert("third:1".into(), original);
+        group.run(40);
+        let ended = group.members["third:1"].prophet.ended();
+        if is_removed {
+            assert_eq!(ended, Some(Ended::Removed));
+            assert_eq!(group.ask_to_join(3, "third"), JoinReply::Refused(JoinReply::WAS_REMOVED.into()));
+            continue;
+        }
+        assert_eq!(ended, Some(Ended::Replaced));
+        let id = group.join(3, "third");
+        group.run(30);
+        assert!(id > successor && group.voters()[2..] == [id]);
+    }
+}
+
 /// Seen to fail when the leader does not count the remaining members.
 #[test]
 pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {

@@ -1,0 +1,218 @@
+//! Admission of data folders. Here two nodes meet, and an older build is played by the messages that it sends.
+
+mod search;
+
+use std::{collections::VecDeque, time::Duration};
+
+use matrixkv::{
+    admission::{Admission, Caller, Ignored, Judgement, OwnFolder, Passage, Refusal, Standing},
+    types::{CallId, ClusterVersion, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
+    wire::{Body, Request, Response},
+};
+
+const KNOWN: Standing =
+    Standing { is_gone: false, is_known: true, has_address: true, has_moved: false, version: ClusterVersion::BUILD };
+const BEFORE_ADMISSION: Standing = Standing { version: ClusterVersion::REPLAYS, ..KNOWN };
+const STEP: Duration = Duration::from_millis(100);
+
+fn version(incarnation: u64, batch: u64) -> FolderVersion {
+    FolderVersion { incarnation: Incarnation(incarnation), batch }
+}
+
+fn caller(id: u64, FolderVersion { incarnation, batch }: FolderVersion) -> Caller {
+    Caller { node: NodeToken(id), store: StoreId(id), incarnation, durable: batch }
+}
+
+fn folder(id: u64, versions: &[FolderVersion]) -> OwnFolder {
+    OwnFolder { node: NodeToken(id), versions: versions.to_vec(), disowned: 0, follows_older_build: false }
+}
+
+/// A folder in its first run.
+fn fresh(id: u64) -> OwnFolder {
+    folder(id, &[version(1, 0)])
+}
+
+/// A folder whose first run has ended with so many batches.
+fn restarted(id: u64, batches: u64) -> OwnFolder {
+    folder(id, &[version(1, 0), version(2, batches)])
+}
+
+fn alive() -> Body {
+    Body::Alive { without: Vec::new() }
+}
+
+fn request(request: Request) -> Body {
+    Body::Request { call: CallId(1), request }
+}
+
+/// Judges a message as a node does.
+fn receive(admission: &mut Admission, now: Instant, from: &Caller, standing: &Standing, body: &Body) -> Judgement {
+    if !standing.is_gone && admission.passes(from, body) {
+        return Judgement { passage: Passage::Deliver, ..Judgement::default() };
+    }
+    admission.step(now, from, standing, body)
+}
+
+struct Node {
+    admission: Admission,
+    caller: Caller,
+    /// That of the other node.
+    standing: Standing,
+    now: Instant,
+}
+
+impl Node {
+    /// Node 1 or 2, which has `saved` a version of the other's folder.
+    fn new(own: OwnFolder, saved: Option<FolderVersion>, standing: Standing) -> Node {
+        let caller = caller(own.node.0, *own.versions.last().unwrap());
+        let saved = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
+        Node { admission: Admission::new(own, &saved, None), caller, standing, now: Instant::default() }
+    }
+
+    fn receive(&mut self, from: Caller, body: Body) -> Judgement {
+        receive(&mut self.admission, self.now, &from, &self.standing, &body)
+    }
+
+    fn takes(&mut self, from: Caller) -> bool {
+        self.receive(from, alive()).passage == Passage::Deliver
+    }
+
+    /// The caller calls all the time, and no message passes until just after `lasts`.
+    fn ignores(&mut self, from: Caller, lasts: Duration) {
+        let until = self.now + lasts;
+        while self.now <= until {
+            assert!(!self.takes(from));
+            self.now = self.now + STEP;
+        }
+    }
+}
+
+/// `from` asks as at its start, and both answer each other until nothing is left. Gives the refusals of the two.
+fn greet(from: &mut Node, to: &mut Node) -> [Option<Refusal>; 2] {
+    let mut queue = VecDeque::from([(true, request(Request::LastVersion))]);
+    while let Some((is_forth, body)) = queue.pop_front() {
+        let judgement = if is_forth { to.receive(from.caller, body) } else { from.receive(to.caller, body) };
+        queue.extend(judgement.replies.into_iter().map(|reply| (!is_forth, reply)));
+    }
+    [from.admission.refusal(), to.admission.refusal()]
+}
+
+#[test]
+fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
+    for standing in [BEFORE_ADMISSION, KNOWN] {
+        for (batches, refusal) in [(512, None), (511, Some(Refusal::OldCopy(Incarnation(1))))] {
+            let mut witness = Node::new(restarted(1, 9), Some(version(1, 512)), standing);
+            let mut returning = Node::new(restarted(2, batches), Some(version(1, 0)), standing);
+            // A copy stays one after it has written more than its original.
+            returning.caller.durable = 10_000;
+            assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
+            assert_eq!(witness.admission.to_save()[&NodeToken(2)], version(1, 512), "greetings move no memory");
+            assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
+        }
+    }
+}
+
+#[test]
+fn admission_needs_no_memory_and_no_address() {
+    let stranger = Standing { is_known: false, has_address: false, ..KNOWN };
+    for saved in [None, Some(version(1, 512))] {
+        let mut node = Node::new(restarted(1, 9), saved, stranger);
+        let mut returning = Node::new(restarted(2, 600), None, stranger);
+        greet(&mut returning, &mut node);
+        assert!(node.takes(returning.caller) && returning.takes(node.caller));
+    }
+}
+
+#[test]
+fn nodes_that_object_to_each_other_say_so_and_save_nothing() {
+    let [mut first, mut second] = [1, 2].map(|id| Node::new(restarted(id, 9), Some(version(1, 10)), KNOWN));
+    let saved = first.admission.to_save();
+    assert_eq!(greet(&mut first, &mut second), [None, None]);
+    first.ignores(second.caller, STEP * 50);
+    assert_eq!(first.admission.ignored(first.now), [(StoreId(2), Ignored::Objects)].into());
+    assert_eq!(first.admission.to_save(), saved);
+    assert!(first.admission.ignored(first.now + STEP * 600).is_empty(), "the other node has stopped");
+}
+
+#[test]
+fn an_administrator_vouches_for_a_folder() {
+    let mut witness = Node::new(fresh(1), Some(version(7 << 32 | 2, 512)), KNOWN);
+    let mut original =
+        Node::new(OwnFolder { disowned: 2, ..folder(2, &[version(1, 0), version(3, 100)]) }, None, KNOWN);
+    greet(&mut original, &mut witness);
+    assert!(witness.takes(original.caller));
+}
+
+#[test]
+fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
+    let mut survivor = Node::new(restarted(1, 9), None, Standing { is_gone: true, ..KNOWN });
+    let mut lost = Node::new(restarted(2, 9), Some(version(1, 9)), KNOWN);
+    survivor.receive(lost.caller, Body::Response { call: CallId(1), response: Response::GivenUp });
+    let refusal = Some(Refusal::GivenUp(Incarnation(2)));
+    assert_eq!(greet(&mut lost, &mut survivor), [refusal, None]);
+    assert_eq!(Refusal::saved_in(&lost.admission.to_save(), Incarnation(3)), refusal);
+    let of_last_release = [(NodeToken::NONE, FolderVersion::default())].into();
+    assert_eq!(Refusal::saved_in(&of_last_release, Incarnation(2)), refusal);
+}
+
+#[test]
+fn given_up_needs_no_proof_until_all_builds_give_one() {
+    for (cluster, exits) in [(ClusterVersion::ADMISSION, true), (ClusterVersion::RESTORES, false)] {
+        let mut lost = Node::new(fresh(2), Some(version(1, 9)), Standing { version: cluster, ..KNOWN });
+        lost.receive(caller(1, version(2, 9)), Body::Response { call: CallId(1), response: Response::GivenUp });
+        assert_eq!(lost.admission.refusal().is_some(), exits);
+    }
+}
+
+#[test]
+fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
+    for is_gone in [false, true] {
+        let mut witness = Node::new(fresh(1), Some(version(9, 9)), Standing { is_gone, ..KNOWN });
+        let objection = witness.receive(caller(2, version(2, 0)), alive()).replies.remove(0);
+        let mut successor = Node::new(fresh(77), None, KNOWN);
+        assert_eq!(successor.receive(witness.caller, objection).passage, Passage::Drop);
+        assert!(successor.takes(witness.caller));
+    }
+}
+
+#[test]
+fn an_older_build_is_admitted_when_it_has_asked() {
+    for (standing, is_proof) in [(BEFORE_ADMISSION, true), (KNOWN, false)] {
+        let mut node = Node::new(fresh(1), None, standing);
+        let [first, second, late] = [version(1, 512), version(2, 600), version(258, 9000)].map(|it| caller(2, it));
+        assert!(node.takes(first) && !node.takes(second));
+        node.receive(second, request(Request::NewVersion));
+        assert_eq!(node.takes(second), is_proof);
+        node.receive(late, request(Request::NewVersion));
+        assert!(!node.takes(late), "its list has lost the version that it would have to compare");
+    }
+}
+
+#[test]
+fn an_older_build_that_does_not_ask_again_passes_if_its_numbers_fit() {
+    for (follows_older_build, timeout) in [(true, STEP * 5), (false, STEP * 1000)] {
+        for (its, passes) in [(version(2, 600), true), (version(2, 511), false), (version(200, 600), false)] {
+            let mut node =
+                Node::new(OwnFolder { follows_older_build, ..fresh(1) }, Some(version(1, 512)), BEFORE_ADMISSION);
+            node.ignores(caller(2, its), timeout);
+            assert_eq!([node.takes(caller(2, its)), node.takes(caller(2, its))], [passes; 2]);
+            assert_eq!(node.admission.to_save()[&NodeToken(2)], version(1, 512));
+        }
+    }
+}
+
+#[test]
+fn a_node_asks_an_older_build_before_it_listens_to_it() {
+    let older = caller(1, version(1, 0));
+    let mut node = Node::new(restarted(2, 100), Some(version(1, 0)), BEFORE_ADMISSION);
+    let Some(Body::Request { call, request: Request::LastVersion }) = node.receive(older, alive()).question else {
+        panic!("an older build answers only at its client address");
+    };
+    node.ignores(older, STEP * 2000);
+    node.receive(older, Body::Response { call, response: Response::LastVersion(Some(version(1, 100))) });
+    assert!(node.takes(older));
+
+    let mut moved = Node::new(restarted(2, 100), Some(version(1, 0)), Standing { has_moved: true, ..BEFORE_ADMISSION });
+    moved.ignores(older, STEP * 30);
+    assert!(moved.takes(older), "only talking brings the new addresses");
+}

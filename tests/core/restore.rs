@@ -1,0 +1,113 @@
+//! Nodes that were started with `restored` agree on a plan.
+
+use matrixkv::{
+    restore::{Outcome, Restore, Wait},
+    types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    wire::{Knowledge, MemberInfo, RestoreAnswer, RestoreLoss, RestorePlan, RestoreReport, StoreInfo, StoreState},
+};
+
+fn range(start: &str, end: &str) -> KeyRange {
+    KeyRange { start: start.into(), end: end.into() }
+}
+
+fn shard(id: u64, range: KeyRange, age: u64, stores: &[u64]) -> Shard {
+    let peer =
+        |store: &u64| Peer { replica: ReplicaId(10 * id + store), store: StoreId(*store), role: PeerRole::Voter };
+    Shard {
+        id: ShardId(id),
+        range,
+        epoch: Epoch { conf_ver: age, version: age },
+        peers: stores.iter().map(peer).collect(),
+    }
+}
+
+fn whole() -> Vec<Shard> {
+    vec![shard(1, KeyRange::all(), 1, &[1, 2, 3])]
+}
+
+fn store(id: u64, incarnation: Incarnation) -> StoreInfo {
+    StoreInfo { id: StoreId(id), node: NodeToken(id), incarnation, name: format!("node{id}"), ..StoreInfo::default() }
+}
+
+/// Node `id` of three waits in this incarnation. A higher id has more of Prophet's log.
+fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> Restore {
+    let own = store(id, Incarnation(incarnation));
+    let [name, peer_address, client_url, rpc_address] = [(); 4].map(|()| own.name.clone());
+    let member =
+        MemberInfo { id: ReplicaId(id), node: own.node, name, peer_address, client_url, rpc_address, voter: true };
+    let knowledge = Knowledge { stores: (1..=3).map(|id| store(id, Incarnation(7))).collect(), ..Knowledge::default() };
+    let report =
+        RestoreReport { store: own, replicas, member: Some((member, (6, id))), knowledge, ..RestoreReport::default() };
+    Restore { wait: Some(Wait::new("monday".into(), report, vec![Incarnation(incarnation)])), ..Restore::default() }
+}
+
+fn nodes<const N: usize>(replicas: [Vec<Shard>; N]) -> Vec<Restore> {
+    (1..).zip(replicas).map(|(id, replicas)| node(id, 2, replicas)).collect()
+}
+
+fn wait(node: &mut Restore) -> &mut Wait {
+    node.wait.as_mut().expect("it waits")
+}
+
+/// The nodes ask each other for some rounds. Gives the plan that all of them have then, if they have one.
+fn agree(nodes: &mut [Restore]) -> Option<RestorePlan> {
+    for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
+        let Some(question) = nodes[at].wait.as_ref().map(Wait::question) else { continue };
+        let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.answer(StoreId(id), question.clone())).collect();
+        if let Some(Outcome::TakePart(plan)) = wait(&mut nodes[at]).step(answers) {
+            nodes[at].record.plan = Some(*plan);
+            nodes[at].wait = None;
+        }
+    }
+    assert!(nodes.iter().all(|node| node.record == nodes[0].record));
+    nodes[0].record.plan.clone()
+}
+
+#[test]
+fn a_split_between_the_snapshots_is_no_loss() {
+    let halves = vec![shard(1, range("", "m"), 2, &[1, 2, 3]), shard(2, range("m", ""), 2, &[1, 2, 3])];
+    let plan = agree(&mut nodes([whole(), halves.clone(), whole()])).unwrap();
+    assert_eq!((plan.survivor.node, plan.knowledge.shards, plan.losses), (NodeToken(3), halves, vec![]));
+    let is_present = |store: &StoreInfo| store.incarnation == Incarnation(2);
+    assert!(plan.knowledge.stores.iter().all(is_present), "Prophet must forget the later incarnations");
+}
+
+#[test]
+fn keys_that_moved_between_the_snapshots_wait_for_an_administrator() {
+    let mut nodes = nodes([vec![shard(1, range("", "m"), 2, &[1, 2, 3])], vec![], vec![]]);
+    assert_eq!(agree(&mut nodes), None);
+    let losses =
+        [RestoreLoss { range: range("", "m"), is_empty: false }, RestoreLoss { range: range("m", ""), is_empty: true }];
+    assert_eq!(wait(&mut nodes[0]).losses(), losses);
+    wait(&mut nodes[0]).confirm(&[], true).unwrap();
+    assert_eq!(agree(&mut nodes).unwrap().losses, losses);
+}
+
+#[test]
+fn only_a_missing_store_can_be_given_up() {
+    let mut nodes = nodes([whole(), whole()]);
+    nodes.push(Restore::default());
+    assert_eq!(agree(&mut nodes), None);
+    assert!(wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap_err().contains("answers"));
+    nodes.pop();
+    assert_eq!(agree(&mut nodes), None);
+    assert!(wait(&mut nodes[0]).confirm(&["node3".into(), "node2".into()], false).is_err());
+    assert!(wait(&mut nodes[0]).confirm(&[], true).unwrap_err().contains("not known"));
+    assert_eq!(agree(&mut nodes), None, "a refused command changes nothing");
+
+    wait(&mut nodes[0]).confirm(&["node3".into()], false).unwrap();
+    let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
+    assert_eq!(wait(&mut nodes[0]).step(vec![RestoreAnswer::Decided(StoreId(3), Box::new(rival))]), None);
+    let plan = agree(&mut nodes).unwrap();
+    assert_eq!((plan.survivor.node, plan.knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
+}
+
+#[test]
+fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
+    let plan = agree(&mut nodes([whole(), whole(), whole()])).unwrap();
+    let mut again = node(3, 1 << 32 | 2, whole());
+    assert_eq!(wait(&mut again).step(vec![RestoreAnswer::Used(StoreId(99))]), None, "a new store proves nothing");
+    for answer in [RestoreAnswer::Decided(StoreId(1), Box::new(plan)), RestoreAnswer::Used(StoreId(1))] {
+        assert_eq!(wait(&mut again).step(vec![answer]), Some(Outcome::Missed));
+    }
+}
