@@ -44,7 +44,8 @@ impl Prophet {
                 self.welcome(meta, known.id)
             } else {
                 JoinReply::Refused(format!(
-                    "{} was a member and lost its data; with an empty data folder it takes its old place",
+                    "{} was a member and lost its data; with an empty data folder it takes its old place. Keep the \
+                     present one until all shards are served",
                     known.name
                 ))
             });

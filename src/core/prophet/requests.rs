@@ -155,7 +155,8 @@ impl Prophet {
             Some(known) => self.hear(known, heartbeat),
             None => ProphetReply::Refused(format!(
                 "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
-                 reads out its rows, and with an empty data folder the node returns as a new store",
+                 reads out its rows, and with an empty data folder the node returns as a new store. Keep the present \
+                 one, which may have the only copy of those rows",
                 heartbeat.info.id
             )),
         }
