@@ -22,7 +22,7 @@ use tokio_rustls::{Accept, TlsStream};
 use super::{
     links::{Attached, Way},
     simulated::SimulatedStream,
-    tls::{AnyCertificate, cause, subject},
+    tls::{cause, optional::AnyCertificate, subject},
 };
 use crate::log;
 

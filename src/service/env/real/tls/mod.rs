@@ -8,7 +8,7 @@
 
 pub(super) mod cause;
 mod chain;
-mod optional;
+pub(super) mod optional;
 pub(super) mod subject;
 
 use std::{
@@ -31,7 +31,7 @@ use rustls::{
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
 
 pub use self::chain::{Authorities, names_host};
-pub(super) use self::optional::AnyCertificate;
+use self::optional::AnyCertificate;
 use super::stream::Tcp;
 use crate::log;
 
