@@ -26,6 +26,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("shutdown-delay", r#""5s""#),
     ("hold-upgrade", "true"),
     ("disown-incarnation", "3"),
+    ("restored", "\"monday\""),
     ("redis.addr", r#""127.0.0.1:6379""#),
     ("redis.advertise-addr", "\"node0:7000\"\nredis.addr = \"127.0.0.1:6379\""),
     ("etcd.addr", r#""127.0.0.1:2479""#),

@@ -445,8 +445,11 @@ mod tests {
         };
         let watch = setup.watch.clone();
         let (end, ended) = tokio::sync::oneshot::channel();
-        let driver = drive(env.clone(), engine, Hangs(held), inbox, setup, |_, _| {});
-        env.spawn("driver", async move { end.send(driver.await.map(drop)).unwrap() });
+        let own_env = env.clone();
+        env.spawn("driver", async move {
+            let mut inbox = inbox;
+            end.send(drive(own_env, engine, Hangs(held), &mut inbox, setup, |_, _| {}).await.map(drop)).unwrap()
+        });
         let reported = within(&env, limit * 50, watch.watch(env.clone(), limit)).await;
         assert!(reported.is_some(), "the watchdog did not notice");
         drop((release, input));
