@@ -135,10 +135,10 @@ impl SideCluster {
         self.state().placement.moved_at >= at
     }
 
-    /// The keys that merges have taken to other stores since `at`.
-    pub fn merged_away_since(&self, at: Duration) -> Vec<KeyRange> {
-        let merges = &self.state().placement.merged_away;
-        merges.iter().filter(|(merged_at, _)| *merged_at >= at).map(|(_, range)| range.clone()).collect()
+    /// The keys that merges and raft snapshots have taken from a store since `at`.
+    pub fn dropped_keys_since(&self, at: Duration) -> Vec<KeyRange> {
+        let dropped = &self.state().placement.dropped_keys;
+        dropped.iter().filter(|(dropped_at, _)| *dropped_at >= at).map(|(_, range)| range.clone()).collect()
     }
 
     /// Sends `call` to `node`.

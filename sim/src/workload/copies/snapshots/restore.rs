@@ -26,7 +26,7 @@ struct Restore<'a> {
     /// The node whose store is given up.
     absent: Option<usize>,
     has_moves: bool,
-    merged_away: Vec<KeyRange>,
+    dropped_keys: Vec<KeyRange>,
     began: Duration,
     has_losses: bool,
 }
@@ -35,24 +35,20 @@ struct Restore<'a> {
 pub async fn run(cluster: &SideCluster, series: &Series, name: &str, rng: &mut Rng) -> Judged {
     series.put_back(cluster, Trust::Sound).await;
     let mut has_moves = series.has_moves;
+    let mut dropped_keys = series.dropped_keys.clone();
     if !has_moves && rng.chance(0.15) {
-        has_moves = start_without_key(cluster, rng).await;
+        let began = cluster.now();
+        start_without_key(cluster, rng).await;
+        has_moves = cluster.has_moved_since(began);
+        dropped_keys.extend(cluster.dropped_keys_since(began));
     }
     let absent = rng.chance(0.25).then(|| pick(rng, &cluster.nodes()));
     let present = shuffled(cluster.others(absent.as_slice()), rng);
     for node in cluster.nodes() {
         cluster.configure(node, |config| config.restored = Some(name.into()));
     }
-    let mut restore = Restore {
-        cluster,
-        name,
-        present,
-        absent,
-        has_moves,
-        merged_away: series.merged_away.clone(),
-        began: cluster.now(),
-        has_losses: false,
-    };
+    let mut restore =
+        Restore { cluster, name, present, absent, has_moves, dropped_keys, began: cluster.now(), has_losses: false };
     client::during(cluster, rng.fork(), restore.under_faults(rng)).await?;
     client::demand_all(cluster).await?;
     if let Some(highest) = series.later_revision.filter(|_| !restore.has_losses) {
@@ -69,9 +65,8 @@ pub async fn run(cluster: &SideCluster, series: &Series, name: &str, rng: &mut R
     restart_with_key(cluster, rng).await
 }
 
-/// The administrator learns of the key only from the nodes that exit. Gives whether replicas have moved by then.
-async fn start_without_key(cluster: &SideCluster, rng: &mut Rng) -> bool {
-    let began = cluster.now();
+/// The administrator learns of the key only from the nodes that exit.
+async fn start_without_key(cluster: &SideCluster, rng: &mut Rng) {
     let nodes = cluster.nodes();
     nodes.iter().for_each(|node| cluster.set_trust(*node, Trust::Stale));
     cluster.start(&nodes);
@@ -79,7 +74,6 @@ async fn start_without_key(cluster: &SideCluster, rng: &mut Rng) -> bool {
     cluster.kill(&nodes).await;
     nodes.iter().for_each(|node| cluster.set_trust(*node, Trust::Sound));
     cluster.count("restores of volumes after a start without the key");
-    cluster.has_moved_since(began)
 }
 
 impl Restore<'_> {
@@ -131,7 +125,7 @@ impl Restore<'_> {
         for loss in elements(losses) {
             let [start, end] = ["start", "end"].map(|bound| loss["range"][bound].as_str().unwrap_or_default().into());
             let range = KeyRange { start, end };
-            if !self.has_moves && !self.merged_away.iter().any(|merged| merged.overlaps(&range)) {
+            if !self.has_moves && !self.dropped_keys.iter().any(|dropped| dropped.overlaps(&range)) {
                 let why =
                     format!("node{node} names the loss {loss}, and these keys have not moved between the snapshots");
                 self.cluster.fail(Failure(Invariant::Administration, why));

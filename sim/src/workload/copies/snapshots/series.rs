@@ -35,8 +35,8 @@ pub struct Series {
     pub began: Duration,
     /// Whether replicas have moved between them.
     pub has_moves: bool,
-    /// The keys that merges have taken to other stores between them.
-    pub merged_away: Vec<KeyRange>,
+    /// The keys that merges and raft snapshots have taken from a store between them.
+    pub dropped_keys: Vec<KeyRange>,
     /// The stores that were drained between them.
     pub drained: Vec<u64>,
     /// A revision of etcd's API that none of them has.
@@ -89,7 +89,7 @@ impl Series {
         // A log may have a move that is applied only after its snapshot.
         client::write(cluster, 4, rng).await?;
         series.has_moves = cluster.has_moved_since(all_knew);
-        series.merged_away = cluster.merged_away_since(all_knew);
+        series.dropped_keys = cluster.dropped_keys_since(all_knew);
         Ok(series)
     }
 
