@@ -1,9 +1,12 @@
 //! Nodes that were started with `restored` agree on a plan.
 
 use matrixkv::{
+    config::Config,
     restore::{Outcome, Restore, Wait},
-    types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
-    wire::{Knowledge, MemberInfo, RestoreAnswer, RestoreLoss, RestorePlan, RestoreReport, StoreInfo, StoreState},
+    types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
+    wire::{
+        Knowledge, MemberInfo, Policy, RestoreAnswer, RestoreLoss, RestorePlan, RestoreReport, StoreInfo, StoreState,
+    },
 };
 
 fn range(start: &str, end: &str) -> KeyRange {
@@ -110,4 +113,16 @@ fn a_snapshot_that_is_put_back_again_has_missed_the_restore() {
     for answer in [RestoreAnswer::Decided(StoreId(1), Box::new(plan)), RestoreAnswer::Used(StoreId(1))] {
         assert_eq!(wait(&mut again).step(vec![answer]), Some(Outcome::Missed));
     }
+}
+
+/// The asked node's snapshot is from before the first user, so it has asked for no token.
+#[test]
+fn a_node_with_outdated_users_gives_no_store_up() {
+    let users = vec![User { name: "root".into(), token_hash: [1; 32], role: Role::Admin, grants: Vec::new() }];
+    let policy = Some(Policy { stamp: 9, users, settings: Config::default().cluster, draining: Vec::new() });
+    let knowledge = Knowledge { policy, ..Knowledge::default() };
+    let newer = RestoreReport { store: store(2, Incarnation(2)), knowledge, ..RestoreReport::default() };
+    let mut older = node(1, 2, whole());
+    wait(&mut older).step(vec![RestoreAnswer::Waiting(Box::new(newer))]);
+    assert!(wait(&mut older).confirm(&["node3".into()], false).unwrap_err().contains("node2 has newer users"));
 }

@@ -32,7 +32,12 @@ impl<E: Env> Asker<'_, E> {
     async fn await_decision(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored, String> {
         let deadline = self.env.now() + self.patience;
         let mut restore: Restored = self.get("/restored").await?;
-        if restore.state != RestoreState::None && (accept_loss || !without.is_empty()) {
+        // A script may repeat the command after the decision.
+        let is_given_up = |name: &String| {
+            restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
+        };
+        let is_done = restore.state == RestoreState::Decided && without.iter().all(is_given_up);
+        if restore.state != RestoreState::None && !is_done && (accept_loss || !without.is_empty()) {
             let command = json(ConfirmRestore { name: restore.name, without, accept_loss });
             restore = match ask(self.env, self.nodes, "POST", "/restored", command.as_bytes()).await {
                 Ok(Answer { status: 200, body, .. }) => decode(&body)?,

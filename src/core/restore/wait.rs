@@ -138,7 +138,8 @@ impl Wait {
         let missing = self.missing();
         if let Some(store) = missing.iter().find(|store| self.is_running(store.id)) {
             return Err(format!(
-                "{} runs without this name; restart all nodes with the same `restored`, or this one without the key",
+                "{} was started with another name or none; start all nodes with the same `restored`. Only if no \
+                 snapshot was put back, remove the key instead",
                 store.full_name()
             ));
         }
@@ -242,6 +243,13 @@ impl Wait {
     pub fn confirm(&mut self, without: &[String], accepts_loss: bool) -> Result<(), String> {
         if self.not_waiting.is_none() {
             return Err("this node has not asked the others yet; try again".into());
+        }
+        // The caller has passed only the users of this snapshot.
+        let users =
+            |report: &RestoreReport| report.knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default();
+        let newest = self.reports().max_by_key(|report| report.knowledge.stamp());
+        if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own)) {
+            return Err(format!("the snapshot of {} has newer users, so send this command there", newest.store.name));
         }
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, left): (Vec<_>, Vec<_>) =
