@@ -82,6 +82,8 @@ bugs! {
     ObeyAnyWitness = "obey-any-witness",
     /// A follower goes on, and answers reads, although its leader has other entries than it has committed.
     IgnoreForkedLog = "ignore-forked-log",
+    /// A restore continues a merged shard first, which destroys the last rows of keys that were split off before.
+    RestoreAbsorberFirst = "restore-absorber-first",
     /// A member of Prophet that lost its data folder gets its old replica id again.
     ReviveMember = "revive-lost-member",
     /// Commands are applied whatever their epoch.

@@ -16,7 +16,12 @@ pub fn fails_only_with(bug: Bug, test: fn()) {
 
 #[test]
 fn the_table_names_tests_that_plant_their_bugs() {
-    let sources = [include_str!("engine/damage.rs"), include_str!("engine/space.rs"), include_str!("health.rs")];
+    let sources = [
+        include_str!("engine/damage.rs"),
+        include_str!("engine/space.rs"),
+        include_str!("health.rs"),
+        include_str!("prophet/restore.rs"),
+    ];
     for (bug, finder) in finders() {
         let Finder::Core(name) = finder else { continue };
         let mut tests = sources.iter().flat_map(|source| source.split("#[test]"));

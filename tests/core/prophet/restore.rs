@@ -1,6 +1,7 @@
 //! Prophet continues the shards from snapshots of different moments, where no folder has the last shard of some keys.
 
 use matrixkv::{
+    planted::Bug,
     restore::{Outcome, Wait},
     types::{Epoch, KeyRange, ShardId},
     wire::{Leaderless, Recovery, RestoreAnswer, RestoreReport},
@@ -61,6 +62,10 @@ fn orders(prophet: &mut Member, folders: &[Folder]) -> Vec<Recovery> {
 /// so the keys from "p" on must go on first.
 #[test]
 fn the_last_rows_of_a_merged_shard_go_on_before_the_shard_that_absorbed_it() {
+    crate::planted::fails_only_with(Bug::RestoreAbsorberFirst, restore_after_split_and_merge);
+}
+
+fn restore_after_split_and_merge() {
     let (mut prophet, folders) = restored(&[(800, range("", "p"), 4), (801, range("m", ""), 2)]);
     let ordered = orders(&mut prophet, &folders);
     let [Recovery { shard: ShardId(801), into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
