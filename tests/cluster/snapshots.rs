@@ -70,6 +70,8 @@ fn a_cluster_comes_back_from_skewed_snapshots() {
         within("the latest log has gone on", || node.reads(&plans[2].host, "v") && node.has_nothing_at("later"));
         within("the new write is there", || node.reads("new", &plans[2].host));
         assert!(node.log().contains("this name is used"));
+        let (code, _, why) = ctl(node, &["restored"]);
+        assert!(code == 1 && why.contains("has restored nothing"), "{code}: {why}");
     }
 }
 

@@ -1,5 +1,7 @@
 //! `ctl restored`: follows a restore from snapshots of volumes, and makes the decisions for which it waits.
 
+use std::time::Duration;
+
 use super::{
     End, ask, decode,
     goal::{Asker, Goal},
@@ -16,13 +18,25 @@ use crate::{
     text::printable,
 };
 
+/// The time for a node that was started a moment ago to open its port.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl<E: Env> Asker<'_, E> {
     /// Waits until the restore is decided, and then until every shard is served.
     pub async fn restored(&self, without: Vec<String>, accept_loss: bool) -> End {
+        let started_by = self.env.now() + START_TIMEOUT.min(self.patience);
+        while let Err(error) = ask(self.env, self.nodes, "GET", "/restored", &[]).await {
+            if self.env.now() >= started_by {
+                eprintln!("matrixkv: {error}");
+                return End::Unreachable;
+            }
+            self.env.sleep(PAUSE).await;
+        }
         match self.await_decision(without, accept_loss).await {
             Ok(restore) => {
                 print_toll(&restore);
                 print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
+                print_line!("if a node is lost for good meanwhile, begin again with a new name, see docs/snapshots.md");
                 self.wait_for(Goal::Served).await
             }
             Err(why) => refused(&why),
@@ -71,7 +85,7 @@ impl<E: Env> Asker<'_, E> {
                     .into(),
             );
         }
-        Ok(restore)
+        if restore.why.is_empty() { Ok(restore) } else { Err(restore.why) }
     }
 }
 

@@ -42,6 +42,9 @@ pub struct Restore {
     pub record: RestoreRecord,
     /// Present while the node waits.
     pub wait: Option<Wait>,
+    /// Whether the folder had no replica from before its last restore left when the node started. So this start has
+    /// restored nothing, even if snapshots were put back.
+    pub was_over_at_start: bool,
 }
 
 impl Restore {

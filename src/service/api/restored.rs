@@ -19,7 +19,7 @@ pub struct Restored {
     pub given_up: Vec<NamedStore>,
     /// The keys that may lack writes from before the oldest snapshot. They are known when no store is missing.
     pub losses: Vec<LostKeys>,
-    /// The reason why the node waits, with the remedy; empty if it does not.
+    /// The reason why the node waits, or why this start has restored nothing, with the remedy; otherwise empty.
     pub why: String,
 }
 

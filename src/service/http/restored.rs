@@ -15,6 +15,10 @@ use crate::{
     wire::{RestoreLoss, StoreInfo, StoreState},
 };
 
+const NOTHING_RESTORED: &str = "this start has restored nothing, since the data folder was past its last restore already. \
+                                If you have put snapshots back, stop all nodes, put them back again, and give `restored` a \
+                                new name. After a mere restart, use `matrixkv ctl settled`";
+
 pub(super) async fn show<E: Env>(front: Viewer<E>) -> Response {
     json(StatusCode::OK, &describe(&front.restore()))
 }
@@ -45,7 +49,8 @@ fn describe(restore: &Restore) -> Restored {
             state: RestoreState::Decided,
             given_up: plan.knowledge.stores.iter().filter(|store| store.state == StoreState::Lost).map(named).collect(),
             losses: plan.losses.iter().map(keys).collect(),
-            ..Restored::default()
+            missing: Vec::new(),
+            why: if restore.was_over_at_start { NOTHING_RESTORED.into() } else { String::new() },
         },
         (None, None) => Restored::default(),
     }

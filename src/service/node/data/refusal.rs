@@ -81,10 +81,10 @@ pub(super) fn too_old_to_restore(config: &Config, version: ClusterVersion) -> No
 fn restore_advice(version: ClusterVersion) -> &'static str {
     if version >= ClusterVersion::RESTORES {
         "If the nodes were restored from snapshots, empty no folder: stop all nodes, put the snapshots back, and start each \
-         with restored = NAME (MATRIXKV_RESTORED), see docs/snapshots.md"
+         with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see docs/snapshots.md"
     } else {
-        "If the nodes were restored from snapshots, keep all of them: start only the newest, and give the others up with \
-         `matrixkv ctl recover`, see docs/snapshots.md"
+        "If the nodes were restored from snapshots of running volumes, keep all of them: start only the newest of a \
+         member of Prophet, and give the others up with `matrixkv ctl recover`, see docs/snapshots.md"
     }
 }
 

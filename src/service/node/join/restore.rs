@@ -48,6 +48,12 @@ pub(in crate::node) fn begin<E: Env>(
                 "`restored` is ignored, since this name is used. Remove the key; another restore needs a new name"
             );
         }
+        if let Some(plan) = &folder.restores.plan {
+            // The store deals with rows that cannot be read.
+            let replicas = stored_replicas(&engine.view()).unwrap_or_default();
+            let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
+            context.status().restore().was_over_at_start = peers.all(|peer| peer.replica.0 >= plan.first_id());
+        }
         return Ok(Discovery::default());
     };
     let book = &folder.address_book;
