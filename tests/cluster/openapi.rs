@@ -170,6 +170,11 @@ fn each_example_is_served_to_the_described_role() {
             continue;
         }
         let answer = described.ask(&example(head));
+        // Only a node that serves nothing else takes this one, see `snapshots.rs`.
+        if method == "POST" && path == "/restored" {
+            assert!(answer.status == 400 && answer.body.contains("does not wait for a restore"), "{answer:?}");
+            continue;
+        }
         assert!(answer.status < 400, "{method} {path}: {answer:?}");
         if method == "DELETE" {
             within("the key is back", || described.ask(&restore).status == 200);

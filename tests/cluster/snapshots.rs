@@ -16,7 +16,8 @@ fn snapshot(node: &Node) {
 }
 
 fn put_back(plan: Plan) -> Plan {
-    restore(&plan, &plan.folder.join("snapshot"));
+    fs::remove_dir_all(plan.data()).unwrap();
+    copy(&plan.folder.join("snapshot"), &plan.data());
     plan
 }
 
@@ -62,11 +63,11 @@ fn a_cluster_comes_back_from_skewed_snapshots() {
     wait_until_healthy(&nodes[0]);
     all_write(&nodes, "new");
 
-    // The key stays in the files. A snapshot that comes back once more is an old copy all the same.
-    let log = put_back(nodes.pop().unwrap().kill()).start_expecting_failure();
+    // The key stays in the files. The oldest snapshot, which knows nothing against the others, comes back once more.
+    let log = put_back(nodes.remove(0).kill()).start_expecting_failure();
     assert!(log.contains("was used without this data folder") && log.contains("is an old copy"), "{log}");
     stop_all(nodes);
-    for node in &start_all(&plans[..2]) {
+    for node in &start_all(&plans[1..]) {
         within("the latest log has gone on", || node.reads(&plans[2].host, "v") && node.has_nothing_at("later"));
         within("the new write is there", || node.reads("new", &plans[2].host));
         assert!(node.log().contains("this name is used"));

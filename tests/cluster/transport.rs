@@ -264,18 +264,17 @@ async fn nodes_that_found_different_clusters_disconnect() {
     a.lost().await;
 }
 
+/// Otherwise admission could not tell it what it is.
 #[tokio::test]
-async fn an_old_copy_of_a_folder_is_refused() {
+async fn an_old_copy_of_a_folder_is_heard() {
     let mut new = Node::start(identity(1, 9, 8)).await;
-    let mut old = Node::start(identity(1, 9, 3)).await;
+    let old = Node::start(identity(1, 9, 3)).await;
     let mut b = Node::start(identity(2, 9, 1)).await;
     new.network.send(Channel::Client, &b.address, question(1));
     b.message().await;
     new.up().await;
     old.network.send(Channel::Client, &b.address, question(2));
-    assert!(b.refused().await.1.contains("node-1 came as incarnation-3 after incarnation-8"));
-    assert!(old.refused().await.1.contains("old copy"));
-    assert_eq!(old.dropped().await, question(2));
+    assert_eq!(b.message().await.2, question(2));
 }
 
 #[tokio::test]

@@ -22,7 +22,11 @@ impl Group {
     }
 
     fn of_three_with(settings: ClusterSettings) -> Group {
-        let members = BTreeMap::from([("first:1".to_owned(), Member::found_with(settings))]);
+        Group::of_three_from(Member::found_with(settings))
+    }
+
+    fn of_three_from(founder: Member) -> Group {
+        let members = BTreeMap::from([("first:1".to_owned(), founder)]);
         let mut group = Group { members, answers: Vec::new() };
         group.join(2, "second");
         group.join(3, "third");
@@ -183,8 +187,9 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
 /// A volume is mounted late, so that an empty folder has taken the member's place.
 #[test]
 fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
-    for is_removed in [false, true] {
-        let mut group = Group::of_three();
+    let [old, new] = [ClusterVersion::ADMISSION, ClusterVersion::RESTORES];
+    for (version, is_removed) in [(new, false), (new, true), (old, false)] {
+        let mut group = Group::of_three_from(Member::found_in(version, settings()));
         let original = group.members.remove("third:1").unwrap();
         let successor = group.join(33, "third");
         group.run(30);
@@ -194,7 +199,7 @@ fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
         group.members.insert("third:1".into(), original);
         group.run(40);
         let ended = group.members["third:1"].prophet.ended();
-        if is_removed {
+        if is_removed || version == old {
             assert_eq!(ended, Some(Ended::Removed));
             assert_eq!(group.ask_to_join(3, "third"), JoinReply::Refused(JoinReply::WAS_REMOVED.into()));
             continue;

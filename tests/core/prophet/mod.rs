@@ -90,9 +90,13 @@ impl Member {
     }
 
     fn found_with(settings: ClusterSettings) -> Member {
+        Member::found_in(ClusterVersion::FIRST, settings)
+    }
+
+    fn found_in(version: ClusterVersion, settings: ClusterSettings) -> Member {
         let engine = Engine::open(&MemoryDisk::default(), Path::new("/prophet/prophet.redb")).unwrap();
         let mut batch = Batch::new(engine.view());
-        Prophet::write_founding(CLUSTER, &member(1, "first"), ClusterVersion::FIRST, settings, &mut batch).unwrap();
+        Prophet::write_founding(CLUSTER, &member(1, "first"), version, settings, &mut batch).unwrap();
         engine.commit(batch).unwrap();
         let prophet = open(Instant(1), 1, &engine);
         let mut member = Member { engine, prophet, incarnation: 1, now: Instant(1), tickets: 0 };
