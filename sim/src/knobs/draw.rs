@@ -22,7 +22,7 @@ const KEYS_IN_TINY_SHARDS: usize = 6;
 /// The commits for which a transaction may have to wait.
 const COMMITS_IN_LINE: u32 = 50;
 
-/// The cluster versions of the releases 0.1.1 to 0.1.5. Most upgrades begin at the last release.
+/// The cluster versions of the releases 0.1.1 to 0.1.5. Half of the upgrades begin at the last release.
 const RELEASES: [u16; 8] = [6, 11, 13, 14, 15, 15, 15, 15];
 
 impl Knobs {
