@@ -464,6 +464,33 @@ mod tests {
         Folder::open(env, config, ClusterVersion::BUILD, lock).await.unwrap()
     }
 
+    #[tokio::test]
+    async fn an_administrator_overrules_the_refusal_of_a_second_cluster() {
+        let env = RealEnv::new();
+        let mut config = Config::default();
+        config.prophet.prophet_node = true;
+        let first = admit(&env, &config, ClusterVersion::BUILD, None).unwrap();
+        let refused = Some(Record { membership: Membership::SecondCluster(ClusterId(7)), ..first });
+        let why = admit(&env, &config, ClusterVersion::BUILD, refused.clone()).unwrap_err();
+        assert!(why.to_string().ends_with("disown-incarnation = 1"), "{why}");
+        config.disown_incarnation = 1;
+        let record = admit(&env, &config, ClusterVersion::BUILD, refused).unwrap();
+        assert!(matches!(record.membership, Membership::Member(_)));
+    }
+
+    /// Otherwise idle nodes would keep each other writing, or a copy that lacks the next write would pass.
+    #[test]
+    fn hidden_batches_are_announced_only_with_the_next_one() {
+        let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
+        let identity = SharedIdentity::with_durable(Identity::default(), vec![batches.clone()]);
+        for _ in 0..2 {
+            identity.hide_batch_after(batches.fetch_add(1, Ordering::Relaxed));
+            assert_eq!(identity.durable(), 10);
+        }
+        identity.hide_batch_after(batches.fetch_add(2, Ordering::Relaxed));
+        assert_eq!(identity.durable(), 14, "another batch has come beside the hidden one");
+    }
+
     /// A node that left Prophet may lose Prophet's file, and is no old copy.
     #[tokio::test]
     async fn a_former_member_needs_no_file_of_prophet() {
