@@ -3,6 +3,7 @@
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
     bugs::{Finder, found_by},
+    check::Invariant,
     explore::{Failure, Options, Search, shrink},
     mutants::may_break,
     story,
@@ -48,4 +49,24 @@ fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
         assert_eq!(again, file);
         assert_eq!(verdict.violations[0].invariant, failure.violation.invariant);
     }
+}
+
+/// A transaction has committed in the first shard, and still locks `m` in the second one. Store 1 leads both.
+const COMMITTED: &str = "check; hush; stores 3; halves 1 2 3; tick 20 1; deliver; set 1 m old; deliver; \
+    transact f1 m=new; step f1; deliver; step f1; deliver; step f1; deliver";
+
+#[test]
+fn an_export_may_show_an_old_value_only_until_its_key_is_released() {
+    let export_after = |commands: &str| {
+        let (output, verdict) =
+            story::run(&format!("{COMMITTED}; {commands}; export 1 m; deliver").replace("; ", "\n"));
+        assert!(output.contains("exported m=old"), "{output}");
+        verdict.violations.first().map(|violation| violation.invariant)
+    };
+    assert_eq!(export_after("deliver"), None);
+    // Another leader releases the key, and the deposed one answers.
+    plant(Some(Bug::ReadWithoutQuorum));
+    let stale = export_after("cut 1; pause 1; run 60; step f1; deliver");
+    plant(None);
+    assert_eq!(stale, Some(Invariant::Linearizable));
 }

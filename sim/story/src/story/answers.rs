@@ -5,13 +5,16 @@
 //! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that its holds have
 //! found, between its first decision and the first answer that shows the commit. The end of a lifetime is a removal
 //! that is never answered, as in `workload::lifetime`.
+//!
+//! An export consults no primary lock, since it must work while other shards are lost. So it may show the old value of a
+//! key that a committed transaction still locks. No other read may do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::wire::{
     Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult,
-    TxnAnswer, TxnOp, When, Write, WriteDetail, Written,
+    TxnAnswer, TxnId, TxnOp, When, Write, WriteDetail, Written,
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -129,6 +132,19 @@ impl Call<'_> {
         Some(seen.found.as_ref().map(|found| text(&found.value)))
     }
 
+    /// The time of its answer, if that shows that transaction `id` has released `key`.
+    fn released_at(&self, id: TxnId, key: &str) -> Option<u64> {
+        let (at, Answer::Txn(answer)) = self.answer? else { return None };
+        let released = match (self.txn()?, answer) {
+            (TxnOp::Decide(holder, keys), TxnAnswer::Decided { settled, .. }) if holder.id == id => {
+                keys.get(settled.clone())?
+            }
+            (TxnOp::Settle(own, keys), TxnAnswer::Settled(count)) if *own == id => keys.get(..*count)?,
+            _ => return None,
+        };
+        released.iter().any(|(other, _)| other == key).then_some(at)
+    }
+
     /// Whether its answer shows that a transaction has committed.
     fn shows_commit(&self) -> bool {
         matches!(self.answer, Some((_, Answer::Txn(TxnAnswer::Decided { .. } | TxnAnswer::Committed(_)))))
@@ -146,6 +162,16 @@ impl Call<'_> {
         self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
         Some(self.written()?.old.as_deref().map(text))
     }
+}
+
+/// Whether a transaction that has found `old` in `key` may have committed by the time `at`, and still lock the key.
+fn may_be_locked(key: &str, old: &Content, at: u64, calls: &[Call]) -> bool {
+    calls.iter().filter(|decision| decision.request.at <= at).any(|decision| {
+        let Some(TxnOp::Decide(holder, _)) = decision.txn() else { return false };
+        decision.committed().iter().any(|(written, _)| written == key)
+            && calls.iter().any(|hold| hold.held_for(decision, key).as_ref() == Some(old))
+            && calls.iter().filter_map(|call| call.released_at(holder.id, key)).all(|released| released >= at)
+    })
 }
 
 /// The history of `requests`, and the first contradiction among their answers that the history does not show.
@@ -280,12 +306,12 @@ impl History {
                 self.judge_lifetime(call, calls);
             }
             (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
-                self.read_rows(call, call, rows, next.as_deref().unwrap_or(&range.end));
+                self.read_rows(call, rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Range(op), Answer::Range(RangeAnswer::Listed { rows, next, .. })) => {
                 let RangeOp::List { range, rows_max: 1.., .. } = &**op else { return };
                 let rows: Vec<_> = rows.iter().map(|(key, found)| (key.clone(), found.value.clone())).collect();
-                self.read_rows(call, call, &rows, next.as_deref().unwrap_or(&range.end));
+                self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), Answer::Txn(answer)) => self.read_in_transaction(call, op, answer),
             (Op::Export { view, .. }, Answer::Exported(Exported { rows, end, next, .. })) => {
@@ -294,7 +320,12 @@ impl History {
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
-                self.read_rows(call, first_page, rows, next.as_ref().map_or(end, |(next, _)| next));
+                for (key, found) in self.contents(call, rows, next.as_ref().map_or(end, |(next, _)| next)) {
+                    // The history has that content already, as the read of the request that locked the key.
+                    if !may_be_locked(&key, &found, first_page.request.at, calls) {
+                        self.add_read(first_page, key, found);
+                    }
+                }
             }
             _ => {}
         }
@@ -334,8 +365,15 @@ impl History {
         }
     }
 
-    /// `page` has read the keys from its own up to `end`, at the time of `moment`.
-    fn read_rows(&mut self, page: &Call, moment: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
+    /// `page` has read the keys from its own up to `end`.
+    fn read_rows(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
+        for (key, found) in self.contents(page, rows, end) {
+            self.add_read(page, key, found);
+        }
+    }
+
+    /// What `page` shows of each key from its own up to `end`.
+    fn contents(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) -> BTreeMap<String, Content> {
         let is_inside = |key: &[u8]| page.key() <= key && (end.is_empty() || key < end);
         if !rows.is_sorted_by(|a, b| a.0 < b.0) || !rows.iter().all(|(key, _)| is_inside(key)) {
             self.contradict(page, "its rows are out of order, or outside of its range".into());
@@ -343,7 +381,7 @@ impl History {
         let keys = self.keys.iter().filter(|key| is_inside(key.as_bytes()));
         let mut found: BTreeMap<_, _> = keys.map(|key| (key.clone(), None)).collect();
         found.extend(rows.iter().map(|(key, value)| (text(key), Some(text(value)))));
-        found.into_iter().for_each(|(key, value)| self.add_read(moment, key, value));
+        found
     }
 
     /// The lifetime that is left fits a write of that value.
