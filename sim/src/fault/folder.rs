@@ -3,18 +3,20 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{ReplicaId, Rng};
+use matrixkv::types::{ReplicaId, Rng, Shard};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::{
     Drawn, FaultType, GLANCE, Injected, Site,
-    admin::{begin_drain, drained_successor, end_drain, post, store_of},
+    admin::{begin_drain, drained_successor, end_drain, store_of},
     draw_node,
     power::lose_power_everywhere,
+    procedure::Procedure,
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, probe},
+    cluster::{Cluster, call::Call, probe},
     env::{Image, KillKind},
     knobs::Knobs,
     show, span,
@@ -61,8 +63,9 @@ pub struct EmptyFolder {
     #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
     pub ahead: Duration,
     /// Other nodes that lose their folders with it, so that shards lose their majority. An administrator gives up all
-    /// these stores. A replica that is left may lack a write that was acknowledged just before, so clients must be
-    /// quiet then. Random plans leave it out.
+    /// these stores. One member of Prophet must be left. The fault waits until the other nodes have every acknowledged
+    /// write; if a shard has no replica there, its keys are lost and the run fails. `ahead` and `is-drained` have no
+    /// effect then. Seeds never draw this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<usize>,
     /// Whether an administrator drains the node just before. Its new store must be drained too.
@@ -84,31 +87,39 @@ impl EmptyFolder {
 
     /// All these nodes lose their folders at once, and an administrator gives up their stores.
     async fn lose_majorities(&self, site: &Site<World>) -> Injected {
-        let (world, nodes) = (&site.cluster, self.nodes());
+        let world = &site.cluster;
+        let mut nodes = self.nodes();
+        nodes.sort_unstable();
+        nodes.dedup();
         let mut stores = Vec::new();
         for node in &nodes {
             stores.extend(store_of(world, *node).await);
         }
+        if !wait_for_survivors(world, &nodes).await {
+            return Injected::Skipped;
+        }
+        let mut emptied = living_shards(world);
+        emptied.retain(|shard| surviving_voters(world, shard, &nodes).is_empty());
+        let names = show::list(emptied.iter().map(|shard| shard.id.to_string()));
+        let beyond_recovery = match emptied.is_empty() {
+            false => format!(", with every replica of {names}, whose keys cannot be recovered"),
+            true => String::new(),
+        };
+        // Without a pause between them, in which the nodes that are left could fall behind again.
         for node in &nodes {
-            if !world.kill(*node, KillKind::Power).await {
-                return Injected::Skipped;
-            }
+            world.end(*node, KillKind::Power);
+            // This also gives the first node a `join`. Without one it would exit after the recovery of Prophet.
+            world.replace_folder(*node);
         }
-        nodes.iter().for_each(|node| world.lose_folder(*node));
-        site.report(self.down, &format!("{} lose all that was on their disks", self.words()));
-        world.sleep(self.down).await;
-        nodes.iter().for_each(|node| world.restart(*node));
-        let lost: Vec<_> = nodes.iter().map(|node| Knobs::host(*node)).collect();
-        while !post(world, 0, "/prophet", serde_json::json!({ "lost": lost }).to_string()).await {
-            world.sleep(GLANCE * 100).await;
-        }
-        for store in stores {
-            // Prophet refuses while it takes the store for alive.
-            while !post(world, store, "/operators", format!("{{\"command\":\"give-up\",\"store\":{store}}}")).await {
-                world.sleep(GLANCE * 100).await;
-            }
-            world.record().count("stores given up", 1);
-        }
+        site.report(self.down, &format!("{} lose all that was on their disks{beyond_recovery}", self.words()));
+        // The tasks of a killed node must be dropped before it starts again.
+        let down = self.down.max(GLANCE);
+        // The healing would end this task, and the cluster cannot recover without its administrator.
+        Procedure::begin(world, async move |procedure| {
+            procedure.world.sleep(down).await;
+            nodes.iter().for_each(|node| procedure.world.restart(*node));
+            give_up(procedure, &nodes, &stores).await;
+        });
         Injected::Yes
     }
 
@@ -117,6 +128,55 @@ impl EmptyFolder {
             world.sleep(self.ahead).await;
             others.into_iter().for_each(|node| world.restart(node));
         }
+    }
+}
+
+fn living_shards(world: &World) -> Vec<Shard> {
+    let observer = &world.record().observer;
+    observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id)).collect()
+}
+
+/// The nodes with a voter of `shard`, other than the `lost` ones.
+fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> {
+    let nodes = shard.voters().filter_map(|peer| world.record().observer.node_of(shard.id, peer.replica));
+    nodes.filter(|node| !lost.contains(node)).collect()
+}
+
+/// Waits for a moment in which the `lost` nodes run, and each shard that has a voter elsewhere has all its data there. A
+/// recovery at another moment may lose acknowledged writes, as docs/disasters.md says. False if there is none.
+async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
+    let is_caught_up = |shard: &Shard| {
+        let left = surviving_voters(world, shard, lost);
+        left.is_empty() || left.iter().any(|node| world.truth().progress.has_all(*node, shard.id))
+    };
+    let until = world.now() + EMPTY_PATIENCE;
+    while world.now() < until {
+        let is_free = world.procedure().is_none() && lost.iter().all(|node| world.state(*node) == State::Up);
+        if is_free && living_shards(world).iter().all(is_caught_up) {
+            return true;
+        }
+        world.sleep(GLANCE).await;
+    }
+    false
+}
+
+/// The requests of `matrixkv ctl recover`. They go to the nodes in turn, since one with an empty folder refuses them.
+async fn give_up(mut procedure: Procedure, nodes: &[usize], stores: &[u64]) {
+    let names: Vec<_> = nodes.iter().copied().map(Knobs::host).collect();
+    let recover = Call::post("/prophet", json!({ "lost": names, "stores": stores }));
+    for store in stores {
+        let give_up = Call::post("/operators", json!({ "command": "give-up", "store": store }));
+        // Prophet's leader may notice only later that it has lost its majority, so both requests are repeated.
+        loop {
+            let node = procedure.next_node().unwrap_or_default();
+            let recovered = recover.to(&procedure.world, node).await;
+            let given_up = give_up.to(&procedure.world, node).await;
+            if given_up.status() == Some(200) {
+                break;
+            }
+            procedure.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
+        }
+        procedure.world.record().count("stores given up", 1);
     }
 }
 
@@ -143,6 +203,16 @@ impl FaultType for EmptyFolder {
     fn words(&self) -> String {
         let node = show::list(self.nodes().iter().map(|node| format!("node{node}")));
         if self.ahead.is_zero() { node } else { format!("{node}, {} before all others", show::time(self.ahead)) }
+    }
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        let lost = self.nodes();
+        if !self.also.is_empty() && (0..knobs.prophet_nodes).all(|member| lost.contains(&member)) {
+            return Err("also: every member of Prophet would lose its folder, and no cluster can recover from that; \
+                        leave one of them out"
+                .into());
+        }
+        Ok(())
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
