@@ -49,7 +49,7 @@ const WATCHERS: usize = 4;
 pub struct Etcd {
     /// Whether a client of HTTP writes keys in the range of etcd's API until its first calls have reserved it.
     pub races_reservation: bool,
-    /// Whether its clients ask more often, there are more holders of leases, and some values are long.
+    /// Whether the clients of etcd's API send more requests, hold more leases, and write some long values.
     pub is_dense: bool,
     /// Whether a crowd of watchers stops reading while large values are written, so that a node's memory for events runs
     /// out if it has `short-queues`.

@@ -43,15 +43,15 @@ const LARGE_BYTES_MAX: f64 = 600_000.0;
 pub struct Keys {
     /// Whether the clients of the registers export shards too.
     pub exports: bool,
-    /// Whether they delete ranges of keys too.
+    /// Whether the clients also delete ranges of keys.
     pub deletes_ranges: bool,
-    /// Whether they stop pausing for a moment at splits, snapshots and elections.
+    /// Whether the clients send bursts of requests during splits, snapshots and elections.
     pub bursts: bool,
-    /// Whether each repeats its last write that had an id, and scans across a boundary, after a split, a merge, a
-    /// snapshot or a restart.
+    /// Whether each client retries its last idempotent write, and scans across a shard boundary, after a split, a
+    /// merge, a snapshot or a restart.
     pub repeats_writes: bool,
-    /// One register in so many is written at the start, and hardly ever asked for; 0 is none. So no later write hides
-    /// its loss, and no read repairs its damage.
+    /// With N, every Nth key is written at the start and then hardly used, so that no later write hides its loss and no
+    /// read repairs it. With 0 there are no such keys.
     pub cold_every: usize,
 }
 

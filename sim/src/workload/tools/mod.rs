@@ -38,7 +38,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Tools {
-    /// Whether an administrator loads keys again and again, while the node that is asked stands still.
+    /// Whether an administrator loads keys repeatedly, as `ctl load` does, through a node that is paused meanwhile.
     pub loads: bool,
 }
 

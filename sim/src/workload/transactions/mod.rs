@@ -39,7 +39,8 @@ pub struct Transactions {
     /// The time between two rounds of the clients `transactions`.
     #[serde(with = "span")]
     pub transaction_round: Duration,
-    /// Whether further clients write pairs of keys through one node at once, which stands still in the midst of some.
+    /// Whether further clients write pairs of keys concurrently through one node, which is paused during some of these
+    /// transactions.
     pub writes_pairs: bool,
 }
 

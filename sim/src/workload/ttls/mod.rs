@@ -37,7 +37,8 @@ const AWAITED_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Ttls {
-    /// Whether one client of a trial goes on alone for twelve minutes.
+    /// Whether a run with at most one fault continues for twelve simulated minutes with a single client, to check long
+    /// TTLs and the expiry of write ids.
     pub ages: bool,
 }
 
