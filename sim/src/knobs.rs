@@ -83,16 +83,16 @@ pub fn zone(node: usize, zones: usize) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default = "usual_links")]
 pub struct Links {
-    /// The shortest and the longest time that an envelope usually takes.
+    /// The shortest and the longest usual latency of a message.
     #[serde(with = "span::pair")]
     pub latency: (Duration, Duration),
-    /// The chance that it is lost.
+    /// The probability that a message is lost.
     pub loss: f64,
-    /// The chance that it arrives twice.
+    /// The probability that a message arrives twice.
     pub duplicate: f64,
-    /// The chance that it is late, and overtaken by those behind it.
+    /// The probability that a message is delayed, so that later ones overtake it.
     pub late: f64,
-    /// How much later the late ones are at most.
+    /// The longest delay of such a late message.
     #[serde(with = "span")]
     pub late_by: Duration,
 }
@@ -136,54 +136,54 @@ const ODD: [&str; 14] =
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default = "usual_knobs")]
 pub struct Knobs {
-    /// The seed.
+    /// The seed of all random choices in the run.
     pub seed: u64,
-    /// Nodes; the first [`Self::prophet_nodes`] are Prophet members, all are stores.
+    /// The number of nodes. Each has a store, and the first `prophet-nodes` are also members of Prophet.
     pub nodes: usize,
-    /// Members of Prophet.
+    /// The number of members of Prophet.
     #[serde(default = "usual_prophet_nodes")]
     pub prophet_nodes: usize,
-    /// `[prophet.replication] max-replicas`.
+    /// The number of replicas of each shard (`[prophet.replication] max-replicas`).
     #[serde(default = "usual_replicas")]
     pub replicas: usize,
     /// `max-replicas` in the files of the Prophet members that join, where it differs from the founder's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joiners_replicas: Option<usize>,
-    /// Zones that the nodes stand in, by turns: each store has its own as a label, and replicas are kept apart by it. 0
-    /// is none.
+    /// The number of zones. Nodes are assigned to them round-robin, and a shard's replicas are spread over them. With 0
+    /// there are no zones.
     #[serde(default)]
     pub zones: usize,
-    /// The time that a message takes longer between two zones.
+    /// The latency that is added to each message between two zones.
     #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
     pub zone_distance: Duration,
-    /// A turn of a node takes so many times as long as on a server's core; 0 is no time.
+    /// How many times slower a node's CPU is than a server's core. With 0, computing takes no simulated time.
     #[serde(default)]
     pub cpu_slowdown: u32,
-    /// Whether a node's other tasks run while its work on the disk is half done.
+    /// Whether a node's other tasks may run between the disk operations of one commit or read.
     #[serde(default)]
     pub interleaves: bool,
-    /// Clients.
+    /// The number of clients that read and write single keys, the registers of the linearizability check.
     pub clients: usize,
-    /// Shards that the key space is cut into from the start.
+    /// The number of shards at the start.
     pub shards: usize,
-    /// `--shard-capacity`.
+    /// The size in bytes above which a shard is split (`--shard-capacity`).
     pub shard_capacity: u64,
-    /// `[prophet.schedule] merge-after`; 0 is never.
+    /// The time after which a small, unchanged shard is merged (`[prophet.schedule] merge-after`); 0 is never.
     #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
     pub merge_after: Duration,
-    /// `[prophet.schedule] split-load`; 0 is never.
+    /// The requests per second above which a shard is split (`[prophet.schedule] split-load`); 0 is never.
     #[serde(default)]
     pub split_load: u64,
-    /// `[limits] watch-history-bytes`, if it is not the default.
+    /// The memory for recent changes, from which watches resume (`[limits] watch-history-bytes`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_bytes: Option<u64>,
-    /// Keys that the clients use.
+    /// The number of keys that the clients use.
     pub keys: usize,
     /// The shape of the keys.
     pub key_shape: KeyShape,
     /// Bytes of the longest value.
     pub value_bytes_max: usize,
-    /// Bytes of the values that are written now and then beside those; 0 is none.
+    /// The size of the large values that clients write now and then. With 0 they write none.
     #[serde(default)]
     pub large_value_bytes: usize,
     /// How strongly clients prefer the first keys: 1 is not at all.
@@ -191,87 +191,89 @@ pub struct Knobs {
     /// The longest pause of a client between two requests.
     #[serde(with = "span")]
     pub think_max: Duration,
-    /// `[limits] request-deadline`.
+    /// The time after which a node answers a request with 503 or 504 (`[limits] request-deadline`).
     #[serde(with = "span")]
     pub request_deadline: Duration,
-    /// `[limits] requests-in-flight-max`.
+    /// The number of requests that a node handles at once (`[limits] requests-in-flight-max`).
     #[serde(default = "usual_requests")]
     pub requests_max: u64,
-    /// Whether the queues of a node are so short that faults fill them, and it takes few connections of one address.
+    /// Whether a node has queues so short that faults fill them, and a low limit of connections per client address.
     #[serde(default)]
     pub short_queues: bool,
-    /// `[raft] tick-interval`.
+    /// The unit of Raft's timeouts (`[raft] tick-interval`).
     #[serde(with = "span")]
     pub tick: Duration,
-    /// `[raft] heartbeat-ticks`.
+    /// The ticks between a leader's heartbeats (`[raft] heartbeat-ticks`).
     pub heartbeat_ticks: u64,
-    /// `[raft] election-timeout-ticks`.
+    /// The ticks without a leader until an election (`[raft] election-timeout-ticks`).
     pub election_ticks: u64,
-    /// `[raft] quiet-after-ticks`.
+    /// The ticks without traffic after which a shard stops its heartbeats (`[raft] quiet-after-ticks`).
     pub quiet_after_ticks: u64,
-    /// `[raft] batch-bytes-max`.
+    /// The size limit of one batched proposal (`[raft] batch-bytes-max`).
     pub batch_bytes_max: u64,
-    /// `[raft] max-inflight-msgs`.
+    /// The limit of unacknowledged append messages to one follower (`[raft] max-inflight-msgs`).
     pub inflight_max: u64,
-    /// `[raft.raft-log] compact-threshold`.
+    /// The number of entries above which a Raft log is compacted (`[raft.raft-log] compact-threshold`).
     pub compact_threshold: u64,
-    /// Whether entries go as soon as every replica has them, as by default. Otherwise the checks have longer logs to
-    /// compare.
+    /// Whether log entries are deleted as soon as every replica has them, as in a real cluster. Otherwise the checks
+    /// have longer logs to compare.
     #[serde(default)]
     pub compacts_replicated: bool,
-    /// `[raft.raft-log] compact-bytes`.
+    /// The size above which a Raft log is compacted (`[raft.raft-log] compact-bytes`).
     #[serde(default = "usual_log_bytes")]
     pub compact_bytes: u64,
-    /// `[snapshot] snap-chunk-size`.
+    /// The size of one chunk of a snapshot (`[snapshot] snap-chunk-size`).
     pub chunk_bytes: u64,
-    /// `[snapshot] max-concurrency-snap-chunks`.
+    /// The number of snapshot chunks that a store sends at once (`[snapshot] max-concurrency-snap-chunks`).
     pub chunks_max: u64,
-    /// `[replication] shard-heartbeat-duration`.
+    /// How often a leader reports its shard to Prophet (`[replication] shard-heartbeat-duration`).
     #[serde(with = "span")]
     pub shard_heartbeat: Duration,
-    /// `[replication] store-heartbeat-duration`.
+    /// How often a store reports to Prophet (`[replication] store-heartbeat-duration`).
     #[serde(with = "span")]
     pub store_heartbeat: Duration,
-    /// `[replication] max-peer-down-time`.
+    /// The time after which an unreachable replica is replaced (`[replication] max-peer-down-time`).
     #[serde(with = "span")]
     pub peer_down_time: Duration,
-    /// `[prophet.schedule] max-container-down-time`.
+    /// The time after which a silent store counts as down (`[prophet.schedule] max-container-down-time`).
     #[serde(with = "span")]
     pub store_down_time: Duration,
-    /// `[replication] shard-state-check-duration`.
+    /// How often a replica asks whether it is still a member (`[replication] shard-state-check-duration`).
     #[serde(with = "span")]
     pub membership_check: Duration,
-    /// `[prophet] founding-wait`.
+    /// How long an empty first node waits for a running cluster before it founds one (`[prophet] founding-wait`).
     #[serde(with = "span")]
     pub founding_wait: Duration,
     /// The shortest and the longest time that a disk operation takes.
     #[serde(with = "span::pair")]
     pub disk_latency: (Duration, Duration),
-    /// `[limits] journal-bytes-max`: how often there is a checkpoint.
+    /// The size of a journal segment, after which there is a checkpoint (`[limits] journal-bytes-max`).
     #[serde(default = "usual_journal_bytes")]
     pub journal_bytes_max: u64,
-    /// `[limits] file-slack-max`.
+    /// The unused bytes above which the data files are shrunk (`[limits] file-slack-max`).
     pub file_slack_max: u64,
-    /// `[limits] scrub-interval`; zero for the default, which no run sees the end of.
+    /// The time in which a node reads all its data to find damage (`[limits] scrub-interval`). With 0 it is the
+    /// server's default, which is longer than any run.
     #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
     pub scrub_interval: Duration,
-    /// `[limits] disk-stall-max`.
+    /// The time after which a node exits if its disk hangs (`[limits] disk-stall-max`).
     #[serde(with = "span")]
     pub disk_stall_max: Duration,
-    /// The groups of clients beside those of the registers.
+    /// Further groups of clients, which run beside those of `clients`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub workloads: BTreeSet<Clients>,
-    /// Which of the registers' clients read, and which write.
+    /// Whether each of the `clients` both reads and writes, or does only one of these.
     #[serde(default)]
     pub mix: Mix,
     /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. A build before cluster version 13 knows none of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
-    /// Whether the nodes have `hold-upgrade` where they begin with an older build. An administrator finishes the
-    /// upgrade near the healing.
+    /// Whether an upgrade with `old-builds` uses `hold-upgrade`. An administrator then finishes the upgrade at about
+    /// `heal-at`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_upgrade: bool,
-    /// Whether the nodes begin with an older build. Each has the new one from its second start on, but for the third.
+    /// Whether the run is a rolling upgrade. A node starts with an older build, is upgraded at its first restart,
+    /// rolled back at its second, and upgraded for good at its third.
     #[serde(default)]
     pub old_builds: bool,
     /// The newest cluster version that the older build knows. Seeds draw that of a release. Without this key it is 1
@@ -285,24 +287,27 @@ pub struct Knobs {
     /// not serve it.
     #[serde(default)]
     pub etcd_clients: usize,
-    /// `[etcd] auto-compaction-retention`; with 0 only clients compact.
+    /// How long old revisions of etcd's keys are kept (`[etcd] auto-compaction-retention`). With 0 only clients
+    /// compact.
     #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
     pub etcd_retention: Duration,
     /// Whether the cluster has a user, whose token all clients send.
     #[serde(default)]
     pub has_users: bool,
-    /// The faults of a leader after the last reads, up to the first that does not pass.
+    /// Faults that strike a leader one after the other at the end of the run, to test failover. The list ends at the
+    /// first fault that takes the node away for good.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_faults: Vec<LastFault>,
-    /// A fault that comes in place of the last faults, and never ends.
+    /// A fault that is never healed, in place of `last-faults`. sim/README.md lists the kinds under "Lasting faults".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting_fault: Option<LastingFault>,
-    /// The [thresholds](matrixkv::threshold) of the server that have another value than usual.
+    /// Overrides of the sizes and counts at which the server changes its path, such as `slice-rows = 2`.
+    /// sim/src/knobs/thresholds.rs lists them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub thresholds: BTreeMap<String, u64>,
     /// Whether the faults of links lose, delay and repeat single messages, or hold up byte streams as with TCP.
     pub transport: Transport,
-    /// How envelopes travel while no fault says otherwise.
+    /// The latency and reliability of the network while no fault changes them.
     pub links: Links,
     /// When each node is started for the first time.
     #[serde(with = "span::many")]
