@@ -2,6 +2,7 @@
 //! both in the same way.
 
 pub mod call;
+pub(crate) mod diagnosis;
 pub mod health;
 pub mod login;
 pub mod probe;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::config::parse_duration;
 
-use super::{Cluster, login};
+use super::{Cluster, diagnosis, login};
 use crate::{
     check::{
         Invariant,
@@ -154,6 +154,8 @@ pub async fn eventually<G: Cluster>(cluster: &G, mut reach: impl AsyncFnMut() ->
         if waited >= G::SETTLES_WITHIN {
             let message = format!("all faults are healed, and for {} {why}", show::time(G::SETTLES_WITHIN));
             cluster.record().violation(Invariant::Converged, cluster.now(), message);
+            // Boxed, so that the futures of the many callers stay small.
+            Box::pin(diagnosis::note_if_unrecovered(cluster)).await;
             return false;
         }
         cluster.sleep((waited / 10).clamp(PERIOD, PERIOD_MAX)).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::liveness::{demand_service, wait_for_faulty_minority};
 use crate::{
     check::Invariant,
-    cluster::{Cluster, probe},
+    cluster::{Cluster, diagnosis, probe},
     nemesis::Nemesis,
     plan::Plan,
     show, workload,
@@ -60,5 +60,6 @@ pub(crate) async fn read_all<G: Cluster>(cluster: &G, reader: usize, when: &str)
     let Err(why) = reads.await.unwrap_or_else(Err) else { return true };
     let message = format!("{when}, and {} later {why}", show::time(G::SETTLES_WITHIN));
     cluster.record().violation(Invariant::Converged, cluster.now(), message);
+    diagnosis::note_if_unrecovered(cluster).await;
     false
 }

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
+    cluster::diagnosis,
     fault::RudeClients,
     knobs::seeded_rng,
     nemesis::Tasks,
@@ -47,6 +48,7 @@ async fn drive(world: &World, plan: &Plan) -> End {
     if let Some(message) = world.record().observer.needless_election() {
         world.record().violation(Invariant::Converged, world.now(), message);
     }
+    diagnosis::note_if_unrecovered(world).await;
     world.report_counters();
     drop(workloads);
     world.abandon().await;
@@ -106,6 +108,7 @@ async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
         read_all(world, 1, &format!("node{node} is gone")).await;
     }
     workloads.enter(world, Phase::Last).await;
+    diagnosis::note_if_unrecovered(world).await;
     settle::stop_nodes(world).await;
     settle::recount(world);
     workloads.enter(world, Phase::Stopped).await;

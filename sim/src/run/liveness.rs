@@ -2,7 +2,7 @@
 
 use crate::{
     check::Invariant,
-    cluster::{Cluster, probe},
+    cluster::{Cluster, diagnosis, probe},
     plan::{Liveness, Plan},
     show, workload,
 };
@@ -34,6 +34,7 @@ pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
             let (faulty, patience) = (show::nodes(&liveness.faulty), show::time(patience));
             let message = format!("{faulty} failed for good, and {patience} later {why}");
             cluster.record().violation(Invariant::Converged, cluster.now(), message);
+            diagnosis::note_if_unrecovered(cluster).await;
         }
     }
 }

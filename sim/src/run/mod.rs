@@ -60,7 +60,7 @@ pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub use drive::run;
 #[cfg(feature = "tools")]
 pub(crate) use liveness::FAULTY_MINORITIES;
-pub use report::{Report, Verdict, simulator};
+pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
 pub use results::{RunResult, json_lines, junit};
 pub(crate) use start::{End, start_nodes};
 
@@ -140,7 +140,7 @@ pub(crate) fn run_course(options: Options, course: Course) -> Report {
     let began = Instant::now();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
     let trace = if options.recording { trace.with_recording() } else { trace };
-    let watchdog = Watchdog::new(trace.clone(), watchdog::STUCK_AFTER);
+    let watchdog = Watchdog::new(trace.clone(), watchdog::stuck_after());
     let (name, given, traced) = (format!("seed-{}", options.knobs.seed), options.clone(), trace.clone());
     match watchdog.run(name, move |watchdog| run_here(given, course, traced, watchdog)) {
         Some(report) => report,
@@ -150,7 +150,7 @@ pub(crate) fn run_course(options: Options, course: Course) -> Report {
 
 /// The report of a run whose thread loops. It may hold any lock of the record, so only the trace is read.
 fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
-    let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::STUCK_AFTER.as_secs());
+    let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::stuck_after().as_secs());
     let last = trace.tail().pop().unwrap_or_default();
     let message = format!("a task loops without waiting, or blocks on a lock: {limit} s after `{}`", last.trim());
     write_files(&Options { history: None, ..options.clone() }, &[], trace);

@@ -233,6 +233,9 @@ impl Report {
     fn write_failure(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, others)) = self.violations.split_first() else { return Ok(()) };
         writeln!(f, "{first}")?;
+        if let Some(status) = &self.story.status {
+            writeln!(f, "\n{status}")?;
+        }
         let about = if self.story.about.is_empty() { String::new() } else { format!(" ({})", self.story.about) };
         writeln!(f, "\nwhat led to it{about}:")?;
         for Line { at, text, left_out } in &self.story.lines {
@@ -275,8 +278,21 @@ impl fmt::Display for Report {
 /// The words that start the simulator again: cargo's with these `features`, unless this is an installed program.
 #[allow(clippy::disallowed_methods, reason = "only a report depends on it")]
 pub fn simulator(features: &str) -> String {
+    if is_quick_build() {
+        return "cargo sim".into();
+    }
     let is_in_checkout = std::env::var_os("CARGO").is_some() || Path::new(".cargo/rustc.sh").exists();
-    if is_in_checkout { format!("cargo run --release -p matrixkv-sim{features} --") } else { "matrixkv-sim".into() }
+    if is_in_checkout { release_simulator(features) } else { "matrixkv-sim".into() }
+}
+
+/// The words that build and start an optimized simulator with these `features`.
+pub fn release_simulator(features: &str) -> String {
+    format!("cargo run --release -p matrixkv-sim{features} --")
+}
+
+/// Whether the alias `cargo sim` of .cargo/config.toml has started this program, which is then hardly optimized.
+pub fn is_quick_build() -> bool {
+    std::env::var_os("MATRIXKV_SIM_ALIAS").is_some_and(|value| value == "1")
 }
 
 #[cfg(test)]

@@ -16,7 +16,9 @@ use std::{
 use crate::env::Trace;
 
 /// The CPU time after which a run without progress fails. A whole ordinary run takes less.
-pub(super) const STUCK_AFTER: Duration = Duration::from_secs(30);
+pub(super) fn stuck_after() -> Duration {
+    Duration::from_secs(if super::is_quick_build() { 150 } else { 30 })
+}
 
 /// The watchdog looks so many times within its limit.
 const LOOKS: u32 = 10;
@@ -102,6 +104,9 @@ mod tests {
     #[test]
     fn a_loop_without_progress_is_noticed() {
         static IS_OVER: AtomicBool = AtomicBool::new(false);
+        if !shows_threads() {
+            return;
+        }
         let spin = || {
             while !IS_OVER.load(Relaxed) && own_cpu_time() < LIMIT * 100 {
                 std::hint::spin_loop();
@@ -114,6 +119,9 @@ mod tests {
 
     #[test]
     fn a_thread_that_blocks_is_noticed() {
+        if !shows_threads() {
+            return;
+        }
         let (release, blocked) = mpsc::channel::<()>();
         let block = move || blocked.recv_timeout(LIMIT * 600);
         let result = Watchdog::new(Trace::new(), LIMIT).run("blocks".into(), move |watchdog| watchdog.watch(block));
@@ -123,6 +131,9 @@ mod tests {
 
     #[test]
     fn a_run_that_advances_is_not_stuck() {
+        if !shows_threads() {
+            return;
+        }
         let trace = Trace::new();
         let watchdog = Watchdog::new(trace.clone(), LIMIT);
         let work = move || {
@@ -131,6 +142,14 @@ mod tests {
             }
         };
         assert_eq!(watchdog.run("works".into(), |watchdog| watchdog.watch(work)), Some(()));
+    }
+
+    fn shows_threads() -> bool {
+        let is_shown = Path::new("/proc/thread-self/stat").exists();
+        if !is_shown {
+            eprintln!("skipped: the watchdog needs Linux's /proc");
+        }
+        is_shown
     }
 
     fn own_cpu_time() -> Duration {

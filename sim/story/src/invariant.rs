@@ -65,6 +65,11 @@ impl Invariant {
     /// All of them.
     pub const ALL: &[Invariant] = <Self as strum::VariantArray>::VARIANTS;
 
+    /// Whether it demands that the cluster recovers.
+    pub fn is_of_recovery(self) -> bool {
+        matches!(self, Invariant::Converged | Invariant::Recovery)
+    }
+
     /// The violation in words.
     pub fn words(self) -> &'static str {
         match self {

@@ -5,6 +5,7 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::Plan,
     plan_file::PlanFile,
+    run::{Options, run},
 };
 
 use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
@@ -40,5 +41,30 @@ pub fn the_last_member_has_missed_moves() {
     // About one seed in five loses a half that its routes lack.
     for seed in seed - 3..=seed {
         at_least(&must_hold(Knobs { seed, ..knobs.clone() }, drained.clone()), "majorities lost: forgotten", 1);
+    }
+}
+
+/// The first node is among the lost ones, and the healing comes before the administrator is done.
+#[test]
+fn two_of_three_nodes_return_empty() {
+    let plan = |also: &str| {
+        let fault = format!("fault = [{{ at = '6s', fault = 'empty-folder', also = {also} }}]");
+        PlanFile::parse(&format!("knobs = {{ nodes = 3, clients = 2 }}\nheal-at = '9s'\nend-at = '10s'\n{fault}"))
+    };
+    let file = plan("[1]").unwrap();
+    at_least(&must_hold(file.knobs, file.plan), "stores given up", 2);
+    assert!(plan("[1, 2]").unwrap_err().contains("every member of Prophet"));
+}
+
+/// The only replica of a shard is lost, and nobody gives its store up.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn the_report_of_a_cluster_that_does_not_recover_has_its_status() {
+    let knobs = "knobs = { nodes = 3, replicas = 1, clients = 1, keys = 3 }";
+    let faults = "fault = [{ at = '8s', fault = 'empty-folder', node = 1 }]";
+    let file = PlanFile::parse(&format!("end-at = '12s'\n{knobs}\n{faults}")).unwrap();
+    let report = run(Options::of_plan(file.knobs, file.plan)).to_string();
+    for part in ["not recovered", "what `ctl status` says", "NOT healthy", "to do: ", " times since "] {
+        assert!(report.contains(part), "{part}: {report}");
     }
 }

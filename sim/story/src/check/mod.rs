@@ -177,6 +177,8 @@ struct Inner {
     violations: Vec<Violation>,
     /// Is dropped at the first violation.
     unviolated: Option<oneshot::Sender<()>>,
+    /// See [`Story::status`].
+    status: Option<String>,
     events: Events,
     coverage: Coverage,
     last_seen: Duration,
@@ -393,6 +395,17 @@ impl Observer {
         let faults = self.faults().into_iter().filter(|(span, _)| span.start <= seen && began <= span.end);
         let faults = faults.map(|(_, text)| text).collect();
         self.lock().violation(Violation { invariant, at: seen, message, operations, kind, faults });
+    }
+
+    /// Whether the cluster has failed to recover, and its own diagnosis is not noted yet.
+    pub fn lacks_status(&self) -> bool {
+        let inner = self.lock();
+        inner.status.is_none() && inner.violations.iter().any(|violation| violation.invariant.is_of_recovery())
+    }
+
+    /// Keeps that diagnosis for the report.
+    pub fn note_status(&self, status: String) {
+        self.lock().status.get_or_insert(status);
     }
 
     /// Resolves at the next violation.
@@ -653,7 +666,7 @@ impl Observer {
         for violation in &mut violations {
             violation.message = show::named(&violation.message, &inner.events.homes);
         }
-        (violations, story)
+        (violations, Story { status: inner.status.take(), ..story })
     }
 
     /// Forgets all facts when the run is over, since tasks that are never dropped hold the observer.

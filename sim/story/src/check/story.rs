@@ -1,7 +1,10 @@
 //! The story of a violation: the operations that show it, the faults at that time, and the last events of its shards
 //! and nodes. An event concerns the shards and nodes that its text names.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
@@ -29,6 +32,8 @@ pub struct Story {
     pub about: String,
     /// The events in order.
     pub lines: Vec<Line>,
+    /// What `ctl status` says of a cluster that has not recovered.
+    pub status: Option<String>,
 }
 
 /// An event of a story.
@@ -79,7 +84,11 @@ impl Events {
                 candidates.push(Candidate { at: *at, far: Some(far), text: named(&text) });
             }
         }
-        Story { about: scene.about(), lines: closest(candidates) }
+        // A cluster that is stuck retries for minutes, which would crowd the cause out. For safety the order matters.
+        if violation.invariant.is_of_recovery() {
+            candidates = fold_repeats(candidates);
+        }
+        Story { about: scene.about(), lines: closest(candidates), status: None }
     }
 
     /// The last flushes on the node that the violation names first, or else on any node of the scene.
@@ -154,6 +163,28 @@ struct Candidate {
     /// How long before a moment of the violation it came; `None` if it is shown in any case.
     far: Option<Duration>,
     text: String,
+}
+
+/// Keeps the last of the events with the same text, and lets it count the others.
+fn fold_repeats(candidates: Vec<Candidate>) -> Vec<Candidate> {
+    let mut places: BTreeMap<String, Vec<(usize, Duration)>> = BTreeMap::new();
+    for (place, one) in candidates.iter().enumerate() {
+        places.entry(one.text.clone()).or_default().push((place, one.at));
+    }
+    let mut folded = Vec::new();
+    for (place, mut one) in candidates.into_iter().enumerate() {
+        let same = &places[&one.text];
+        if let [(_, since), .., (last, _)] = same[..]
+            && one.far.is_some()
+        {
+            if place != last {
+                continue;
+            }
+            one.text += &format!(" ({} times since {})", same.len(), show::time(since));
+        }
+        folded.push(one);
+    }
+    folded
 }
 
 /// The lines that are always shown, and the closest of the others, in order of time.

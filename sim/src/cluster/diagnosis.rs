@@ -1,0 +1,54 @@
+//! What `matrixkv ctl status` says of a cluster that has not recovered, for the report of the run.
+
+use matrixkv::{api::status::Status, text::printable};
+
+use super::{Cluster, probe};
+use crate::show;
+
+/// Notes the status after the first failure to recover. Any other run sends no request, and so keeps its trace.
+pub async fn note_if_unrecovered(cluster: &impl Cluster) {
+    #[cfg(feature = "tools")]
+    if cluster.foreign().is_some() {
+        return;
+    }
+    let observer = &cluster.record().observer;
+    if observer.lacks_status() {
+        let at = show::time(cluster.now());
+        observer.note_status(format!("what `ctl status` says at {at}:\n  {}", ask(cluster).await.join("\n  ")));
+    }
+}
+
+/// The lines of the first answer, after the reason of each node that gave none.
+async fn ask(cluster: &impl Cluster) -> Vec<String> {
+    let mut nodes = cluster.nodes_up();
+    if nodes.is_empty() {
+        return vec!["no node is up".into()];
+    }
+    // A node with an empty folder may know nothing of its cluster.
+    nodes.sort_by_key(|node| cluster.lost_its_folder(*node));
+    let mut lines = Vec::new();
+    for node in nodes {
+        let read = |body: String| serde_json::from_str(&body).map_err(|error| format!("node{node}: {error}"));
+        match probe::get(cluster, node, "/status").await.and_then(read) {
+            Ok(status) => return [lines, describe(node, status)].concat(),
+            Err(why) => lines.push(why),
+        }
+    }
+    lines
+}
+
+fn describe(node: usize, Status { healthy, stores, shards, problems, .. }: Status) -> Vec<String> {
+    let state = if healthy { "healthy" } else { "NOT healthy" };
+    let mut lines =
+        vec![format!("The cluster is {state} (asked: node{node}, stores in use: {stores}, shards: {shards})")];
+    for problem in problems {
+        let severity = format!("{:?}", problem.severity).to_uppercase();
+        lines.push(format!("{severity}: {}", printable(&problem.what)));
+        for (label, part) in [("under way", problem.under_way), ("to do", problem.remedy)] {
+            if !part.is_empty() {
+                lines.push(format!("  {label}: {}", printable(&part)));
+            }
+        }
+    }
+    lines
+}
