@@ -25,6 +25,9 @@ pub mod fault;
 #[cfg(feature = "tools")]
 #[doc(hidden)]
 pub mod foreign;
+#[cfg(feature = "tools")]
+#[doc(hidden)]
+pub mod interrupt;
 #[doc(hidden)]
 pub mod knobs;
 mod listener;

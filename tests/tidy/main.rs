@@ -108,6 +108,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "transactions",
             "show",
             "span",
+            "interrupt",
             "listener",
             "foreign",
             "invariant",
