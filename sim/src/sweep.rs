@@ -17,6 +17,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use matrixkv::probe::{self, Probe};
 
 use crate::{
+    interrupt::{is_interrupted, unless_interrupted},
     plan::Profile,
     record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
@@ -31,9 +32,6 @@ const SEEDS_TO_REACH_ALL: u64 = 500;
 
 /// The probes that need two messages in one turn. The explorer reaches them, and seeds need not.
 const LEFT_TO_THE_EXPLORER: [&str; 1] = ["a confirmed read waits while a snapshot is installed"];
-
-/// How often a sweep without a terminal prints its progress.
-const LINE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The options of a sweep.
 #[derive(Clone, Debug)]
@@ -69,13 +67,17 @@ pub struct Sums {
     pub wall: Duration,
 }
 
-/// Does `work` for each seed, `jobs` at a time.
+/// Does `work` for each seed, `jobs` at a time. After an [interrupt](crate::interrupt) it begins no further one.
 pub fn for_each(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(seeds.start);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| seeds.contains(seed)) {
+                loop {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if !seeds.contains(&seed) || is_interrupted() {
+                        break;
+                    }
                     work(seed);
                 }
             });
@@ -84,7 +86,7 @@ pub fn for_each(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) + Sync) {
 }
 
 impl Sweep {
-    /// Runs it, and reports each failing seed as it ends; a plan that only the sweep's own profile draws is kept as a
+    /// Runs it, and reports each seed as it ends; a plan that only the sweep's own profile draws is kept as a
     /// file here.
     pub fn run(&self) -> Sums {
         self.run_each(|seed| Options::of_profile(seed, self.length, &self.profile))
@@ -96,7 +98,8 @@ impl Sweep {
         let screen = Screen::new(self.seeds.end.saturating_sub(self.seeds.start));
         let sums = Mutex::new(Sums::default());
         for_each(&self.seeds, self.jobs, |seed| {
-            let mut report = run(options(seed));
+            let options = options(seed);
+            let Some(mut report) = unless_interrupted(|| run(options)) else { return };
             report.keep_plan(Path::new(""));
             let mut sums = sums.lock().expect("no worker panics");
             sums.add(&report);
@@ -153,8 +156,7 @@ impl Sums {
                 complaints.push("no minority ever failed for good".into());
             }
         }
-        let is_ordinary = *profile == Profile::all() && length >= LENGTH;
-        if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
+        if self.judges_probes(profile, length) {
             let never = |Probe { situation, file, line, .. }| {
                 format!("no seed reached this probe: {situation} ({file}:{line})")
             };
@@ -170,6 +172,11 @@ impl Sums {
             complaints.push(format!("only {done} of {all} operations were done"));
         }
         complaints
+    }
+
+    /// Whether there were enough ordinary seeds to demand every probe.
+    pub fn judges_probes(&self, profile: &Profile, length: Duration) -> bool {
+        *profile == Profile::all() && length >= LENGTH && self.seeds >= SEEDS_TO_REACH_ALL
     }
 
     /// The probes that no seed reached.
@@ -191,24 +198,21 @@ impl Sums {
         text + &format!("{reached} of {all} probes reached, {rare} of all in fewer than 1 seed in 100")
     }
 
-    /// How fast it was, and what it did.
-    pub fn describe(&self) -> String {
+    /// How fast it was.
+    pub fn describe_speed(&self) -> String {
         let per_minute = self.seeds as f64 * 60.0 / self.wall.as_secs_f64().max(1e-9);
         let per_core = self.simulated.as_secs_f64() / self.busy.as_secs_f64().max(1e-9);
         format!(
-            "{}{} seeds in {:.1} s: {per_minute:.0} seeds a minute, {per_core:.0} simulated seconds a second and core",
-            self.counters,
+            "{} seeds in {:.1} s: {per_minute:.0} seeds a minute, {per_core:.0} simulated seconds a second and core",
             self.seeds,
             self.wall.as_secs_f64()
         )
     }
 }
 
-/// A bar on a terminal, lines elsewhere.
+/// The report of each seed, above a bar on a terminal.
 struct Screen {
     bar: Option<ProgressBar>,
-    last_line: Mutex<Instant>,
-    seeds: u64,
 }
 
 impl Screen {
@@ -217,22 +221,18 @@ impl Screen {
             let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
             ProgressBar::new(seeds).with_style(style.expect("the template is fine"))
         });
-        Screen { bar, last_line: Mutex::new(Instant::now()), seeds }
+        Screen { bar }
     }
 
     fn step(&self, report: &Report, sums: &Sums) {
-        if report.verdict() != Verdict::Passed {
+        if report.verdict() == Verdict::Passed {
+            self.print(&report.summary());
+        } else {
             self.print(&format!("{report}\n"));
         }
         if let Some(bar) = &self.bar {
             bar.set_message(sums.so_far(report.knobs.seed));
             bar.inc(1);
-            return;
-        }
-        let mut last = self.last_line.lock().expect("no holder panics");
-        if last.elapsed() >= LINE_PERIOD {
-            *last = Instant::now();
-            println!("{} of {} seeds, {}", sums.seeds, self.seeds, sums.so_far(report.knobs.seed));
         }
     }
 

@@ -85,7 +85,7 @@ def hunt_all(simulator: str, bugs: list[tuple[str, list[str], dict[str, str]]]) 
 
 def sweep(simulator: str, seeds: str) -> str:
     lines = []
-    with subprocess.Popen([simulator, "sweep", "--seeds", seeds], stdout=subprocess.PIPE, text=True) as child:
+    with subprocess.Popen([simulator, "sweep", "-v", "--seeds", seeds], stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         for line in child.stdout:
             print(line, end="", file=sys.stderr, flush=True)
@@ -93,7 +93,7 @@ def sweep(simulator: str, seeds: str) -> str:
     report = "".join(lines)
     first, end = (int(number) for number in seeds.split(".."))
     probes = [(int(runs), name) for runs, name in re.findall(r"^ +(\d+) +\d+  (.*) \(\S+:\d+\)$", report, re.MULTILINE)]
-    if not probes:
+    if not probes or "did not finish" in lines[-1]:
         sys.exit("the sweep has not ended")
     rare = [f"| {name} | {runs} |" for runs, name in probes if runs * 100 < end - first]
     failed = len(re.findall(r"^seed \d+: (FAILED|UNDECIDED)", report, re.MULTILINE))

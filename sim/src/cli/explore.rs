@@ -6,6 +6,8 @@ use clap::Args;
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
     explore::{Options, ROUND, Search, shrink},
+    interrupt::is_interrupted,
+    run::simulator,
     story,
 };
 
@@ -62,11 +64,12 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
     let Explore { seed, minutes, schedules, jobs, .. } = *arguments;
     let bug = bug(arguments.bug.as_deref())?;
     let mut search = Search::new(Options { seed, bug, jobs, is_steered: !arguments.unsteered });
-    let began = processor_seconds()?;
+    let began = processor_seconds();
     let (failure, seconds) = loop {
         let failure = search.round();
-        let seconds = processor_seconds()? - began;
-        if failure.is_some() || schedules.map_or(seconds >= minutes * 60.0, |most| search.schedules >= most) {
+        let seconds = processor_seconds() - began;
+        let is_spent = schedules.map_or(seconds >= minutes * 60.0, |most| search.schedules >= most);
+        if failure.is_some() || is_spent || is_interrupted() {
             break (failure, seconds);
         }
     };
@@ -81,20 +84,21 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
         search.situations(),
         search.undecided
     );
-    let Some(failure) = failure else { return Ok(true) };
+    let Some(failure) = failure else {
+        println!("{}: none of {} schedules failed", super::verdict(true), search.schedules);
+        return Ok(true);
+    };
     println!("schedule {} FAILED after {} commands: {}", failure.number, failure.lines.len(), failure.violation);
     let file = shrink(&failure, bug);
     let path = arguments.keep.clone().unwrap_or_else(|| format!("failed-schedule-{seed}.txt").into());
     plans::write(&path, &file)?;
     println!("\n{file}");
+    let simulator = simulator(if bug.is_some() { " --features planted" } else { "" });
     let planted = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
-    println!(
-        "kept as a story: matrixkv-sim story {}{planted}",
-        matrixkv_sim::show::shell_word(&path.to_string_lossy())
-    );
+    println!("kept as a story: {simulator} story {}{planted}", matrixkv_sim::show::shell_word(&path.to_string_lossy()));
     let steering = if arguments.unsteered { " --unsteered" } else { "" };
     let schedules = failure.number.next_multiple_of(ROUND);
-    println!("again: matrixkv-sim explore --seed {seed} --schedules {schedules}{steering}{planted}");
+    println!("again: {simulator} explore --seed {seed} --schedules {schedules}{steering}{planted}");
     Ok(false)
 }
 

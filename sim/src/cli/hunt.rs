@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use matrixkv_sim::{
+    interrupt::{is_interrupted, unless_interrupted},
     plan_file::PlanFile,
     run::{LENGTH, Report, Verdict, run},
     steer::Source,
@@ -22,7 +23,7 @@ const ROUND: u64 = 10;
 
 #[derive(Args)]
 pub struct Hunt {
-    /// After how many minutes to stop; Ctrl-C does so at any time
+    /// After how many minutes to stop; Ctrl-C does so at any time, and keeps the failures so far
     #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// How many seeds at a time
@@ -39,27 +40,27 @@ pub struct Hunt {
 
 /// Hunts; whether nothing failed.
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
-    let (began, time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
+    if arguments.minutes == 0 {
+        return Err("--minutes 0 would run no seed; give at least 1".into());
+    }
+    let began = Instant::now();
+    let time = Duration::from_secs(arguments.minutes.saturating_mul(60));
+    println!("fresh seeds for {} min, {} at a time", arguments.minutes, arguments.jobs);
     let (mut seeds, mut failed) = (0, 0);
     let mut sources = arguments.profile.clone();
     for (turn, round) in fresh_rounds().enumerate() {
-        if began.elapsed() >= time {
+        if began.elapsed() >= time || is_interrupted() {
             break;
         }
         let turn = turn % sources.len();
         let source = &mut sources[turn];
-        let failures = failures(source, &round, arguments.jobs);
-        seeds += ROUND;
-        failed += failures.len();
-        for mut report in failures {
-            let kept = keep(&report, source.name(), &arguments.keep);
-            // Without a file the report prints the plan itself.
-            report.plan_file = kept.as_ref().ok().cloned();
-            println!("{report}");
-            println!("kept as {}", kept?.display());
-        }
+        let reports = run_round(source, &round, arguments)?;
+        source.learn(&reports);
+        seeds += reports.len();
+        failed += reports.iter().filter(|report| report.verdict() != Verdict::Passed).count();
         println!("{seeds} seeds in {:.0} min, {failed} failed", began.elapsed().as_secs_f64() / 60.0);
     }
+    println!("{}: {} of {seeds} seeds passed", super::verdict(failed == 0), seeds - failed);
     Ok(failed == 0)
 }
 
@@ -69,16 +70,28 @@ fn fresh_rounds() -> impl Iterator<Item = Range<u64>> {
     (now..).step_by(ROUND as usize).map(|first| first..first + ROUND)
 }
 
-fn failures(source: &mut Source, seeds: &Range<u64>, jobs: usize) -> Vec<Report> {
+/// The reports of the seeds that have finished. Each failure is saved at once, since no seed repeats a steered run.
+fn run_round(source: &Source, seeds: &Range<u64>, arguments: &Hunt) -> Result<Vec<Report>, String> {
     let reports = std::sync::Mutex::new(Vec::new());
-    for_each(seeds, jobs, |seed| {
-        let report = run(source.options(seed, LENGTH));
+    for_each(seeds, arguments.jobs, |seed| {
+        let options = source.options(seed, LENGTH);
+        let Some(report) = unless_interrupted(|| run(options)) else { return };
+        let report = report_failure(report, source.name(), &arguments.keep);
         reports.lock().expect("no worker panics").push(report);
     });
-    let mut reports = reports.into_inner().expect("no worker panics");
-    source.learn(&reports);
-    reports.retain(|report| report.verdict() != Verdict::Passed);
-    reports
+    reports.into_inner().expect("no worker panics").into_iter().collect()
+}
+
+/// Saves and prints a run, unless it has passed.
+fn report_failure(mut report: Report, name: &str, folder: &Path) -> Result<Report, String> {
+    if report.verdict() != Verdict::Passed {
+        let kept = keep(&report, name, folder);
+        // Without a file the report prints the plan itself.
+        report.plan_file = kept.as_ref().ok().cloned();
+        println!("{report}");
+        println!("kept as {}", kept?.display());
+    }
+    Ok(report)
 }
 
 fn keep(report: &Report, name: &str, folder: &Path) -> Result<PathBuf, String> {

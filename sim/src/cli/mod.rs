@@ -2,6 +2,7 @@
 //! planted bugs, measure Prophet.
 
 mod chaos;
+mod explain;
 mod explore;
 mod histories;
 mod hunt;
@@ -10,6 +11,7 @@ mod plans;
 mod prophet;
 mod rate;
 mod scale;
+mod sweep;
 
 use std::{
     collections::BTreeMap,
@@ -20,12 +22,12 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use matrixkv_sim::{
-    plan::Profile,
+    interrupt,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
     seed::Length,
+    show::shell_word,
     steer::Source,
-    sweep::Sweep,
 };
 
 use self::output::Output;
@@ -48,6 +50,8 @@ enum Command {
     Run(Run),
     /// Print the plan of a seed: what `run --plan` reads
     Plan(plans::Print),
+    /// Explain the faults and knobs of a plan
+    Explain(explain::Explain),
     /// Draw a run as a self-contained HTML page
     Replay(plans::Replay),
     /// Run a plan against real processes on this machine, and check what the clients saw
@@ -55,25 +59,7 @@ enum Command {
     /// Shrink a failing run to a small plan that still fails
     Shrink(plans::Shrink),
     /// Run many seeds; exit status 1 if one fails
-    Sweep {
-        /// Which seeds, as A..B (B is not run)
-        #[arg(long, value_parser = seeds)]
-        seeds: Range<u64>,
-        /// How many at a time
-        #[arg(long, default_value_t = cores())]
-        jobs: usize,
-        /// Simulated seconds of each seed. Without it a seed takes up to 60
-        #[arg(long)]
-        seconds: Option<u64>,
-        /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
-        #[arg(long, default_value = "all")]
-        profile: Profile,
-        /// Run this plan with each seed, instead of the seed's own knobs and faults
-        #[arg(long, conflicts_with_all = ["seconds", "profile"])]
-        plan: Option<PathBuf>,
-        #[command(flatten)]
-        output: Output,
-    },
+    Sweep(sweep::Arguments),
     /// Run fresh seeds, and save the plan of each one that fails
     Hunt(hunt::Hunt),
     /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
@@ -95,6 +81,22 @@ enum Command {
     Rate(rate::Rate),
     /// Measure the throughput of clusters of several sizes, by the simulator's costs; exit status 1 if a request fails
     Scale(scale::Scale),
+}
+
+impl Command {
+    /// Whether it has results to save or to sum up after a signal. The others print each result as it comes.
+    fn concludes_after_signal(&self) -> bool {
+        matches!(self, Command::Sweep(_) | Command::Hunt(_) | Command::Shrink(_) | Command::Explore(_))
+    }
+
+    /// Whether it computes for so long that an optimized build pays.
+    fn is_heavy(&self) -> bool {
+        use Command::{Explore, Hunt, Mutants, Prophet, Rate, Scale, Shrink, Sweep, Twice};
+        matches!(
+            self,
+            Sweep(_) | Hunt(_) | Shrink(_) | Explore(_) | Twice(_) | Mutants(_) | Rate(_) | Prophet(_) | Scale(_)
+        )
+    }
 }
 
 #[derive(Args)]
@@ -133,7 +135,7 @@ struct Compare {
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
     /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long)]
+    #[arg(long, value_parser = seconds)]
     seconds: Option<u64>,
     /// Another build of this program for the second run, such as one without optimisation
     #[arg(long)]
@@ -155,7 +157,7 @@ struct Mutants {
     #[arg(long)]
     bug: Option<String>,
     /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long)]
+    #[arg(long, value_parser = seconds)]
     seconds: Option<u64>,
     /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
     #[arg(long, value_delimiter = ',', default_values = ["all", "steered"])]
@@ -169,12 +171,18 @@ struct Mutants {
 }
 
 /// Does what the command line says; exit status 0 for good, 1 for a finding, 2 for a command that cannot be done.
-/// `check` has one more.
+/// `check` has one more. A command that a signal has interrupted before any finding has 128 plus the signal's number.
 pub fn main() -> ExitCode {
     let command = Cli::parse().command;
     if !matches!(command, Command::Chaos(_)) {
         // `matrixkv-sim run ... | head` ends quietly, as other tools do. Chaos has sockets, and hears of their errors.
         sigpipe::reset();
+    }
+    if command.concludes_after_signal() {
+        interrupt::catch();
+    }
+    if command.is_heavy() && run::is_quick_build() {
+        suggest_release_build();
     }
     let good = match command {
         Command::Run(run) => run_one(run),
@@ -183,13 +191,8 @@ pub fn main() -> ExitCode {
         Command::Replay(replay) => plans::replay(&replay),
         Command::Chaos(options) => chaos::chaos(&options),
         Command::Shrink(shrink) => plans::shrink_one(&shrink),
-        Command::Sweep { seeds, jobs, seconds, profile, plan, output } => {
-            let options = Sweep { seeds, jobs, length: Length::of_flag(seconds), profile };
-            match plan {
-                Some(plan) => plans::sweep(&options, &plan, &output),
-                None => sweep(&options, &output),
-            }
-        }
+        Command::Sweep(arguments) => sweep::sweep(&arguments),
+        Command::Explain(arguments) => explain::explain(&arguments),
         Command::Twice(compare) => twice(compare),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
         Command::Explore(arguments) => explore::explore(&arguments),
@@ -201,12 +204,39 @@ pub fn main() -> ExitCode {
         Command::Rate(rate) => rate::rate(&rate),
     };
     match good {
-        Ok(true) => ExitCode::SUCCESS,
+        Ok(true) => interrupt::exit_status().map_or(ExitCode::SUCCESS, ExitCode::from),
         Ok(false) => ExitCode::FAILURE,
         Err(why) => {
             eprintln!("{why}");
             ExitCode::from(2)
         }
+    }
+}
+
+fn suggest_release_build() {
+    let features = if matrixkv::planted::CAN_PLANT { " --features planted" } else { "" };
+    let words: Vec<_> = std::env::args_os().skip(1).map(|word| shell_word(&word.to_string_lossy())).collect();
+    eprintln!(
+        "note: `cargo sim` builds quickly, but is slow for many runs. A release build runs several times as fast:"
+    );
+    eprintln!("  {} {}", run::release_simulator(features), words.join(" "));
+}
+
+/// The first word of the last line of a search.
+fn verdict(is_good: bool) -> &'static str {
+    match (is_good, interrupt::is_interrupted()) {
+        (true, false) => "ok",
+        (true, true) => "INTERRUPTED",
+        (false, false) => "FAILED",
+        (false, true) => "FAILED, and interrupted",
+    }
+}
+
+/// The length of a seed.
+fn seconds(text: &str) -> Result<u64, String> {
+    match text.parse::<u64>() {
+        Ok(0) => Err("a seed of no time has no faults and no writes to check; give at least 1".into()),
+        parsed => parsed.map_err(|error| error.to_string()),
     }
 }
 
@@ -236,19 +266,6 @@ fn run_one(arguments: Run) -> Result<bool, String> {
     }
     arguments.output.write(&[(&report).into()])?;
     Ok(report.verdict() == Verdict::Passed)
-}
-
-fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
-    let Sweep { seeds, jobs, length, profile } = sweep;
-    println!("seeds {}..{}, {jobs} at a time, {length} of simulated time each", seeds.start, seeds.end);
-    println!("profile {profile}");
-    let sums = sweep.run();
-    println!("{}", sums.describe_probes());
-    println!("{}", sums.describe());
-    let complaints = sums.complaints(profile, length.longest());
-    complaints.iter().for_each(|complaint| println!("{complaint}"));
-    output.write(&sums.results)?;
-    Ok(complaints.is_empty())
 }
 
 fn twice(compare: Compare) -> Result<bool, String> {

@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    knobs::Knobs,
+    interrupt,
     mutants::Mutant,
     plan::{Plan, Profile},
     plan_file::PlanFile,
@@ -20,10 +20,7 @@ use matrixkv_sim::{
     seed::Length,
     show::{self, shell_word},
     shrink::{self, Case, Progress, Shrunk, shrink},
-    sweep::Sweep,
 };
-
-use super::output::Output;
 
 /// Where regressions are kept, seen from the root of the repository.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
@@ -50,7 +47,7 @@ struct Which {
 #[derive(Args)]
 struct Expand {
     /// Simulated seconds of the seed. Without it a seed takes up to 60
-    #[arg(long)]
+    #[arg(long, value_parser = super::seconds)]
     seconds: Option<u64>,
     /// The seed's faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
@@ -181,21 +178,6 @@ pub fn print(arguments: &Print) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Runs the plan at `path` with each seed of `sweep`.
-pub fn sweep(sweep: &Sweep, path: &Path, output: &Output) -> Result<bool, String> {
-    let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
-    let bug = bug.map(|bug| super::bug(bug.name())).transpose()?;
-    plan.warnings().for_each(|warning| println!("{warning}"));
-    println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
-    let sums =
-        sweep.run_each(|seed| Options { bug, ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone()) });
-    println!("{}", sums.describe());
-    let failures = sums.failures();
-    failures.iter().for_each(|failure| println!("{failure}"));
-    output.write(&sums.results)?;
-    Ok(failures.is_empty())
-}
-
 /// Draws a run.
 pub fn replay(arguments: &Replay) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
@@ -274,7 +256,13 @@ fn summary(shrunk: &Shrunk, out: &Path) -> String {
     let Plan { faults, end_at, .. } = &shrunk.smallest.case.plan;
     let requests = shrunk.smallest.case.plan.requests();
     let requests = requests.map_or("random requests".to_owned(), |requests| format!("{requests} requests"));
-    let enough = if shrunk.gave_up { " (the limit)" } else { "" };
+    let enough = if interrupt::is_interrupted() {
+        " (interrupted)"
+    } else if shrunk.gave_up {
+        " (the limit)"
+    } else {
+        ""
+    };
     format!(
         "after {} runs{enough}: {} faults, {requests}, {} nodes, {}; still {}\nwritten to {}",
         shrunk.runs,

@@ -10,6 +10,7 @@ use matrixkv_sim::{
     run::{LENGTH, Options, Until, run},
     sweep::for_each,
 };
+use rustix::time::{ClockId, clock_gettime};
 
 #[derive(Args)]
 pub struct Rate {
@@ -27,7 +28,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
     // A bug that makes a run differ from itself takes two runs to see.
     let bugs = Bug::ALL.iter().copied().filter(|bug| !expected(*bug).contains(&Invariant::Repeatable));
     let runs: Vec<_> = bugs.flat_map(|bug| arguments.seeds.clone().map(move |seed| (bug, seed))).collect();
-    let (found, began) = (Mutex::new(Vec::new()), processor_seconds()?);
+    let (found, began) = (Mutex::new(Vec::new()), processor_seconds());
     for_each(&(0..runs.len() as u64), arguments.jobs, |number| {
         let (bug, seed) = runs[number as usize];
         let report = run(Options { bug: Some(bug), until: Until::FirstViolation, ..Options::of_seed(seed, LENGTH) });
@@ -35,7 +36,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
             found.lock().expect("no worker panics").push(bug.name());
         }
     });
-    let minutes = (processor_seconds()? - began) / 60.0;
+    let minutes = (processor_seconds() - began) / 60.0;
     let mut found = found.into_inner().expect("no worker panics");
     let times = found.len();
     found.sort_unstable();
@@ -51,12 +52,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
 }
 
 /// The processor time of this process so far, all threads together.
-pub(super) fn processor_seconds() -> Result<f64, String> {
-    /// Linux counts processor time in these, whatever its own clock ticks in.
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = std::fs::read_to_string("/proc/self/stat").map_err(|error| format!("/proc/self/stat: {error}"))?;
-    // The name of the program, in parentheses, may have spaces in it.
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let ticks: f64 = fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
-    Ok(ticks / TICKS_PER_SECOND)
+pub(super) fn processor_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }

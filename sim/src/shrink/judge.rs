@@ -10,6 +10,7 @@ use matrixkv::planted::Bug;
 use super::{Case, Failing, Options, Progress};
 use crate::{
     check::Invariant,
+    interrupt::{is_interrupted, unless_interrupted},
     knobs::Knobs,
     run::{self, Report, Until, run},
 };
@@ -30,13 +31,10 @@ pub struct Judge<'a> {
     runs: u64,
 }
 
-/// One run of `case`.
-pub fn run_once(case: &Case, bug: Option<Bug>) -> Report {
-    run(run::Options {
-        bug,
-        until: Until::FirstViolation,
-        ..run::Options::of_plan(case.knobs.clone(), case.plan.clone())
-    })
+/// One run of `case`, unless a signal interrupts it.
+pub fn run_once(case: &Case, bug: Option<Bug>) -> Option<Report> {
+    let options = run::Options::of_plan(case.knobs.clone(), case.plan.clone());
+    unless_interrupted(move || run(run::Options { bug, until: Until::FirstViolation, ..options }))
 }
 
 /// The lowest candidate that failed so far.
@@ -55,7 +53,7 @@ impl<'a> Judge<'a> {
     }
 
     pub fn gave_up(&self) -> bool {
-        self.cases_left() == 0
+        self.cases_left() == 0 || is_interrupted()
     }
 
     /// The candidates that can still have all their tries.
@@ -110,7 +108,7 @@ impl Trial {
         (0..self.tries).find_map(|salt| {
             let seed = case.knobs.seed.wrapping_add(salt);
             let case = Case { knobs: Knobs { seed, ..case.knobs.clone() }, plan: case.plan.clone() };
-            let report = run_once(&case, self.bug);
+            let report = run_once(&case, self.bug)?;
             let same = report.violations.first().is_some_and(|violation| violation.invariant == self.breaks);
             same.then_some(Failing { case, report })
         })

@@ -58,7 +58,7 @@ pub struct Shrunk {
     pub bug: Option<Bug>,
     /// Runs that it took.
     pub runs: u64,
-    /// Whether [`Options::runs_max`] ended it.
+    /// Whether [`Options::runs_max`] or a signal ended it.
     pub gave_up: bool,
 }
 
@@ -81,7 +81,7 @@ pub fn shrink(
     options: Options,
     show_progress: &dyn Fn(Progress),
 ) -> Result<Shrunk, String> {
-    let first = judge::run_once(&case, bug);
+    let first = judge::run_once(&case, bug).ok_or("interrupted during the first run, so nothing is shrunk")?;
     let Some(violation) = first.violations.first() else {
         return Err(format!("nothing to shrink: {}", first.summary()));
     };

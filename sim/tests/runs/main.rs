@@ -33,6 +33,7 @@ mod reference;
 mod regressions;
 mod releases;
 mod scale;
+mod searches;
 mod seeds;
 mod snapshots;
 mod splits;

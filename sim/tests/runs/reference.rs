@@ -1,7 +1,7 @@
 //! tests/snapshots/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the
 //! sources. `BLESS=1 cargo test --test runs reference` writes them.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use matrixkv_sim::{
     fault::Fault,
@@ -55,7 +55,7 @@ fn kebab(name: &str) -> String {
 
 /// A comment without the links of rustdoc, which name a field as the plan does.
 fn plain(comment: &str) -> String {
-    let mut text = comment.replace("[thresholds](matrixkv::threshold)", "thresholds").replace('|', "\\|");
+    let mut text = comment.replace('|', "\\|");
     while let Some((before, rest)) = text.split_once("[`") {
         let (link, after) = rest.split_once("`]").unwrap();
         text = format!("{before}`{}`{after}", kebab(link.rsplit("::").next().unwrap()));
@@ -136,6 +136,26 @@ fn the_reference_of_knobs_is_up_to_date() {
         page += &format!("\n## Workload: {}\n\n{}", kebab(name), fields(&sources, name, defaults));
     }
     compare("knobs.md", &page);
+}
+
+#[test]
+fn a_command_explains_each_fault_and_knob() {
+    let explain =
+        |name: &str| Command::new(env!("CARGO_BIN_EXE_matrixkv-sim")).args(["explain", name]).output().unwrap();
+    let text = |name: &str| String::from_utf8(explain(name).stdout).unwrap();
+    let faults = text("faults");
+    for kind in Fault::kinds() {
+        assert!(faults.contains(&format!("\n  {} ", kind.name)), "{}", kind.name);
+    }
+    let knobs = text("knobs");
+    for knob in Table::try_from(Knobs::usual()).unwrap().keys() {
+        assert!(knobs.contains(&format!("\n  {knob} ")), "{knob}");
+    }
+    assert!(!faults.contains("]("), "{faults}");
+    for (name, part) in [("kill", "down = \"2s\""), ("move", "add-replica"), ("loss", "links.loss = 0.0")] {
+        assert!(text(name).contains(part), "{}", text(name));
+    }
+    assert_eq!(explain("kil").status.code(), Some(2));
 }
 
 #[test]

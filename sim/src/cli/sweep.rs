@@ -1,0 +1,101 @@
+//! Many seeds: a line for each, and the verdict last.
+
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use matrixkv_sim::{
+    interrupt,
+    knobs::Knobs,
+    plan::Profile,
+    plan_file::PlanFile,
+    run::Options,
+    seed::Length,
+    sweep::{Sums, Sweep},
+};
+
+use super::output::Output;
+
+#[derive(Args)]
+pub struct Arguments {
+    /// Which seeds, as A..B (B is not run)
+    #[arg(long, value_parser = super::seeds)]
+    seeds: Range<u64>,
+    /// How many at a time
+    #[arg(long, default_value_t = super::cores())]
+    jobs: usize,
+    /// Simulated seconds of each seed. Without it a seed takes up to 60
+    #[arg(long, value_parser = super::seconds)]
+    seconds: Option<u64>,
+    /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
+    #[arg(long, default_value = "all")]
+    profile: Profile,
+    /// Run this plan with each seed, instead of the seed's own knobs and faults
+    #[arg(long, conflicts_with_all = ["seconds", "profile"])]
+    plan: Option<PathBuf>,
+    /// Print how many seeds reached each probe, and the sums of all counters
+    #[arg(long, short)]
+    verbose: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Sweeps; whether the seeds that have finished give no reason to complain.
+pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
+    let Arguments { seeds, jobs, profile, .. } = arguments;
+    let length = Length::of_flag(arguments.seconds);
+    let sweep = Sweep { seeds: seeds.clone(), jobs: *jobs, length, profile: profile.clone() };
+    if let Some(path) = &arguments.plan {
+        return sweep_plan(arguments, &sweep, path);
+    }
+    println!("seeds {}..{}, {jobs} at a time, {length} of simulated time each", seeds.start, seeds.end);
+    println!("profile {profile}");
+    let sums = sweep.run();
+    let mut details = Vec::new();
+    if sums.judges_probes(profile, length.longest()) {
+        details.push(sums.describe_probes());
+    }
+    conclude(arguments, &sums, &details, &sums.complaints(profile, length.longest()))
+}
+
+/// Runs the plan at `path` with each seed.
+fn sweep_plan(arguments: &Arguments, sweep: &Sweep, path: &Path) -> Result<bool, String> {
+    let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
+    let bug = bug.map(|bug| super::bug(bug.name())).transpose()?;
+    plan.warnings().for_each(|warning| println!("{warning}"));
+    println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
+    let sums =
+        sweep.run_each(|seed| Options { bug, ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone()) });
+    // A plan whose faults were all skipped passes too, so its author has to see these counts.
+    let kinds: BTreeSet<_> = plan.faults.iter().map(|timed| timed.fault.name()).collect();
+    let count =
+        |kind| format!("fault {kind}: {} injected, {} skipped", sums.counters.faults(kind), sums.counters.skips(kind));
+    let details: Vec<_> = kinds.into_iter().map(count).collect();
+    conclude(arguments, &sums, &details, &sums.failures())
+}
+
+/// Writes the files, and prints the verdict. `details` are what is shown of the probes and counters without `--verbose`.
+fn conclude(arguments: &Arguments, sums: &Sums, details: &[String], complaints: &[String]) -> Result<bool, String> {
+    // The files come first: a signal may have ended the reader of the output, and then the next line ends this process.
+    let written = arguments.output.write(&sums.results);
+    if arguments.verbose {
+        print!("{}\n{}", sums.describe_probes(), sums.counters);
+    } else {
+        details.iter().for_each(|detail| println!("{detail}"));
+    }
+    println!("{}", sums.describe_speed());
+    complaints.iter().for_each(|complaint| println!("{complaint}"));
+    let passed = sums.seeds - (sums.failed.len() + sums.undecided.len()) as u64;
+    let mut counts = format!("{passed} of {} seeds passed", sums.seeds);
+    if passed == sums.seeds && !complaints.is_empty() {
+        counts += ", but they tested too little";
+    }
+    if interrupt::is_interrupted() {
+        counts += &format!(", and {} more did not finish", arguments.seeds.end - arguments.seeds.start - sums.seeds);
+    }
+    println!("{}: {counts}", super::verdict(complaints.is_empty()));
+    written.map(|()| complaints.is_empty())
+}
