@@ -226,6 +226,7 @@ impl Proxy {
 
 #[test]
 fn the_rust_client_gathers_concurrent_calls_and_falls_back_on_an_older_node() {
+    needs_linux!();
     const CALLS: usize = 40;
     let folder = Folder::new();
     let node = single(&folder, "");

@@ -66,6 +66,7 @@ fn a_body_is_refused_before_it_is_sent() {
 
 #[test]
 fn json_takes_no_more_memory_than_its_bytes() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, SMALL_NODE);
     let before = peak(&node);

@@ -129,6 +129,7 @@ fn days_left(node: &Node, dir: &Path) -> Option<i64> {
 
 #[test]
 fn certificates_of_an_intermediate_authority_work() {
+    needs_linux!();
     let folder = Folder::new();
     let authority = company(&folder).intermediate((-1, 40));
     let (member, host, dir) = (authority.start(&folder), next_host(), &authority.dir);
@@ -142,6 +143,7 @@ fn certificates_of_an_intermediate_authority_work() {
 
 #[test]
 fn a_node_does_not_start_with_a_certificate_that_its_peers_would_refuse() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let authority = company(&folder);
     let is_refused = |cause: &str| {
@@ -170,6 +172,7 @@ fn a_node_does_not_start_with_a_certificate_that_its_peers_would_refuse() {
 
 #[test]
 fn a_node_keeps_its_certificate_until_a_good_one_comes() {
+    needs_linux!();
     let folder = Folder::new();
     let authority = company(&folder);
     let (mut node, dir) = (authority.start(&folder), &authority.dir);
@@ -187,6 +190,7 @@ fn a_node_keeps_its_certificate_until_a_good_one_comes() {
 /// A resumed session shows no certificate, so it would outlive the one that it began with.
 #[test]
 fn each_connection_shows_its_certificate() {
+    needs_linux!();
     let folder = Folder::new();
     let authority = company(&folder);
     let node = authority.start(&folder);
@@ -207,6 +211,7 @@ fn ctl_names(address: &str, flags: &[&str], cause: &str) {
 
 #[test]
 fn both_sides_name_the_cause_of_a_failed_handshake() {
+    needs_linux!();
     let folder = Folder::new();
     let authority = company(&folder);
     let mut node = authority.start(&folder);
@@ -241,6 +246,7 @@ fn both_sides_name_the_cause_of_a_failed_handshake() {
 
 #[test]
 fn no_certificate_is_written_that_does_not_verify() {
+    needs_linux!();
     let folder = Folder::new();
     let dir = folder.0.join("certs");
     let is_refused = |host: &str, cause: &str| {

@@ -21,11 +21,11 @@ fn a_store_reports_its_labels_and_capacity() {
     assert_eq!(store["capacity"], 3u64 << 40);
     assert_eq!(store["labels"], json!([["zone", "z1"], ["rack", "r2"]]));
     assert_eq!(store["name"], host);
-    assert_eq!(store["raft-address"], format!("{host}:20001"));
-    assert_eq!(store["client-address"], format!("{host}:20002"));
+    assert_eq!(store["raft-address"], node.plan.address_at(20001));
+    assert_eq!(store["client-address"], node.plan.address_at(20002));
     let prophet = asked(&node, "/prophet");
     assert_eq!(prophet["members"][0]["name"], host);
-    assert_eq!(prophet["members"][0]["client-url"], format!("http://{host}:2379"));
+    assert_eq!(prophet["members"][0]["client-url"], format!("http://{}", node.plan.address_at(2379)));
     node.stop();
 }
 
@@ -48,8 +48,8 @@ fn other_nodes_dial_the_advertised_address() {
         let stores = stores["stores"].as_array().unwrap().clone();
         stores.iter().filter_map(|store| store[key].as_str().map(str::to_owned)).collect::<Vec<_>>()
     };
-    assert!(dialled("raft-address").contains(&format!("{outside}:20101")));
-    assert!(dialled("client-address").contains(&format!("{outside}:20102")));
+    assert!(dialled("raft-address").contains(&plan.address_at(20101)));
+    assert!(dialled("client-address").contains(&plan.address_at(20102)));
     within("it takes a replica over that address", || {
         asked(&second, "/shards?local=true")["shards"].as_array().is_some_and(|shards| shards.len() == 1)
     });
@@ -60,6 +60,7 @@ fn other_nodes_dial_the_advertised_address() {
 /// The folder above holds the name of a new data folder. If that is not synced, a power cut can lose all the data.
 #[test]
 fn the_name_of_a_new_data_folder_is_synced() {
+    needs_linux!();
     let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
     if !traced.is_ok_and(|status| status.success()) {
         return skipped("`strace` cannot trace a process here");

@@ -52,7 +52,7 @@ pub fn copy(from: &Path, to: &Path) {
 
 /// Whether the node's folder holds the address of another one, which it asks when it is started.
 pub fn knows(node: &Node, other: &Node) -> bool {
-    let address = format!("{}:20002", other.plan.host);
+    let address = other.plan.address_at(20002);
     let files = ["store.redb", "store.journal"].map(|name| fs::read(node.plan.data().join(name)).unwrap());
     files.iter().any(|file| file.windows(address.len()).any(|bytes| bytes == address.as_bytes()))
 }
@@ -258,6 +258,7 @@ fn files(folder: &Path) -> BTreeMap<std::ffi::OsString, Vec<u8>> {
 
 #[test]
 fn most_disks_are_lost() {
+    needs_linux!();
     let [inspect, load] = commands("Most disks are lost");
     let folder = Folder::new();
     let mut nodes = cluster(&folder, 4, 3);

@@ -314,6 +314,7 @@ fn a_login_gets_its_keyspace_from_a_node_that_has_not_heard_of_users() {
 
 #[test]
 fn a_certificate_names_its_user() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let dir = folder.0.join("certs");
     for arguments in [&["ca"][..], &["node", &host], &["client", "alice"], &["client", "bob"]] {

@@ -15,6 +15,7 @@ use crate::{
 
 #[test]
 fn a_list_beyond_the_memory_for_answers_is_whole() {
+    needs_linux!();
     const KEYS: usize = 40;
     let folder = Folder::new();
     let node = with_etcd(&folder, "[limits]\nmemory-max = \"128MB\"");
@@ -59,8 +60,8 @@ fn bytes_of(node: &Node, counter: &str) -> usize {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn a_list_at_an_old_revision_reads_the_log_once() {
+    needs_linux!();
     const HISTORY: usize = 20 * MB;
     let folder = Folder::new();
     let node = with_etcd(&folder, "[limits]\nmemory-max = \"64MB\"");
@@ -78,8 +79,8 @@ fn a_list_at_an_old_revision_reads_the_log_once() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn the_applier_journals_each_value_once_also_after_a_split() {
+    needs_linux!();
     const BYTES: usize = 1000 * 2000;
     let folder = Folder::new();
     let node = with_etcd(&folder, "[limits]\ndisk-reserve = \"0B\"");
@@ -154,8 +155,8 @@ fn a_write_that_changes_nothing_is_not_answered_from_a_replaced_keyspace() {
 
 /// One transaction over all of it would lock and so read each row, and with a large history never end in time.
 #[test]
-#[cfg(target_os = "linux")]
 fn history_in_several_shards_is_removed_without_reading_it_again_and_again() {
+    needs_linux!();
     const HISTORY: usize = 40 * MB;
     let folder = Folder::new();
     let node = with_etcd(&folder, "");

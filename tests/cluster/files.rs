@@ -39,6 +39,7 @@ fn has_controls(text: &str) -> bool {
 
 #[test]
 fn keys_go_in_and_out_through_files_and_pipes() {
+    needs_linux!();
     let folder = Folder::new();
     let mut plan = Plan::member(&folder.0, &next_host(), "", "");
     plan.arguments = vec!["--shard-capacity", "1.5MB"];

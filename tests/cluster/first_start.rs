@@ -28,6 +28,7 @@ fn check(folder: &Folder, arguments: &[&str]) -> String {
 
 #[test]
 fn a_stray_node_is_not_ready_and_disables_no_other() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     let (pair, stray) = (hosts.first_chunk::<2>().unwrap(), hosts.last_chunk::<1>().unwrap());
     let [alone] = started(&folder, stray, stray, &[]);
@@ -54,6 +55,7 @@ fn a_stray_node_is_not_ready_and_disables_no_other() {
 
 #[test]
 fn a_member_that_the_list_has_lost_runs_until_it_is_removed() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<4>());
     let [first, _second, _third, last] = started(&folder, &hosts, &hosts, &[]);
     let voters = || asked(&first, "/prophet").to_string().matches(r#""voter":true"#).count();
@@ -74,6 +76,7 @@ fn a_member_that_the_list_has_lost_runs_until_it_is_removed() {
 
 #[test]
 fn a_founder_that_loses_its_folder_before_the_first_write_is_named() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     // The first shard gets no second replica.
     let plans = hosts
@@ -90,6 +93,7 @@ fn a_founder_that_loses_its_folder_before_the_first_write_is_named() {
 
 #[test]
 fn another_peer_that_loses_its_folder_before_the_first_write_is_named() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<2>());
     // The cluster stays where each founding passes: Prophet has two voters, and needs both.
     let plans = hosts
@@ -112,6 +116,7 @@ fn another_peer_that_loses_its_folder_before_the_first_write_is_named() {
 
 #[test]
 fn a_node_that_is_not_in_its_list_says_so() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<2>());
     let node = listening(&plan(&folder, &hosts[0], &hosts[1..], &[]));
     let words = format!("its host {} is not among the peers", hosts[0]);
@@ -123,6 +128,7 @@ fn a_node_that_is_not_in_its_list_says_so() {
 
 #[test]
 fn the_check_names_a_host_that_only_this_machine_reaches() {
+    needs_linux!();
     let folder = Folder::new();
     // A check calls no peer.
     let warning = check(&folder, &["--host", "localhost", "--peers", "localhost,192.0.2.1"]);

@@ -139,12 +139,14 @@ fn opens_whole(name: &str, net: &str) {
 
 #[test]
 fn a_cluster_that_was_stopped_opens_whole() {
+    needs_linux!();
     opens_whole("clean", "127.46.1");
 }
 
 /// The third node lags by writes, splits and a drain. Another one is installing a snapshot.
 #[test]
 fn a_cluster_that_was_killed_under_load_opens_whole() {
+    needs_linux!();
     opens_whole("killed", "127.46.2");
 }
 
@@ -165,6 +167,7 @@ fn with_format(file: &[u8], format: u64) -> Vec<u8> {
 
 #[test]
 fn a_format_that_cannot_be_read_is_named_with_a_remedy() {
+    needs_linux!();
     let folder = Folder::new();
     let plan = unpack(&folder, "clean", "127.46.1").remove(3);
     let path = plan.data().join("store.redb");

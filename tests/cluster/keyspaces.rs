@@ -20,7 +20,7 @@ use crate::{
 };
 
 pub fn etcd_address(node: &Node) -> String {
-    format!("{}:2479", node.plan.host)
+    node.plan.address_at(2479)
 }
 
 /// A ready node whose port for etcd's clients nobody has called.
@@ -185,6 +185,7 @@ fn relay(source: &Node, change: impl FnOnce(&str) + Send + 'static) -> String {
 
 #[test]
 fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
+    needs_linux!();
     let folder = Folder::new();
     let limits = "[limits]\nkey-bytes-max = 100\nvalue-bytes-max = \"1MB\"";
     let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, limits));
@@ -247,6 +248,7 @@ fn an_import_keeps_revisions_and_leases_or_serves_nothing() {
 
 #[test]
 fn leases_may_end_at_the_source_of_an_import() {
+    needs_linux!();
     let folder = Folder::new();
     let (source, target) = (with_etcd(&folder, ""), with_etcd(&folder, ""));
     grant(&etcd_address(&source), 7);

@@ -117,6 +117,7 @@ fn demand_probes(node: &Node) {
 /// connections.
 #[test]
 fn clients_leave_file_descriptors_to_other_nodes() {
+    needs_linux!();
     let folder = Folder::new();
     let plan = Plan::member(&folder.0, &next_host(), "", "[limits]\nheader-timeout = \"1h\"\n");
     let mut node = Plan { launcher: vec!["prlimit", "--nofile=256"], ..plan }.start();

@@ -131,6 +131,7 @@ fn line_in(folder: &Folder, name: &str) -> String {
 
 #[test]
 fn ctl_holds_the_lock_as_long_as_its_command_runs() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "");
     let mut first =
@@ -150,6 +151,7 @@ fn ctl_holds_the_lock_as_long_as_its_command_runs() {
 
 #[test]
 fn ctl_ends_all_processes_of_its_command_when_the_lock_is_lost() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "");
     // The grandchild loses its parent at once, and ignores SIGTERM.
@@ -163,6 +165,7 @@ fn ctl_ends_all_processes_of_its_command_when_the_lock_is_lost() {
 
 #[test]
 fn ctl_spares_the_children_that_it_had_before_its_command() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "");
     let script = format!("cat fifo > copy & exec \"$0\" ctl --node {} lock job -- true", node.plan.address());
@@ -189,6 +192,7 @@ async fn a_release_leaves_a_silent_node_before_the_ttl_is_over() {
 
 #[test]
 fn ctl_sees_the_end_of_its_command_if_its_parent_ignores_sigchld() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "");
     let script = format!("trap '' CHLD; exec \"$0\" ctl --node {} lock job -- sh -c 'exit 42'", node.plan.address());
@@ -201,6 +205,7 @@ fn ctl_sees_the_end_of_its_command_if_its_parent_ignores_sigchld() {
 
 #[test]
 fn an_outage_ends_ctl_only_when_its_wait_is_over() {
+    needs_linux!();
     let folder = Folder::new();
     let mut nodes = cluster(&folder, 2, 2);
     let second = nodes.pop().unwrap().kill();

@@ -23,6 +23,7 @@ fn serves(node: &Node) {
 /// Seen to fail when tasks write their lines to standard error themselves.
 #[test]
 fn an_unwritable_log_does_not_stop_the_node() {
+    needs_linux!();
     let folder = Folder::new();
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let node = plan(&folder).start_with_log(full, "trace");

@@ -37,6 +37,7 @@ fn a_new_leader_a_split_and_a_sweep_read_no_long_values() {
 
 #[test]
 fn a_lock_does_not_write_its_value_again() {
+    needs_linux!();
     let folder = Folder::new();
     let mut node = crate::redis::start(&folder);
     node.wait_for_log("the data folder has format 13");

@@ -2,6 +2,9 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
+#[macro_use]
+mod machine;
+
 mod aside;
 mod backups;
 mod bad_input;

@@ -19,6 +19,7 @@ pub fn peak(node: &Node) -> usize {
 /// The second check can fail only where the system's setting is `always`.
 #[test]
 fn a_node_has_no_huge_pages() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "");
     for (file, field) in [("status", "THP_enabled:"), ("smaps_rollup", "AnonHugePages:")] {
@@ -31,6 +32,7 @@ fn a_node_has_no_huge_pages() {
 /// Clients that send all of a long body but its last byte. With `memory-max = "4GB"` they took 202 MB.
 #[test]
 fn bodies_that_never_end_take_bounded_memory() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "[limits]\nmemory-max = \"64MB\"\nrequest-deadline = \"50s\"\n");
     let before = peak(&node);
@@ -54,6 +56,7 @@ fn bodies_that_never_end_take_bounded_memory() {
 /// take up to 36 MB. Without the limit 20 of them took 175 MB.
 #[test]
 fn unread_answers_take_bounded_memory() {
+    needs_linux!();
     let folder = Folder::new();
     let node = single(&folder, "[limits]\nmemory-max = \"64MB\"\nrequest-deadline = \"50s\"\n");
     let value = "v".repeat(7 * MB);

@@ -51,6 +51,7 @@ fn count(node: &Node, path: &str, part: &str) -> usize {
 
 #[test]
 fn peers_found_one_cluster_and_write_once_it_is_replicated() {
+    needs_linux!();
     let (folder, mut hosts) = (Folder::new(), [(); 4].map(|()| next_host()));
     hosts.sort();
     let plans = hosts.each_ref().map(|host| plan(&folder, host, &hosts[..3], &[]));
@@ -81,6 +82,7 @@ fn peers_found_one_cluster_and_write_once_it_is_replicated() {
 
 #[test]
 fn peers_with_different_lists_found_nothing() {
+    needs_linux!();
     let (folder, mut hosts) = (Folder::new(), [(); 3].map(|()| next_host()));
     hosts.sort();
     let first = listening(&plan(&folder, &hosts[0], &hosts[..2], &[]));
@@ -90,6 +92,7 @@ fn peers_with_different_lists_found_nothing() {
 
 #[test]
 fn a_node_serves_and_is_not_ready_during_its_shutdown_delay() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), [next_host()]);
     let mut node = plan(&folder, &host[0], &host, &["MATRIXKV_SHUTDOWN_DELAY=1h"]).start();
     node.wait_until_ready();
@@ -107,6 +110,7 @@ fn a_node_serves_and_is_not_ready_during_its_shutdown_delay() {
 
 #[test]
 fn status_names_a_folder_that_will_not_last() {
+    needs_linux!();
     let (memory, host) = (Folder(format!("/dev/shm/matrixkv-status-{}", std::process::id()).into()), [next_host()]);
     let mut node = plan(&memory, &host[0], &host, &[]).start();
     node.wait_until_ready();
@@ -116,6 +120,7 @@ fn status_names_a_folder_that_will_not_last() {
 
 #[test]
 fn the_check_lists_the_source_of_each_value() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let output = Command::new(env!("CARGO_BIN_EXE_matrixkv"))
         .args(["config", "check", "--host", &host])
@@ -175,6 +180,7 @@ fn a_variable_that_hides_a_folder_with_data_wins_with_a_warning() {
 
 #[test]
 fn a_variable_that_changes_the_identity_in_a_file_gets_a_warning() {
+    needs_linux!();
     let (folder, host, other) = (Folder::new(), next_host(), next_host());
     let file = folder.0.join("cube.toml");
     fs::write(&file, Plan::member(&folder.0, &host, "", "").config).unwrap();

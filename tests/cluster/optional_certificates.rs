@@ -35,6 +35,7 @@ fn call(node: &Node, config: &ClientConfig, path: &str, body: Value) -> String {
 
 #[test]
 fn an_unusable_certificate_names_nobody_and_lets_the_password_count() {
+    needs_linux!();
     let folder = Folder::new();
     let host = next_host();
     let dir = folder.0.join("certs");

@@ -135,7 +135,7 @@ fn a_dead_shard_blocks_no_key_of_a_healthy_one() {
     for (command, healthy) in [("MSET h 1 z 1", "z"), ("MSETNX a 1 h 1", "a")] {
         // The node forgets that the shard is down, and its connection to it.
         node = node.kill().start();
-        within("it listens", || TcpStream::connect(format!("{}:6379", node.plan.host)).is_ok());
+        within("it listens", || TcpStream::connect(node.plan.address_at(6379)).is_ok());
         within("it serves HTTP", || TcpStream::connect(node.plan.address()).is_ok());
         within("the healthy shard serves", || node.writes(healthy, "free"));
         let mut stalled = connect(&node);

@@ -24,6 +24,7 @@ fn changed(plan: &Plan, from: &str, to: &str) -> Plan {
 
 #[test]
 fn the_check_reads_the_certificates() {
+    needs_linux!();
     let folder = Folder::new();
     let (host, dir) = (next_host(), folder.0.join("certs"));
     let plan = |before: &str| Plan::member(&folder.0, &host, "", before);
@@ -46,6 +47,7 @@ fn the_check_reads_the_certificates() {
 
 #[test]
 fn the_check_tries_addresses_and_the_folder() {
+    needs_linux!();
     let folder = Folder::new();
     let plan = Plan::member(&folder.0, &next_host(), "", "");
     assert_checked(&plan, 0, "valid");
@@ -86,12 +88,14 @@ fn the_check_compares_the_file_with_the_folder_and_spares_a_running_node() {
 
 #[test]
 fn a_folder_in_memory_is_a_warning() {
+    needs_linux!();
     let memory = Folder(format!("/dev/shm/matrixkv-{}", std::process::id()).into());
     Plan::member(&memory.0, &next_host(), "", "").start().wait_for_log("is in memory, and will not outlive a reboot");
 }
 
 #[test]
 fn root_hands_the_folder_over_and_becomes_the_user() {
+    needs_linux!();
     if !rustix::process::geteuid().is_root() {
         return skipped("only root can become another user");
     }

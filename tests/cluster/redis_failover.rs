@@ -65,7 +65,7 @@ fn a_scan_and_a_connection_outlast_an_election_but_a_node_without_a_majority_clo
         false
     });
     assert!(idle.is_closed());
-    assert!(TcpStream::connect(format!("{}:6379", nodes[0].plan.host)).is_err());
+    assert!(TcpStream::connect(nodes[0].plan.address_at(6379)).is_err());
 
     signal("-CONT", nodes[1].pid());
     nodes[0].wait_until_ready();
@@ -81,7 +81,7 @@ fn a_scan_and_a_connection_outlast_an_election_but_a_node_without_a_majority_clo
 fn no_command_runs_after_a_multi_that_came_too_early() {
     let folder = Folder::new();
     let node = plan(&folder, &format!("http://{}:2380", next_host())).start();
-    within("the port is open", || TcpStream::connect(format!("{}:6379", node.plan.host)).is_ok());
+    within("the port is open", || TcpStream::connect(node.plan.address_at(6379)).is_ok());
     let (mut line, mut replies) = (connect(&node), String::new());
     line.send(b"MULTI\r\nSET a 1\r\nEXEC\r\n");
     line.0.read_to_string(&mut replies).unwrap();

@@ -37,6 +37,7 @@ fn begins(reply: &str, start: &str) {
 
 #[test]
 fn pipelines_are_longer_than_the_memory_for_requests_and_replies() {
+    needs_linux!();
     let folder = Folder::new();
     let node = start_with(&folder, CAPPED);
     let mut line = connect(&node);
@@ -69,6 +70,7 @@ fn pipelines_are_longer_than_the_memory_for_requests_and_replies() {
 
 #[test]
 fn short_requests_take_little_memory_and_time() {
+    needs_linux!();
     let folder = Folder::new();
     let node = start_with(&folder, CAPPED);
     let mut line = connect(&node);
@@ -111,6 +113,7 @@ fn short_requests_take_little_memory_and_time() {
 
 #[test]
 fn too_many_keys_are_refused_or_written_one_by_one() {
+    needs_linux!();
     let folder = Folder::new();
     let node = start_with(&folder, &format!("{CAPPED}{SHARDS}"));
     let mut line = connect(&node);
@@ -139,6 +142,7 @@ fn too_many_keys_are_refused_or_written_one_by_one() {
 
 #[test]
 fn a_script_ends_at_its_limits_and_leaves_nothing() {
+    needs_linux!();
     let folder = Folder::new();
     let node = start_with(&folder, &format!("{CAPPED}{SHARDS}"));
     let mut line = connect(&node);

@@ -174,7 +174,9 @@ fn a_node_describes_itself_to_monitors_and_to_clients_of_sentinel() {
     let folder = Folder::new();
     let node = start_with(&folder, SHARDS);
     let mut line = connect(&node);
-    assert_eq!(line.ask("SENTINEL get-master-addr-by-name matrixkv"), encoded(&[&node.plan.host, "6379"]));
+    let address = node.plan.address_at(6379);
+    let (host, port) = address.split_once(':').unwrap();
+    assert_eq!(line.ask("SENTINEL get-master-addr-by-name matrixkv"), encoded(&[host, port]));
     assert_eq!(line.ask("SENTINEL get-master-addr-by-name other"), "*-1\r\n");
     assert!(line.ask("SENTINEL masters").contains("flags\r\n$6\r\nmaster\r\n"));
     assert_eq!([line.ask("SENTINEL replicas matrixkv"), line.ask("SENTINEL sentinels matrixkv")], ["*0\r\n"; 2]);

@@ -15,6 +15,7 @@ fn lack(node: &Node) -> String {
 
 #[test]
 fn an_empty_node_is_strictly_ready_only_with_its_replicas() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     let [first, second, third] =
         started(&folder, &hosts, &hosts, &["MATRIXKV_PROPHET_REPLICATION_INITIAL_SPLIT_KEYS=m"]);
@@ -47,6 +48,7 @@ fn an_empty_node_is_strictly_ready_only_with_its_replicas() {
 
 #[test]
 fn an_empty_node_rejoins_a_cluster_with_fewer_nodes_than_replicas() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     let [first, _second, third] = started(&folder, &hosts, &hosts, &["MATRIXKV_PROPHET_REPLICATION_MAX_REPLICAS=5"]);
     assert!(first.writes("k", "v"));
@@ -61,6 +63,7 @@ fn an_empty_node_rejoins_a_cluster_with_fewer_nodes_than_replicas() {
 
 #[test]
 fn a_node_that_its_peers_cannot_reach_is_not_strictly_ready() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     let [_first, _second, third] = started(&folder, &hosts, &hosts, &[]);
     third.stop();
@@ -78,6 +81,7 @@ fn a_node_that_its_peers_cannot_reach_is_not_strictly_ready() {
 /// No node reaches Prophet, and the shards serve.
 #[test]
 fn one_node_stands_in_while_none_has_rejoined() {
+    needs_linux!();
     let (folder, hosts) = (Folder::new(), hosts::<3>());
     started(&folder, &hosts, &hosts, &[]).into_iter().for_each(|node| drop(node.stop()));
     let mut nodes = hosts.each_ref().map(|host| {

@@ -66,6 +66,7 @@ fn cluster(folder: &Folder) -> (Node, Node, std::path::PathBuf) {
 
 #[test]
 fn every_port_wants_a_certificate() {
+    needs_linux!();
     if !has_openssl() {
         return skipped("openssl is not on this machine");
     }
@@ -121,6 +122,7 @@ fn handshake(address: &str, dir: &Path, name: Option<&str>) -> String {
 /// Many programs accept such a certificate as a server's.
 #[test]
 fn a_certificate_without_a_usage_opens_no_port_between_nodes() {
+    needs_linux!();
     if !has_openssl() {
         return skipped("openssl is not on this machine");
     }
@@ -144,6 +146,7 @@ fn a_certificate_without_a_usage_opens_no_port_between_nodes() {
 /// depends on the kernel, so many lengths are tried, with a client that begins to read late.
 #[test]
 fn the_end_of_a_long_answer_of_the_redis_port_arrives() {
+    needs_linux!();
     const LONG: usize = 6_000_000;
     let (folder, host) = (Folder::new(), next_host());
     let dir = folder.0.join("certs");
@@ -176,6 +179,7 @@ fn the_end_of_a_long_answer_of_the_redis_port_arrives() {
 
 #[test]
 fn a_certificate_is_replaced_while_clients_write() {
+    needs_linux!();
     let folder = Folder::new();
     if !has_openssl() {
         return skipped("openssl is not on this machine");
@@ -207,6 +211,7 @@ fn a_certificate_is_replaced_while_clients_write() {
 
 #[test]
 fn rubbish_instead_of_tls_harms_no_node() {
+    needs_linux!();
     let folder = Folder::new();
     let (member, _store, dir) = cluster(&folder);
     let mut rng = matrixkv::types::Rng::new(1);
@@ -225,6 +230,7 @@ fn rubbish_instead_of_tls_harms_no_node() {
 /// A browser names the reason of a refusal only if the connection is still open when it reads the alert.
 #[test]
 fn a_refused_client_has_time_to_read_the_alert() {
+    needs_linux!();
     const ALERT: u8 = 21;
     let folder = Folder::new();
     let (member, _store, _) = cluster(&folder);
@@ -257,6 +263,7 @@ fn a_node_with_an_open_port_is_protected_unless_it_may_be_insecure() {
 
 #[test]
 fn a_file_that_is_no_certificate_is_named() {
+    needs_linux!();
     let folder = Folder::new();
     let (host, dir) = (next_host(), folder.0.join("certs"));
     cert(&dir, &["ca"]);

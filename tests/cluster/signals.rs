@@ -38,6 +38,7 @@ fn a_watch_still_ends_in_its_own_way() {
 
 #[test]
 fn a_node_still_shuts_down_gracefully() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let Some(node) = Init::start(PROGRAM, &["--host", &host, "--data", folder.0.to_str().unwrap()]) else { return };
     let address = format!("{host}:8080");

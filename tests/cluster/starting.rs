@@ -15,7 +15,7 @@ fn a_port_in_use_is_named() {
     let folder = Folder::new();
     let plan = Plan::member(&folder.0, &next_host(), "", "");
     for port in [8080, 20001, 20002, 10001, 2379, 2380] {
-        let address = format!("{}:{port}", plan.host);
+        let address = plan.address_at(port);
         let taken = TcpListener::bind(&address).unwrap();
         assert_contains(&plan.start_expecting_failure(), &[&address, "in use"]);
         drop(taken);

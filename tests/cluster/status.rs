@@ -136,7 +136,7 @@ fn a_node_at_a_wrong_address_is_named_and_not_ready_alone() {
     let folder = Folder::new();
     let mut nodes = three(&folder);
     let plan = nodes.pop().unwrap().stop();
-    let wrong = format!("{}:20009", plan.host);
+    let wrong = plan.address_at(20009);
     let mut deaf = Plan { config: format!("addr-advertise-raft = {wrong:?}\n{}", plan.config), ..plan }.start();
     deaf.wait_until_ready();
     within("the address is named", || reports(&nodes[0], 5, &["cannot reach", &wrong, "fewer than 3 replicas"]));

@@ -62,6 +62,7 @@ fn relay(host: &str, holds: Arc<AtomicBool>, held: Arc<Mutex<Vec<u8>>>) {
 /// A write is on its way from another node to the leader when that stops.
 #[test]
 fn a_write_that_meets_a_stop_is_done() {
+    needs_linux!();
     let (folder, hosts, held) = (Folder::new(), hosts::<3>(), Arc::<Mutex<Vec<u8>>>::default());
     let holds = [(); 3].map(|()| Arc::<AtomicBool>::default());
     let start = |(host, holds): (&String, &Arc<AtomicBool>)| {
@@ -87,6 +88,7 @@ fn a_write_that_meets_a_stop_is_done() {
 
 #[test]
 fn a_pool_is_told_to_close_during_the_shutdown_delay() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), hosts::<1>());
     let [node] = started(&folder, &host, &host, &["MATRIXKV_SHUTDOWN_DELAY=1h"]);
     let mut line = Line::open(&node.plan.address());

@@ -97,7 +97,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let range = KeyRange { start: b"z".to_vec(), end: b"a".to_vec() };
     let op = Op::scan(range, 10, 1000);
     let reversed = Request::Data(DataRequest { shard, epoch: Epoch::FIRST, timeout: Duration::from_secs(1), op });
-    let mut client = Stranger::knock(&format!("{}:20002", node.plan.host), Channel::Client, ClusterId::NONE);
+    let mut client = Stranger::knock(&node.plan.address_at(20002), Channel::Client, ClusterId::NONE);
     let answer = client.ask(1, reversed);
     assert!(matches!(answer, Response::Data(DataReply::Refused(Refusal::Unavailable(_)))), "{answer:?}");
 
@@ -107,7 +107,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
         ShardRoute { shard: Shard { id: shard, range, epoch, peers: vec![peer] }, leader: Some(peer), term: u64::MAX };
     let heartbeat = ShardHeartbeat { route, caught_up: vec![], down: vec![], size: u64::MAX };
     let heartbeats = ProphetRequest::ShardHeartbeats { store: StoreId(1), heartbeats: vec![heartbeat] };
-    let mut store = Stranger::knock(&format!("{}:10001", node.plan.host), Channel::Prophet, ClusterId::NONE);
+    let mut store = Stranger::knock(&node.plan.address_at(10001), Channel::Prophet, ClusterId::NONE);
     let answer = store.ask(1, Request::Prophet(heartbeats));
     assert!(matches!(answer, Response::Prophet(ProphetReply::Later(_))), "{answer:?}");
 
@@ -125,7 +125,7 @@ fn a_refused_node_makes_few_lines() {
     let mut hello = Vec::new();
     put_hello(&mut hello, &Hello::new(own, Channel::Raft));
     for _ in 0..50 {
-        let mut line = Line::open(&format!("{}:20001", node.plan.host));
+        let mut line = Line::open(&node.plan.address_at(20001));
         line.send(&hello);
         let mut answer = Vec::new();
         line.0.read_to_end(&mut answer).unwrap();

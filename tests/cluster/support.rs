@@ -11,7 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
+use rustix::{
+    fs::{StatVfs, statvfs},
+    process::{Pid, WaitId, WaitIdOptions, waitid},
+};
+
+use crate::machine::{allow_many_files, network, reachable};
 
 /// The time-out for an event that must happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -35,7 +40,9 @@ impl Folder {
 fn scratch() -> PathBuf {
     const MEMORY: &str = "/dev/shm";
     const NEEDED: u64 = 6 << 30;
-    let suits = |it: StatVfs| it.f_bavail * it.f_frsize >= NEEDED && !it.f_flag.contains(StatVfsMountFlags::NOEXEC);
+    // Only Linux has the flag, and that folder.
+    const ST_NOEXEC: u64 = 8;
+    let suits = |it: StatVfs| it.f_bavail * it.f_frsize >= NEEDED && it.f_flag.bits() & ST_NOEXEC == 0;
     if env::var_os("TMPDIR").is_none() && statvfs(MEMORY).is_ok_and(suits) { MEMORY.into() } else { env::temp_dir() }
 }
 
@@ -50,8 +57,7 @@ impl Drop for Folder {
 /// A loopback address that no other node of these tests has, so that every node can use the default ports.
 pub fn next_host() -> String {
     static HOST: AtomicU8 = AtomicU8::new(1);
-    let (pid, host) = (std::process::id(), HOST.fetch_add(1, Ordering::Relaxed));
-    format!("127.{}.{}.{host}", 64 + (pid >> 8) % 64, pid % 256)
+    format!("{}{}", network(), HOST.fetch_add(1, Ordering::Relaxed))
 }
 
 /// The files and arguments with which a node is started.
@@ -101,7 +107,12 @@ impl Plan {
     }
 
     pub fn address(&self) -> String {
-        format!("{}:8080", self.host)
+        self.address_at(8080)
+    }
+
+    /// Where the node listens if its configuration names this port.
+    pub fn address_at(&self, port: u16) -> String {
+        reachable(&format!("{}:{port}", self.host))
     }
 
     /// Starts the process.
@@ -112,14 +123,15 @@ impl Plan {
     /// As [`Self::start`]; the log goes there, with lines from `level` on.
     pub fn start_with_log(&self, log: impl Into<Stdio>, level: &str) -> Node {
         let config = self.folder.join("cube.toml");
-        fs::write(&config, &self.config).unwrap();
+        fs::write(&config, reachable(&self.config)).unwrap();
+        allow_many_files();
         let mut command = self.launcher.iter().copied().chain([env!("CARGO_BIN_EXE_matrixkv")]);
         let child = Command::new(command.next().unwrap())
             .args(command)
             .arg(format!("--addr={}", self.address()))
             .arg(format!("--cfg={}", config.display()))
-            .arg("--die-with-parent")
-            .args(&self.arguments)
+            .args(cfg!(target_os = "linux").then_some("--die-with-parent"))
+            .args(self.arguments.iter().copied().map(reachable))
             .env("MATRIXKV_LOG", level)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -264,7 +276,7 @@ pub struct Line(pub TcpStream);
 
 impl Line {
     pub fn open(address: &str) -> Line {
-        let address = address.to_socket_addrs().unwrap().next().unwrap();
+        let address = reachable(address).to_socket_addrs().unwrap().next().unwrap();
         let stream = TcpStream::connect_timeout(&address, PATIENCE).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         Line(stream)
@@ -351,12 +363,9 @@ pub fn signal(name: &str, pid: u32) {
     assert!(Command::new("kill").args([name, &pid.to_string()]).status().unwrap().success());
     // `kill` returns before the signal is delivered, and on a busy machine the other threads go on serving meanwhile.
     if name == "-STOP" {
-        let is_stopped = |thread: fs::DirEntry| {
-            fs::read_to_string(thread.path().join("status")).ok().is_none_or(|status| status.contains("State:\tT"))
-        };
-        within("all threads have stopped", || {
-            fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten().all(is_stopped)
-        });
+        let child = Pid::from_raw(pid as i32).unwrap();
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        within("all threads have stopped", || waitid(WaitId::Pid(child), stopped).unwrap().is_some());
     }
 }
 

@@ -41,9 +41,7 @@ fn events_and_samples_outlast_the_leader_of_prophet() {
     let folder = Folder::new();
     let mut nodes = three(&folder);
     let stores = asked(&nodes[0], "/stores");
-    let is_at = |store: &Value, node: &Node| {
-        store["raft-address"].as_str().unwrap().starts_with(&format!("{}:", node.plan.host))
-    };
+    let is_at = |store: &Value, node: &Node| store["raft-address"] == node.plan.address_at(20001);
     // The founder has led Prophet first, and has decided on the first replicas.
     let founder = nodes.remove(0);
     let store = stores["stores"].as_array().unwrap().iter().find(|store| is_at(store, &founder)).unwrap();

@@ -247,6 +247,7 @@ fn the_id_of_a_watch_over_many_shards_passes_a_proxy() {
 
 #[test]
 fn watchers_that_list_a_long_value_share_its_memory() {
+    needs_linux!();
     let folder = Folder::new();
     let node = serving(&folder, CAPPED);
     // JSON has six bytes for each of these.
@@ -303,6 +304,7 @@ fn a_wrong_watch_gets_a_clear_error() {
 
 #[test]
 fn one_address_cannot_take_the_places_of_all_watchers() {
+    needs_linux!();
     let folder = Folder::new();
     let node = serving(&folder, "limits.connections-per-client-max = 3\n");
     let _streams = [(); 3].map(|()| Stream::open(&node, ""));

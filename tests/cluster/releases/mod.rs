@@ -38,9 +38,15 @@ fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
 }
 
+/// What runs in place of this build: a release that is recorded, or `REPLAY_WITH`, whose answers are compared.
+fn other_program() -> Option<String> {
+    transcript::recorded_program().or(env::var("REPLAY_WITH").ok())
+}
+
 fn start(mut plan: Plan) -> Node {
-    if transcript::recorded_program().is_some() {
-        plan.launcher = vec!["sh", "-c", r#"exec "$RECORD_WITH" "$@""#];
+    if let Some(program) = other_program() {
+        // The first argument is this build.
+        plan.launcher = vec!["sh", "-c", r#"shift && exec "$0" "$@""#, program.leak()];
     }
     plan.start()
 }
@@ -69,6 +75,7 @@ fn serve(release: &str, folder: &Folder) -> Node {
 
 #[test]
 fn requests_commands_and_a_program_of_abd7be7_work() {
+    needs_linux!();
     let folder = Folder::new();
     let node = serve("abd7be7", &folder);
     runtime().block_on(client_abd7be7::main(&node.plan.address(), &node.plan.folder.join("cube.toml")));
@@ -100,6 +107,7 @@ fn requests_commands_and_a_program_of_bce6fbf1_work() {
 
 #[test]
 fn requests_commands_and_a_program_of_819765a0_work() {
+    needs_linux!();
     let folder = Folder::new();
     let node = serve("819765a0", &folder);
     let address = format!("token-of-root@{}", node.plan.address());
@@ -114,6 +122,7 @@ fn requests_and_commands_of_2002c912_work() {
 
 #[test]
 fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
+    needs_linux!();
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
     // The nodes of other tests have the usual ports, each on its own address.
@@ -172,6 +181,7 @@ fn restore_backup(data: &str, more: impl Fn(&str) -> String) {
 
 #[test]
 fn a_killed_cluster_of_format_11_opens_whole() {
+    needs_linux!();
     open_killed_cluster("format11");
 }
 
@@ -182,6 +192,7 @@ fn a_backup_of_format_11_is_restored_whole() {
 
 #[test]
 fn a_killed_cluster_of_format_12_opens_whole() {
+    needs_linux!();
     open_killed_cluster("format12");
 }
 
@@ -192,12 +203,14 @@ fn a_backup_of_format_12_is_restored_whole() {
 
 #[test]
 fn a_killed_cluster_of_format_13_opens_whole() {
+    needs_linux!();
     open_killed_cluster("format13");
 }
 
 /// The list asks every node. One of an older build would drop that connection, with the writes on it.
 #[test]
 fn a_cluster_of_version_13_refuses_the_list_of_etcds_members() {
+    needs_linux!();
     let _turn = take_turn("format13");
     let folder = Folder::new();
     let nodes =
@@ -214,6 +227,7 @@ fn a_chain_of_backups_of_format_13_is_restored_whole() {
 /// Each node starts by the script in its folder, with the flags or variables with which the release was started.
 #[test]
 fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
+    needs_linux!();
     let _turn = take_turn("format13-peers");
     let folder = Folder::new();
     unpack("format13/peers.tar.gz", &folder);
@@ -222,7 +236,7 @@ fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
         // A plan writes a `cube.toml`, which the node would read in its own folder.
         let plan = Plan::new(&folder.0.join("logs"), &host, "", "");
         let words = ["sh".into(), folder.0.join(host).join("start").display().to_string()];
-        let launcher = words.into_iter().chain(transcript::recorded_program()).map(|word| &*word.leak());
+        let launcher = words.into_iter().chain(other_program()).map(|word| &*word.leak());
         Plan { launcher: launcher.collect(), ..plan }.start()
     });
     nodes.iter_mut().for_each(Node::wait_until_ready);
@@ -231,20 +245,24 @@ fn a_cluster_of_format_13_that_was_founded_with_peers_opens_whole() {
 
 #[test]
 fn a_killed_cluster_of_version_14_opens_whole_with_its_keyspaces() {
+    needs_linux!();
     open_killed_cluster("version14");
 }
 
 #[test]
 fn a_chain_of_backups_of_version_14_is_restored_whole_with_its_keyspaces() {
+    needs_linux!();
     restore_backup("version14", |host| format!("etcd.addr = \"{host}:2479\""));
 }
 
 #[test]
 fn a_killed_cluster_of_version_15_opens_whole_with_its_keyspaces() {
+    needs_linux!();
     open_killed_cluster("version15");
 }
 
 #[test]
 fn a_chain_of_backups_of_version_15_is_restored_whole_with_its_keyspaces() {
+    needs_linux!();
     restore_backup("version15", |host| format!("etcd.addr = \"{host}:2479\""));
 }

@@ -22,7 +22,10 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use tokio::runtime::{Builder, Runtime};
 
-use super::transcript::{self, body, recorded_program};
+use super::{
+    other_program,
+    transcript::{self, body},
+};
 use crate::{
     keyspaces::etcd_address,
     redis,
@@ -149,7 +152,7 @@ impl Session<'_> {
     }
 
     fn run(&self, arguments: &str) -> Value {
-        let mut command = Command::new(recorded_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv").into()));
+        let mut command = Command::new(other_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv").into()));
         command.current_dir(self.folder).env("MATRIXKV_NODES", self.nodes[0].plan.address());
         transcript::run(&mut command, arguments)
     }
