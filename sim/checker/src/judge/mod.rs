@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //! - A history whose workload is unclear gets no verdict.
-//! - A history in which nothing succeeded does not pass.
+//! - A history in which nothing succeeded does not pass, and neither does one with a function that never worked.
 //! - Each verdict says how many operations it judged, and what it left out.
 
 mod by_key;
@@ -22,6 +22,7 @@ mod options;
 mod recognise;
 mod registers;
 mod report;
+mod successes;
 mod survey;
 mod transactions;
 
@@ -30,6 +31,8 @@ use std::path::Path;
 pub use model::Model;
 pub use options::Options;
 pub use report::{Report, Status};
+#[doc(hidden)]
+pub use successes::Successes;
 use survey::Survey;
 
 use crate::linear::read_text;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     options::{self, Options, suggestion},
     report::{Draft, Status},
+    successes::cas_refused_in_vain,
     survey::Survey,
 };
 use crate::{
@@ -49,10 +50,11 @@ pub fn check(name: &str, text: &str, survey: &Survey, options: &Options) -> Resu
     let twin = spelling.twin().filter(|_| status == Status::Violation).map(|twin| excerpt(twin));
     notes.extend(twin.map(|twin| format!("The history has both {twin} and the string \"{twin}\", which differ")));
     let (text, card) = (verdict.to_string(), card(&verdict));
+    let never_worked = cas_refused_in_vain(&history.operations);
     let checked = Ok((history, verdict));
     let json = verdict_json(name, &checked);
     let registers = checked.ok().map(|(history, verdict)| (history.events, verdict));
-    Ok(Draft { card, registers, notes, ..Draft::new(status, text, json) })
+    Ok(Draft { card, registers, notes, never_worked, ..Draft::new(status, text, json) })
 }
 
 /// `events` after a write of `initial` to each of their keys, by a client that they do not have.

@@ -44,6 +44,8 @@ pub(super) struct Draft {
     pub notes: Vec<String>,
     /// The operations that the model left out for reasons of its own.
     pub left_out: Vec<LeftOut>,
+    /// A function that never worked, where only the model can tell.
+    pub never_worked: Option<String>,
 }
 
 /// A count, its field in JSON, and its words in the singular and the plural.
@@ -67,13 +69,30 @@ impl Report {
 
 impl Draft {
     pub fn new(status: Status, text: String, json: Json) -> Self {
-        Self { status, text, json, card: None, registers: None, notes: Vec::new(), left_out: Vec::new() }
+        Self {
+            status,
+            text,
+            json,
+            card: None,
+            registers: None,
+            notes: Vec::new(),
+            left_out: Vec::new(),
+            never_worked: None,
+        }
+    }
+
+    /// Why the history cannot pass, whatever its model says.
+    fn shows_too_little(&self, survey: &Survey) -> Option<String> {
+        if survey.tally.done == 0 {
+            return Some("no operation succeeded, so the history shows nothing of the store".into());
+        }
+        let why = survey.successes.never_worked().or(self.never_worked.clone())?;
+        (self.status == Status::Valid).then(|| format!("{why}, so the history shows too little of the store"))
     }
 
     pub fn finish(mut self, name: &str, model: Model, survey: &Survey) -> Report {
         let tally = &survey.tally;
-        if tally.done == 0 {
-            let why = "no operation succeeded, so the history shows nothing of the store";
+        if let Some(why) = self.shows_too_little(survey) {
             (self.status, self.text, self.registers) = (Status::Undecided, format!("undecided: {why}"), None);
             self.json = json!({ "file": name, "format": self.json["format"], "verdict": "undecided", "why": why });
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::successes::{Successes, may_be_false_condition};
 use crate::{
     edn::Edn,
     history::{EventType, HistoryError},
@@ -44,6 +45,7 @@ pub struct Shapes {
 pub struct Survey<'t> {
     pub syntax: Syntax,
     pub tally: Tally,
+    pub successes: Successes,
     pub unfinished_line: Option<usize>,
     pub keys: Keys,
     /// The functions of clients, each with its first line.
@@ -76,6 +78,7 @@ impl<'t> Survey<'t> {
         let mut survey = Self {
             syntax: events.syntax().unwrap_or(Syntax::Edn),
             tally: Tally::default(),
+            successes: Successes::default(),
             unfinished_line: None,
             keys: Keys::default(),
             functions: BTreeMap::new(),
@@ -148,6 +151,9 @@ impl<'t> Survey<'t> {
         let Some(asked) = (event_type != EventType::Invoke).then(|| self.open.remove(&client)).flatten() else {
             return;
         };
+        if event_type == EventType::Ok || event_type == EventType::Fail && f == "cas" && may_be_false_condition(event) {
+            self.count(event, 0, 1);
+        }
         self.tally.done += usize::from(event_type == EventType::Ok);
         self.tally.failed += usize::from(event_type == EventType::Fail);
         self.tally.reads_done += usize::from(event_type == EventType::Ok && source::is_read(f));
@@ -163,9 +169,36 @@ impl<'t> Survey<'t> {
         }
     }
 
+    /// Counts an event for its function, and for the reads and the writes. A transaction may be both.
+    fn count(&mut self, event: &Edn, calls: u64, worked: u64) {
+        let f = source::function(event);
+        let value = source::key_and_value(event).map(|(_, value)| value).or(event.get("value"));
+        let steps = value.and_then(Edn::list).unwrap_or_default().iter().filter_map(source::operation_name);
+        let mut reads = source::is_read(f);
+        // A bank's `init` is not judged, and an empty transaction does nothing.
+        let mut writes = !reads && !matches!(f, "init" | "txn" | "") && steps.clone().next().is_none();
+        for step in steps {
+            if matches!(step, "r" | "read") {
+                reads = true;
+            } else {
+                writes = true;
+            }
+        }
+        if reads {
+            self.successes.add("reads", calls, worked);
+        }
+        if writes {
+            self.successes.add("writes", calls, worked);
+        }
+        if !f.is_empty() {
+            self.successes.add(&format!("calls of {f}"), calls, worked);
+        }
+    }
+
     fn invoke(&mut self, client: u64, line: usize, event: &Edn<'t>) {
         let f = source::function(event);
         self.tally.operations += 1;
+        self.count(event, 1, 0);
         self.tally.unanswered_reads += usize::from(source::is_read(f));
         self.keys.observe(line, event);
         let asked = event.get("value").filter(|_| f == "add" || source::is_read(f) || source::takes_value(f)).cloned();

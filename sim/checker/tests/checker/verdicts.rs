@@ -471,3 +471,47 @@ fn queues_and_generators_with_keys_or_clients_of_their_own_are_not_accused() {
     assert_steps("0 :enqueue 1 | :c1 :dequeue nil > 1 | 0 :drain nil", Unreadable, "line 3: process :c1 asks for");
     assert_steps("0 :write 1 | :admin :drain nil | 0 :read nil > 1", Valid, "2 events of a nemesis");
 }
+
+/// So many calls, each by a client of its own. `N` stands for the number of the call.
+fn repeated(count: usize, call: &str, end: &str, error: &str) -> String {
+    let lines = format!("N :invoke {call}\nN {end} {call}\t{error}\n");
+    (100..100 + count).map(|number| lines.replace('N', &number.to_string())).collect()
+}
+
+#[test]
+fn a_function_that_never_worked_is_no_pass() {
+    for (works, never) in [
+        ("0 :read nil", ":write N"),
+        ("0 :write 1", ":read nil"),
+        ("0 :write 1 | 0 :read nil > 1", ":delete nil"),
+        ("0 :write 1 | 0 :read nil > 1", ":cas [1 N]"),
+        ("0 :read nil", ":cas [nil N]"),
+        ("0 :read [1 nil]", ":write [1 N]"),
+        ("0 :read nil > 0", ":add 1"),
+        ("0 :acquire nil", ":release nil"),
+        ("0 :read nil > {0 5 1 5} | 0 :read nil > {0 5 1 5}", ":transfer {:from 0 :to 1 :amount 1}"),
+        ("0 :enqueue 1 | 0 :drain nil > [1]", ":dequeue nil"),
+        ("0 :txn [[:r 1 nil]]", ":txn [[:r 1 nil] [:append 1 N]]"),
+        ("0 :txn [[:w 1 1]]", ":txn [[:r 1 nil]]"),
+        ("0 :txn [7 [[:read :x nil]]]", ":txn [7 [[:write :x N]]]"),
+    ] {
+        for end in [":fail", ":info"] {
+            assert_text(&(history(works) + &repeated(19, never, end, "")), Valid, "");
+            assert_text(&(history(works) + &repeated(20, never, end, "")), Undecided, "none of the 20 ");
+        }
+    }
+    let writes = repeated(10, ":write N", ":fail", "") + &repeated(10, ":delete nil", ":fail", "");
+    assert_text(&(history("0 :read nil") + &writes), Undecided, "none of the 20 writes worked");
+    assert_text(&(history("0 :read nil > 7") + &writes), Violation, "");
+}
+
+#[test]
+fn a_cas_whose_condition_was_false_has_worked() {
+    for (error, status) in [("", Valid), ("[:precondition-failed]", Valid), (":connection-refused", Undecided)] {
+        assert_text(
+            &(history("0 :write 1 | 0 :read nil > 1") + &repeated(20, ":cas [2 N]", ":fail", error)),
+            status,
+            "",
+        );
+    }
+}
