@@ -52,6 +52,9 @@ pub struct Check {
     /// Let the accounts of a bank be overdrawn
     #[arg(long)]
     allow_negative_balances: bool,
+    /// Order the events by their times instead of their lines, for joined logs of clients that share a clock
+    #[arg(long)]
+    sort_by_time: bool,
     /// Print a JSON object for each file, one per line
     #[arg(long)]
     json: bool,
@@ -87,6 +90,7 @@ impl Check {
         options.total_amount = self.total_amount;
         options.allow_negative_balances = self.allow_negative_balances;
         options.time_limit = self.time_limit.map(Duration::from_secs);
+        options.sort_by_time = self.sort_by_time;
         options
     }
 }
@@ -146,6 +150,9 @@ pub fn convert(options: &Convert) -> Result<bool, String> {
             return Err(format!("{}: transactions cannot be converted, only registers", name(from)));
         }
         Ok(model) => return Err(format!("{}: a {model} cannot be converted, only registers", name(from))),
+    }
+    if let Some(warning) = judge::warning_of_joined_logs(&text) {
+        eprintln!("{}: {warning}. Check the original, since a conversion raises times that go back", name(from));
     }
     let history = History::parse(&text).map_err(at)?;
     let files = write_file(to, &history.records).map_err(|error| format!("{}: {error}", to.display()))?;

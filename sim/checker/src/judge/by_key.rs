@@ -17,7 +17,7 @@ use crate::{
     history::{HistoryError, Outcome},
     linear::Budget,
     models::{Call, Found, Violation, bank, calls_by_key, counter, multi_register, mutex, queue, set, unique_ids},
-    source::{Syntax, is_read},
+    source::{Source, Syntax, is_read},
     timeline,
 };
 
@@ -38,11 +38,17 @@ struct Worst<'c> {
     stale_reads: usize,
 }
 
-pub fn check(name: &str, text: &str, survey: &Survey, model: Model, options: &Options) -> Result<Draft, HistoryError> {
+pub fn check(
+    name: &str,
+    source: Source,
+    survey: &Survey,
+    model: Model,
+    options: &Options,
+) -> Result<Draft, HistoryError> {
     // The elements of a set may be pairs, so a read without a key shows that the adds have none either.
     let is_set = matches!(model, Model::Set | Model::SetFull);
     let without_key = survey.read_without_key.filter(|_| is_set && survey.keys.are_independent());
-    let keys = calls_by_key(text, survey.keys.are_independent() && without_key.is_none())?;
+    let keys = calls_by_key(source, survey.keys.are_independent() && without_key.is_none())?;
     let final_only = model == Model::Counter && survey.has_final_reads && !options.linearizable;
     let case = Case { keys: &keys, model, options, budget: options.budget(), final_only };
     let initial = options.initial().unwrap_or(Edn::Nil);

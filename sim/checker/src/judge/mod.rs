@@ -17,6 +17,7 @@
 //! - Each verdict says how many operations it judged, and what it left out.
 
 mod by_key;
+mod joined;
 mod model;
 mod options;
 mod recognise;
@@ -30,13 +31,17 @@ use std::path::Path;
 
 pub use model::Model;
 pub use options::Options;
+use report::Draft;
 pub use report::{Report, Status};
 #[doc(hidden)]
 pub use successes::Successes;
 use survey::Survey;
 
-use crate::linear::read_text;
 pub use crate::source::files::find;
+use crate::{
+    linear::read_text,
+    source::{Source, sort_by_time},
+};
 
 /// Judges the history at `path`: a file, the folder of one run, or `-` for standard input. [`find`] lists the runs of a
 /// whole store.
@@ -54,7 +59,13 @@ pub fn check_text(name: &str, text: &str, options: &Options) -> Report {
 
 /// The model of the history in `text`, or why it has none.
 pub fn model_of(text: &str) -> Result<Model, String> {
-    recognise::model(&Survey::of(text).map_err(|error| error.to_string())?, None)
+    recognise::model(&Survey::of(text.into()).map_err(|error| error.to_string())?, None)
+}
+
+/// A warning if the history in `text` looks like the joined logs of several clients.
+#[doc(hidden)]
+pub fn warning_of_joined_logs(text: &str) -> Option<String> {
+    Survey::of(text.into()).ok()?.joined.warning()
 }
 
 /// The name of a history in a report.
@@ -63,21 +74,54 @@ pub fn name(path: &Path) -> String {
 }
 
 fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
-    let survey = Survey::of(text).map_err(|error| error.to_string())?;
-    let model = recognise::model(&survey, options.model)?;
+    if options.sort_by_time {
+        return judge_by_time(name, text, options);
+    }
+    let survey = Survey::of(text.into()).map_err(|error| error.to_string())?;
+    let warning = survey.joined.warning();
+    let with_warning = |why: String| match &warning {
+        Some(warning) => format!("{why}. {warning}"),
+        None => why,
+    };
+    let (model, mut draft) = draft(name, text.into(), &survey, options).map_err(with_warning)?;
+    if let Some(warning) = &warning {
+        draft.notes.insert(0, warning.clone());
+    }
+    let report = draft.finish(name, model, &survey);
+    if survey.joined.has_seam() && judge_by_time(name, text, options).is_ok_and(|other| other.status != report.status) {
+        return Err(with_warning("the lines and the times of the events lead to different verdicts".into()));
+    }
+    Ok(report)
+}
+
+fn judge_by_time(name: &str, text: &str, options: &Options) -> Result<Report, String> {
+    let sorted = sort_by_time(text).map_err(|error| error.to_string())?;
+    let source = Source { text, order: Some(&sorted.places) };
+    let survey = Survey::of(source).map_err(|error| error.to_string())?;
+    let (model, mut draft) = draft(name, source, &survey, options)?;
+    if sorted.has_guessed && draft.status == Status::Violation {
+        draft
+            .notes
+            .push("Events of several clients have equal times, so their order is a guess; use a finer clock".into());
+    }
+    Ok(draft.finish(name, model, &survey))
+}
+
+fn draft(name: &str, source: Source, survey: &Survey, options: &Options) -> Result<(Model, Draft), String> {
+    let model = recognise::model(survey, options.model)?;
     let unused = options.unused_by(model)?;
     let draft = match model {
-        Model::Register | Model::CasRegister => registers::check(name, text, &survey, options),
-        Model::RwRegister | Model::ListAppend => transactions::check(name, text, model, options),
-        _ => by_key::check(name, text, &survey, model, options),
+        Model::Register | Model::CasRegister => registers::check(name, source, survey, options),
+        Model::RwRegister | Model::ListAppend => transactions::check(name, source, model, options),
+        _ => by_key::check(name, source, survey, model, options),
     };
     let mut draft = draft.map_err(|error| error.to_string())?;
     if draft.status == Status::Violation
         && options.model.is_none()
-        && let Some(why) = recognise::doubt(&survey, model, draft.notes.contains(&options::suggestion("0")))
+        && let Some(why) = recognise::doubt(survey, model, draft.notes.contains(&options::suggestion("0")))
     {
         return Err(why);
     }
     draft.notes.extend(unused);
-    Ok(draft.finish(name, model, &survey))
+    Ok((model, draft))
 }

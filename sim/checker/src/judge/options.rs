@@ -27,6 +27,8 @@ pub struct Options {
     pub allow_negative_balances: bool,
     /// The time after which a search gives up.
     pub time_limit: Option<Duration>,
+    /// Whether the times of the events say what came first, instead of the order of the lines.
+    pub sort_by_time: bool,
 }
 
 impl Options {

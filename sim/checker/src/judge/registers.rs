@@ -13,13 +13,14 @@ use crate::{
     edn::{Edn, excerpt},
     history::{Event, EventType, Function, HistoryError, Operation, Outcome, Value, operations},
     linear::{self, Budget, History, Spelling, Verdict, to_json, verdict_json},
+    source::Source,
 };
 
 /// Values that are tried as the first one, where there is a violation.
 const CANDIDATES_MAX: usize = 3;
 
-pub fn check(name: &str, text: &str, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
-    let mut history = History::parse_lean(text)?;
+pub fn check(name: &str, source: Source, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
+    let mut history = History::parse_lean(source)?;
     let spelling = Spelling::of(&std::mem::take(&mut history.records));
     let spelled = |value: &Edn| spelling.text(&to_json(value, survey.syntax.is_json()));
     let (budget, count) = (options.budget(), history.operations.len());

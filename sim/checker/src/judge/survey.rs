@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::successes::{Successes, may_be_false_condition};
+use super::{
+    joined::Joined,
+    successes::{Successes, may_be_false_condition},
+};
 use crate::{
     edn::Edn,
     history::{EventType, HistoryError},
     linear::SUM,
-    source::{self, Events, Keys, Syntax},
+    source::{self, Events, Keys, Source, Syntax},
 };
 
 /// The counts of a history.
@@ -47,6 +50,7 @@ pub struct Survey<'t> {
     pub tally: Tally,
     pub successes: Successes,
     pub unfinished_line: Option<usize>,
+    pub joined: Joined,
     pub keys: Keys,
     /// The functions of clients, each with its first line.
     pub functions: BTreeMap<String, usize>,
@@ -73,13 +77,14 @@ pub struct Survey<'t> {
 }
 
 impl<'t> Survey<'t> {
-    pub fn of(text: &'t str) -> Result<Self, HistoryError> {
-        let mut events = Events::new(text);
+    pub fn of(source: Source<'t>) -> Result<Self, HistoryError> {
+        let mut events = Events::new(source);
         let mut survey = Self {
             syntax: events.syntax().unwrap_or(Syntax::Edn),
             tally: Tally::default(),
             successes: Successes::default(),
             unfinished_line: None,
+            joined: Joined::default(),
             keys: Keys::default(),
             functions: BTreeMap::new(),
             named_processes: BTreeMap::new(),
@@ -123,6 +128,7 @@ impl<'t> Survey<'t> {
     fn observe(&mut self, client: u64, line: usize, event: &Edn<'t>) {
         let (f, event_type) = (source::function(event), source::event_type(event));
         let value = event.get("value").unwrap_or(&Edn::Nil);
+        self.joined.observe(client, line, event);
         if !self.functions.contains_key(f) {
             self.functions.insert(f.into(), line);
         }

@@ -9,12 +9,13 @@ use crate::{
     card::card_of_anomaly,
     edn::Edn,
     history::HistoryError,
+    source::Source,
     transactions::{self, Finding, History, Value, Workload},
 };
 
-pub fn check(name: &str, text: &str, model: Model, options: &Options) -> Result<Draft, HistoryError> {
+pub fn check(name: &str, source: Source, model: Model, options: &Options) -> Result<Draft, HistoryError> {
     let workload = if model == Model::RwRegister { Workload::RwRegister } else { Workload::ListAppend };
-    let history = History::parse_as(text, workload)?;
+    let history = History::read_as(source, workload)?;
     let initial = options.initial().filter(|value| *value != Edn::Nil && workload == Workload::RwRegister);
     let initial = initial.map(|value| value.int().map_or_else(|| Value::Text(value.to_string()), Value::Number));
     let consistency = options.consistency.unwrap_or_default();

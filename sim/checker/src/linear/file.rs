@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     history::{Event, HistoryError, Operation, operations},
-    source::{Syntax, files},
+    source::{Source, Syntax, files},
 };
 
 /// The formats. The beginning of a file tells them apart.
@@ -65,8 +65,8 @@ impl History {
     }
 
     /// As [`Self::parse`]. The records have only the fields that a verdict needs.
-    pub(crate) fn parse_lean(text: &str) -> Result<Self, HistoryError> {
-        Self::of_lines(edn::read_lean(text)?)
+    pub(crate) fn parse_lean(source: Source) -> Result<Self, HistoryError> {
+        Self::of_lines(edn::read_lean(source)?)
     }
 
     fn of_lines((syntax, lines): (Syntax, Lines)) -> Result<Self, HistoryError> {

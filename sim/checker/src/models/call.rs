@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     edn::{Edn, excerpt},
     history::{EventType, HistoryError, Outcome},
-    source::{self, Events},
+    source::{self, Events, Source},
     timeline::Bar,
 };
 
@@ -26,11 +26,11 @@ pub struct Call<'t> {
 }
 
 /// The calls on each key, in the order of their invocation. A history without keys has the key `nil`.
-pub fn calls_by_key(text: &str, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<Call<'_>>>, HistoryError> {
+pub fn calls_by_key(source: Source<'_>, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<Call<'_>>>, HistoryError> {
     let mut keys: BTreeMap<Edn, Vec<Call>> = BTreeMap::new();
     let mut open = BTreeMap::new();
     let mut now = 0;
-    for (index, event) in Events::new(text).enumerate() {
+    for (index, event) in Events::new(source).enumerate() {
         let (line, mut event) = event?;
         let Some(process) = source::client(&event) else { continue };
         let error = |why: &str| HistoryError::at(line, format!("process {process} {why}"));

@@ -14,12 +14,14 @@ pub mod files;
 mod json;
 mod keys;
 mod log;
+mod order;
 mod syntax;
 
 use cursor::Cursor;
 pub use event::{client, error_of_named_process, event_type, function, is_read, operation_name, takes_value, time};
 pub use json::EDN;
 pub use keys::{Keys, key_and_value};
+pub use order::{exact_time, sort_by_time};
 pub use syntax::Syntax;
 
 use crate::{
@@ -30,6 +32,27 @@ use crate::{
 /// An event and its line from 0.
 type Found<'t> = Result<Option<(usize, Edn<'t>)>, HistoryError>;
 
+/// The text of a history, and the order in which its events are read.
+#[derive(Clone, Copy)]
+pub struct Source<'t> {
+    pub text: &'t str,
+    /// `None` for the order of the lines. The text is not rewritten, so that messages name the lines of the file.
+    pub order: Option<&'t [Place<'t>]>,
+}
+
+impl<'t> From<&'t str> for Source<'t> {
+    fn from(text: &'t str) -> Self {
+        Self { text, order: None }
+    }
+}
+
+/// The state of the reader before an event.
+#[derive(Clone, Copy)]
+pub struct Place<'t> {
+    cursor: Cursor<'t>,
+    is_open: bool,
+}
+
 /// The events of a text. Nothing comes after an error.
 pub struct Events<'t> {
     cursor: Cursor<'t>,
@@ -37,14 +60,17 @@ pub struct Events<'t> {
     /// Whether a bracket was opened and not closed yet.
     is_open: bool,
     log: log::Log,
+    /// The events that are still to come, if they are sorted.
+    order: Option<&'t [Place<'t>]>,
 }
 
 impl<'t> Events<'t> {
-    /// Begins at the first event of `text`. Comments may come before it.
-    pub fn new(text: &'t str) -> Self {
+    /// Begins at the first event of `source`. Comments may come before it.
+    pub fn new(source: impl Into<Source<'t>>) -> Self {
+        let Source { text, order } = source.into();
         let mut cursor = Cursor::new(text);
         cursor.skip_comments();
-        Self { syntax: Syntax::of(cursor.rest), cursor, is_open: false, log: log::Log::default() }
+        Self { syntax: Syntax::of(cursor.rest), cursor, is_open: false, log: log::Log::default(), order }
     }
 
     /// The syntax; `None` if the text has none that is known.
@@ -62,7 +88,16 @@ impl<'t> Events<'t> {
         self.log.unfinished_line
     }
 
+    fn place(&self) -> Place<'t> {
+        Place { cursor: self.cursor, is_open: self.is_open }
+    }
+
     fn read(&mut self) -> Found<'t> {
+        if let Some(order) = &mut self.order {
+            let Some(place) = order.split_off_first() else { return Ok(None) };
+            self.cursor = place.cursor;
+            self.is_open = place.is_open;
+        }
         let found = match self.syntax {
             Some(Syntax::Edn | Syntax::KvMap) => self.next_value(false),
             Some(Syntax::JsonLines | Syntax::JsonArray) => self.next_value(true),

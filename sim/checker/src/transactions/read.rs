@@ -10,7 +10,7 @@ use super::{
 use crate::{
     edn::Edn,
     history::HistoryError,
-    source::{Events, client, event_type},
+    source::{Events, Source, client, event_type},
 };
 
 /// Whether `text` is a history of transactions. The first event of a client that shows it decides.
@@ -35,16 +35,20 @@ fn is_operation(value: &Edn) -> bool {
 impl History {
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        Self::read(text, Recorder::default())
+        Self::read(text.into(), Recorder::default())
     }
 
     /// The same, and refuses the operations of another workload.
     pub fn parse_as(text: &str, workload: Workload) -> Result<Self, HistoryError> {
-        Self::read(text, Recorder::of(workload))
+        Self::read_as(text.into(), workload)
     }
 
-    fn read(text: &str, mut recorder: Recorder) -> Result<Self, HistoryError> {
-        for event in Events::new(text) {
+    pub(crate) fn read_as(source: Source, workload: Workload) -> Result<Self, HistoryError> {
+        Self::read(source, Recorder::of(workload))
+    }
+
+    fn read(source: Source, mut recorder: Recorder) -> Result<Self, HistoryError> {
+        for event in Events::new(source) {
             let (line, event) = event?;
             let Some(process) = client(&event) else { continue };
             let recorded = recorder.event(line, process, event_type(&event), || operations(&event));

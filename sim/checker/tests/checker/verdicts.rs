@@ -515,3 +515,57 @@ fn a_cas_whose_condition_was_false_has_worked() {
         );
     }
 }
+
+/// The `history.edn` of `steps`, with the log of client 0 before that of client 1. `time` gets an event's number.
+fn joined(steps: &str, time: fn(usize) -> String) -> String {
+    let event = |(number, line): (usize, &str)| {
+        let [process, kind, f, value] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        format!("{{:process {process}, :type {kind}, :f {f}, :value {value}, :time {}}}\n", time(number))
+    };
+    let mut events: Vec<_> = history(steps).lines().enumerate().map(event).collect();
+    events.sort_by_key(|event| event.starts_with("{:process 1"));
+    events.concat()
+}
+
+fn by_time(options: &mut Options) {
+    options.sort_by_time = true;
+}
+
+#[test]
+fn joined_logs_are_named_and_can_be_sorted() {
+    let clocks: [fn(usize) -> String; 3] =
+        [|n| n.to_string(), |n| format!("1700000000.00{n}"), |n| format!("-{}", 9 - n)];
+    for (steps, as_joined, as_sorted) in [
+        ("1 :write 1 | 0 :read nil > 1", Unreadable, Valid),
+        ("1 :write 1 | 0 :read nil", Unreadable, Violation),
+        ("1 :write 1 | 0 :read nil > 2", Violation, Violation),
+        ("1 :acquire nil | 0 :release nil", Unreadable, Valid),
+        ("1 :add 1 | 0 :read nil > 1", Unreadable, Valid),
+        ("1 :add 1 | 0 :read nil > #{1}", Unreadable, Valid),
+        ("1 :generate nil > 1 | 0 :generate nil > 2", Valid, Valid),
+        ("1 :read nil > {0 5} | 0 :read nil > {0 5}", Valid, Valid),
+        ("1 :enqueue 1 | 1 :enqueue 2 | 1 :dequeue nil > 1 | 0 :drain nil > []", Unreadable, Violation),
+        ("1 :txn [[:append 1 7]] | 0 :txn [[:r 1 nil]] > [[:r 1 [7]]]", Unreadable, Valid),
+        ("1 :txn [[:w 1 7]] | 0 :txn [[:r 1 nil]] > [[:r 1 7]]", Unreadable, Valid),
+        ("1 :txn [[:write 1 7]] | 0 :txn [[:read 1 nil]] > [[:read 1 7]]", Unreadable, Valid),
+    ] {
+        for text in clocks.map(|clock| joined(steps, clock)) {
+            assert_text(&text, as_joined, "On line 3 time goes back");
+            assert_with(by_time, &text, as_sorted, "");
+            assert_with(by_time, &format!("[{text}]"), as_sorted, "");
+        }
+    }
+    let without_times = history("0 :read nil > 1").repeat(10) + &history("1 :write 1").repeat(10);
+    assert_text(&without_times, Violation, "if the logs of several clients were joined");
+    assert_with(by_time, &without_times, Unreadable, "line 1: --sort-by-time needs a number");
+}
+
+#[test]
+fn sorting_keeps_the_lines_and_the_order_of_each_client() {
+    let counter = joined("1 :add 1 | 0 :read nil > 5", |n| n.to_string());
+    assert_with(by_time, &counter, Violation, "begins on line 1");
+    assert_with(by_time, &counter.replace(":process 1", ":process 0"), Unreadable, "line 3: time goes back within");
+    let at_once = |steps| joined(steps, |_| "5".into());
+    assert_with(by_time, &at_once("1 :write 1 | 1 :write 2 | 0 :read nil > 2"), Valid, "");
+    assert_with(by_time, &at_once("1 :write 1 | 1 :write 2 | 0 :read nil > 2 | 0 :write 3"), Violation, "a guess");
+}

@@ -13,7 +13,7 @@ use crate::{
     edn::Edn,
     history::{EventType, HistoryError},
     linear::record::Record,
-    source::{self, Events, Keys, Syntax},
+    source::{self, Events, Keys, Source, Syntax},
 };
 
 /// Events, each with its line from 0.
@@ -21,16 +21,16 @@ pub type Lines = Vec<(usize, Record)>;
 
 /// Reads a whole history.
 pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
-    read_fields(text, |_| true)
+    read_fields(text.into(), |_| true)
 }
 
 /// As [`read`], without the further fields that no verdict needs. They take most of the memory of an event.
-pub(crate) fn read_lean(text: &str) -> Result<(Syntax, Lines), HistoryError> {
-    read_fields(text, |field| matches!(field, "node" | SUM))
+pub(crate) fn read_lean(source: Source) -> Result<(Syntax, Lines), HistoryError> {
+    read_fields(source, |field| matches!(field, "node" | SUM))
 }
 
-fn read_fields(text: &str, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lines), HistoryError> {
-    let events = Events::new(text);
+fn read_fields(source: Source, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lines), HistoryError> {
+    let events = Events::new(source);
     let syntax = events.syntax();
     let mut lines = Lines::new();
     let mut keys = Keys::default();
