@@ -206,6 +206,12 @@ impl<G: Cluster> Client<G> {
         self.cluster.record().count(counter, 1);
     }
 
+    /// As [`Self::count`], and also for `function`, so that one which never works is noticed.
+    pub fn count_call(&self, function: &str, answered: &Observed) {
+        self.count(answered);
+        self.cluster.record().count_call(function, matches!(answered, Observed::Done(_) | Observed::Unmet));
+    }
+
     /// V: the calm cluster of a trial does every request.
     pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Observed, what: impl Fn() -> String) {
         let (cluster, record) = (&self.cluster, self.cluster.record());

@@ -26,7 +26,7 @@ impl<G: Cluster> Client<G> {
             (Observed::Unknown, why) if ask.f == Function::Get => (Observed::Refused, why),
             answer => answer,
         };
-        self.count(&answered);
+        self.count_call(&format!("{:?}", ask.f).to_lowercase(), &answered);
         self.demand_done(asked_at, node, &answered, || {
             format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.key(&ask.key))
         });

@@ -52,7 +52,7 @@ pub async fn write_all(
     write_down(client, EventType::Invoke);
     let answer = client.send(node, "POST", path, None, body.to_string().as_bytes()).await;
     let (answered, why) = Observed::of_http(answer.as_ref());
-    client.count(&answered);
+    client.count_call(path, &answered);
     client.demand_done(asked_at, node, &answered, || format!("POST {path} {:.200}: {why}", body.to_string()));
     write_down(client, answered.event_type());
     answered

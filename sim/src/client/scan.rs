@@ -83,7 +83,7 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
         Err(_) => write_down(client, node, |_| EventType::Fail, &asked, &Rows::new()),
     }
     let answered = if found.is_ok() { Observed::Done(None) } else { Observed::Refused };
-    client.count(&answered);
+    client.count_call("scan", &answered);
     client.demand_done(asked_at, node, &answered, || {
         format!(
             "a scan from {}: {}",

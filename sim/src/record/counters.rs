@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use matrixkv_checker::judge::Successes;
+
 /// Numbers by name, in the order of the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
@@ -71,6 +73,33 @@ impl Counters {
         self.get(&format!("skipped {kind}"))
     }
 
+    /// A client has called `function`. A write whose condition was false has worked.
+    pub fn call(&mut self, function: &str, has_worked: bool) {
+        self.add(format!("{CALLS}{function}"), 1);
+        self.add(format!("working {CALLS}{function}"), has_worked.into());
+    }
+
+    /// Names a function that was called often and never worked. Older builds may know only `get` and `set`.
+    pub fn never_worked(&self, has_old_builds: bool) -> Option<String> {
+        let mut successes = Successes::default();
+        for (name, calls) in &self.numbers {
+            let Some(function) = name.strip_prefix(CALLS) else { continue };
+            let worked = self.get(&format!("working {name}"));
+            successes.add(if matches!(function, "get" | "scan") { "reads" } else { "writes" }, *calls, worked);
+            if !has_old_builds || matches!(function, "get" | "set") {
+                successes.add(name, *calls, worked);
+            }
+        }
+        if !has_old_builds {
+            for name in ["transactions", "commands"] {
+                let [done, unmet, refused, unknown] =
+                    ["done", "unmet", "refused", "unknown"].map(|outcome| self.get(&format!("{name} {outcome}")));
+                successes.add(name, done + unmet + refused + unknown, done + unmet);
+            }
+        }
+        successes.never_worked()
+    }
+
     /// Operations of clients: done, and all.
     pub fn operations(&self) -> (u64, u64) {
         let done = self.get(DONE);
@@ -84,6 +113,9 @@ pub const DONE: &str = "operations done";
 pub const REFUSED: &str = "operations refused";
 /// Operations of unknown outcome.
 pub const UNKNOWN: &str = "operations unknown";
+
+/// The start of the name of a function's counter.
+const CALLS: &str = "calls of ";
 
 fn fault_name(kind: &str) -> String {
     format!("fault {kind}")

@@ -216,6 +216,16 @@ impl Captured {
     }
 }
 
+/// A request and the start of its answer, in words; `None` unless they are HTTP. A batch is shown as its parts.
+pub fn http_in_words(sent: &[u8], received: &[u8]) -> Option<(String, String)> {
+    let reads = vec![(received.len(), Duration::ZERO)];
+    let captured = Captured { sent: sent.into(), received: received.into(), reads, ..Captured::default() };
+    let reply = Exchange { is_lost: false, ..captured.decode()?.exchange }.reply();
+    let parts = captured.into_parts();
+    let requests: Vec<_> = parts.iter().filter_map(Captured::decode).map(|part| part.exchange.request).collect();
+    Some((requests.join("; "), reply))
+}
+
 /// The effect of the branch that the answer names, or else of either branch.
 fn effect_of_transaction(request: &Map<String, Value>, answer: &Map<String, Value>) -> Effect {
     let taken = answer.get("branch").and_then(Value::as_str);

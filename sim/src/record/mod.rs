@@ -23,6 +23,7 @@ use crate::{
 };
 
 pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
+pub use decode::http_in_words;
 pub use exchange::{Activity, Effect, Exchange, Note};
 pub use readable::{quoted, replace_quoted};
 pub use transcript::{Conversation, Transcript};
@@ -79,6 +80,11 @@ impl Record {
     /// Adds `n` to a counter.
     pub fn count(&self, name: &str, n: u64) {
         lock(&self.counters).add(name, n);
+    }
+
+    /// A client has called `function`.
+    pub fn count_call(&self, function: &str, has_worked: bool) {
+        lock(&self.counters).call(function, has_worked);
     }
 
     /// Adds how often the nodes reached each probe.
