@@ -43,6 +43,7 @@ impl History {
         Self::read_as(text.into(), workload)
     }
 
+    /// As [`Self::parse_as`], in the order of `source`.
     pub(crate) fn read_as(source: Source, workload: Workload) -> Result<Self, HistoryError> {
         Self::read(source, Recorder::of(workload))
     }

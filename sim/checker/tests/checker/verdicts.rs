@@ -3,6 +3,7 @@
 use matrixkv_checker::{
     judge::{Model, Options, Status, Status::*, check_text},
     linear::{History, write_file},
+    transactions::{self, Workload},
 };
 
 /// A `history.txt` of `steps`, with a bar between two. `0 :read nil > 3` is an operation that ends before the next
@@ -568,4 +569,11 @@ fn sorting_keeps_the_lines_and_the_order_of_each_client() {
     let at_once = |steps| joined(steps, |_| "5".into());
     assert_with(by_time, &at_once("1 :write 1 | 1 :write 2 | 0 :read nil > 2"), Valid, "");
     assert_with(by_time, &at_once("1 :write 1 | 1 :write 2 | 0 :read nil > 2 | 0 :write 3"), Violation, "a guess");
+}
+
+#[test]
+fn a_caller_may_name_the_workload_of_transactions() {
+    let text = history("0 :txn [[:w 1 7]]");
+    assert!(transactions::History::parse_as(&text, Workload::RwRegister).is_ok());
+    assert!(transactions::History::parse_as(&text, Workload::ListAppend).is_err());
 }
