@@ -95,8 +95,11 @@ fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
 pub fn server() -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     let folder = own.parent().ok_or("this program has no folder")?;
+    if is_under_alias() {
+        build_as_demo()?;
+    }
     // An installed simulator sees `CARGO` too when the tests of another project run it.
-    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| folder.join("deps").is_dir()) {
+    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| !is_under_alias() && folder.join("deps").is_dir()) {
         build(Path::new(&cargo), folder)?;
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -108,6 +111,17 @@ pub fn server() -> Result<PathBuf, String> {
             folder.display()
         )
     })
+}
+
+/// Whether `cargo sim` has started this program.
+pub fn is_under_alias() -> bool {
+    std::env::var_os("MATRIXKV_SIM_ALIAS").is_some_and(|value| value == "1")
+}
+
+/// The server of `cargo demo` shares its libraries with `cargo sim`. Any other command would build them again.
+fn build_as_demo() -> Result<(), String> {
+    let cargo = PathBuf::from(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    run_cargo(nested_cargo(&cargo).args(["demo", "--help"]).stdout(std::process::Stdio::null()))
 }
 
 /// Cargo, for a program that cargo runs. It does not get the variables that describe that program's package. The build
@@ -131,7 +145,11 @@ fn build(cargo: &Path, folder: &Path) -> Result<(), String> {
     if matrixkv::planted::CAN_PLANT {
         command.args(["--features", "planted"]);
     }
-    let status = command.status().map_err(|error| format!("{}: {error}", cargo.display()))?;
+    run_cargo(&mut command)
+}
+
+fn run_cargo(command: &mut std::process::Command) -> Result<(), String> {
+    let status = command.status().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
     if status.success() { Ok(()) } else { Err(format!("the server cannot be built: {status}")) }
 }
 
