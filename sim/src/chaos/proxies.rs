@@ -5,7 +5,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets at the edge")]
 
-use std::{collections::BTreeMap, fs, net::Ipv4Addr, sync::Mutex, time::Duration};
+use std::{collections::BTreeMap, fs, net::Ipv4Addr, path::Path, sync::Mutex, time::Duration};
 
 use matrixkv::types::Rng;
 use tokio::{
@@ -14,6 +14,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
+    process::Command,
     task::AbortHandle,
 };
 
@@ -82,7 +83,7 @@ async fn serve(cluster: ProcessCluster, node: usize, listener: TcpListener, port
             continue;
         };
         // A process that is no node is never cut off.
-        let from = dialler(&cluster, address.port(), own_port).unwrap_or(node);
+        let from = dialler(&cluster, address.port(), own_port).await.unwrap_or(node);
         cluster.record().count(CONNECTIONS, u64::from(from != node));
         let task = tokio::spawn(carry(cluster.clone(), (from, node), stream, port));
         cluster.proxies().add((from, node), task.abort_handle());
@@ -120,7 +121,11 @@ async fn copy(cluster: &ProcessCluster, direction: Direction, mut from: OwnedRea
 }
 
 /// The node that has a connection from `port` to `to`.
-fn dialler(cluster: &ProcessCluster, port: u16, to: u16) -> Option<usize> {
+async fn dialler(cluster: &ProcessCluster, port: u16, to: u16) -> Option<usize> {
+    if !Path::new("/proc/net/tcp").exists() {
+        let group = group_by_lsof(port, to).await?;
+        return cluster.groups().iter().position(|one| *one == Some(group));
+    }
     let socket = format!("socket:[{}]", inode(port, to)?);
     let groups = cluster.groups();
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
@@ -131,6 +136,21 @@ fn dialler(cluster: &ProcessCluster, port: u16, to: u16) -> Option<usize> {
         let has_it = files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == &*socket));
         has_it.then_some(node)
     })
+}
+
+/// The process group that has a connection from `port` to `to`, on a system such as macOS. `lsof` prints `gGROUP` for
+/// each process, and then `nHOST:PORT->HOST:PORT` for each of its sockets.
+async fn group_by_lsof(port: u16, to: u16) -> Option<i32> {
+    let output = Command::new("lsof").args(["-nP", "-Fgn", &format!("-iTCP:{port}")]).output().await.ok()?;
+    let mut group = None;
+    for line in String::from_utf8_lossy(&output.stdout).lines() {
+        if let Some(number) = line.strip_prefix('g') {
+            group = number.parse().ok();
+        } else if line.contains(&format!(":{port}->")) && line.ends_with(&format!(":{to}")) {
+            return group;
+        }
+    }
+    None
 }
 
 /// The number of the socket that has a connection from `port` to `to`, as Linux lists it:
