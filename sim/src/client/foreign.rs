@@ -47,7 +47,7 @@ pub async fn exchange<G: Cluster>(
 async fn request<G: Cluster>(client: &mut Client<G>, store: &ForeignStore, node: usize, ask: &Ask) -> Reply {
     match &store.file.client {
         Protocol::Redis {} => redis::ask_foreign(client, node, ask).await,
-        Protocol::Program { command } => ask_program(client, store, command, node, ask).await,
+        Protocol::Program { command, .. } => ask_program(client, store, command, node, ask).await,
         Protocol::Http(requests) => ask_http(client, requests, node, ask).await,
         Protocol::Etcd { serializable } => {
             let (path, body) = etcd::request(ask, *serializable);

@@ -77,7 +77,20 @@ pub enum Protocol {
     Program {
         /// The shell command that starts it, once for each client.
         command: String,
+        /// The functions that the store lacks.
+        #[serde(default)]
+        without: Vec<OptionalFunction>,
     },
+}
+
+/// A function that a store need not have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OptionalFunction {
+    /// The removal of a key.
+    Delete,
+    /// Compare-and-set.
+    Cas,
 }
 
 /// Requests over HTTP: method, path and body, with spaces between.
@@ -167,6 +180,8 @@ impl TargetFile {
     pub fn has(&self, f: Function) -> bool {
         match &self.client {
             Protocol::Http(requests) => requests.request(f, "", "", "").is_some(),
+            Protocol::Program { without, .. } if f == Function::Delete => !without.contains(&OptionalFunction::Delete),
+            Protocol::Program { without, .. } if f == Function::Cas => !without.contains(&OptionalFunction::Cas),
             _ => true,
         }
     }
