@@ -2,28 +2,38 @@
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
-use std::{ffi::OsString, pin::pin, process::ExitStatus, time::Duration};
+use std::{
+    ffi::OsString,
+    process::ExitStatus,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use matrixkv::env::real::stop_signal;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    INTERRUPTED, Options, cluster::ProcessCluster, control, front, nemesis::Tasks, reaper::Reaper, report, with_cluster,
+    Finished, Options,
+    cluster::ProcessCluster,
+    control,
+    front::Front,
+    interruption, lock,
+    nemesis::Tasks,
+    places::{is_under_alias, nested_cargo},
+    report,
+    traffic::Traffic,
+    warn, with_cluster,
 };
 use crate::{
     check::Invariant,
     cluster::Cluster,
     fault::{CutAll, Fault, LostAnswers},
-    knobs::{Knobs, etcd_address},
+    interrupt,
+    knobs::Knobs,
     orders::{Orders, wait_until_whole},
     plan::{Plan, Profile, Timed},
-    run::Report,
     world::ClientLinks,
 };
-
-/// The variable by which the processes of a command are found. Its value differs from run to run.
-const MARK: &str = "MATRIXKV_CHAOS_RUN";
 
 /// The time that the opening of the default profile takes.
 const OPENING: Duration = Duration::from_secs(10);
@@ -48,46 +58,49 @@ pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile
 }
 
 /// Runs `command` to its end. The progress goes to the standard error, since the output belongs to the command.
-pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, String> {
-    with_cluster(
-        options,
-        |line| eprintln!("chaos: {}", line.trim_start()),
-        async |cluster| {
-            let run = format!("{}-{}", std::process::id(), cluster.seed());
-            let reaper = Reaper::start(&format!("{MARK}={run}"))?;
-            let status = course(cluster, &options.plan, command, &run).await;
-            reaper.finish().await;
-            let status = status?;
-            if !status.success() {
-                let message = format!("{} ended with {status}", command[0].display());
-                cluster.record().violation(Invariant::Program, cluster.now(), message);
-            }
-            cluster.look_for_panics();
-            Ok(report(cluster, options))
-        },
-    )
+pub fn run_command(options: &Options, command: &[OsString]) -> Result<Finished, String> {
+    let traffic = Arc::new(Mutex::new(Traffic::new(options.folder.join("dropped-answers.log"))));
+    let (cluster, status) = with_cluster(options, warn, async |cluster| {
+        let front = Front::new(cluster, traffic.clone(), &options.folder)?;
+        course(cluster, options, command, &front).await
+    })?;
+    // A signal to the whole process group may end the command before the run notices it.
+    if let Some(status) = status.filter(|status| !status.success() && !interrupt::is_interrupted()) {
+        let message = format!("{} ended with {status}", command[0].display());
+        cluster.record().violation(Invariant::Program, cluster.now(), message);
+    }
+    let never_worked = lock(&traffic).never_worked();
+    Ok(Finished::new(report(&cluster, options), never_worked))
 }
 
-async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
+/// The exit status of the command, unless the run is interrupted.
+async fn course(
+    cluster: &ProcessCluster,
+    options: &Options,
+    command: &[OsString],
+    front: &Front,
+) -> Result<Option<ExitStatus>, String> {
+    let plan = &options.plan;
     let (mut nodes, mut redis, mut etcd) = (Vec::new(), Vec::new(), Vec::new());
     for node in 0..cluster.knobs().nodes {
-        nodes.push(front::open_http(cluster, node).await?);
-        redis.push(front::open_advertised(cluster, node, "redis", cluster.redis_address(node)).await?);
-        etcd.push(front::open_advertised(cluster, node, "etcd", etcd_address(&cluster.http_address(node))).await?);
+        nodes.push(front.open_http(node).await?);
+        redis.push(front.open_redis(node).await?);
+        etcd.push(front.open_etcd(node).await?);
     }
     cluster.begin_plan();
     cluster.begin();
-    let mut interruption = pin!(stop_signal());
     tokio::select! {
         biased;
-        _ = &mut interruption => return Err(INTERRUPTED.into()),
+        _ = interruption() => return Ok(None),
         whole = wait_until_whole(cluster) => whole?,
     }
     *cluster.client_links() = Some(ClientLinks::default());
     let (orders, obey) = Orders::start::<Tasks>(cluster, plan);
     wait_for_opening(cluster, plan).await;
-    let mut process = Command::new(&command[0]);
-    process.args(&command[1..]).kill_on_drop(true).env(MARK, run);
+    // The command may be cargo, or start it.
+    let mut process =
+        if is_under_alias() { nested_cargo(command[0].as_ref()).into() } else { Command::new(&command[0]) };
+    process.args(&command[1..]).kill_on_drop(true).envs([options.software.mark(cluster.seed())]);
     process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
     process.env("MATRIXKV_ETCD", etcd.join(","));
     // These nodes have neither TLS nor users, so the caller's credentials are those of another cluster.
@@ -99,16 +112,16 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     let mut child = process.spawn().map_err(named)?;
     let signal = tokio::select! {
         biased;
-        signal = interruption => signal,
-        status = child.wait() => return status.map_err(named),
+        signal = interruption() => signal,
+        status = child.wait() => return status.map(Some).map_err(named),
         () = obey => unreachable!("the orders never end"),
     };
     // A terminal has sent its Ctrl-C to the command too, and a second one would cut its cleaning short.
-    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)).filter(|_| signal == Signal::TERM) {
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)).filter(|_| signal != Signal::INT) {
         let _ = kill_process(pid, signal);
     }
     let _ = tokio::time::timeout(GRACE, child.wait()).await;
-    Err(INTERRUPTED.into())
+    Ok(None)
 }
 
 /// Waits until answers are lost, if the plan opens with that. A quick command would end before the fault's task runs.

@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::env::{Disk, Env};
 
-use super::{Options, cluster::ProcessCluster, nemesis, proxies, proxies::CONNECTIONS, reaper::Reaper, report};
+use super::{Options, cluster::ProcessCluster, nemesis, proxies, proxies::CONNECTIONS, say};
 use crate::{
     cluster::Cluster,
     foreign::ForeignStore,
@@ -31,19 +31,18 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Between two looks at a store.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Runs the plan on `store`. No process of it is left then.
-pub async fn course(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<Report, String> {
-    let reaper = Reaper::start(&store.mark())?;
-    let harmed = tokio::select! {
+/// Runs the plan on `store`. Whether the store takes writes afterwards.
+pub async fn course(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
+    tokio::select! {
         biased;
         why = nonsense(cluster, store) => Err(why),
         why = full_disk(cluster, &options.folder) => Err(why),
         harmed = harm(cluster, options, store) => harmed,
-    };
-    cluster.kill_all().await;
-    reaper.finish().await;
-    let takes_writes = harmed?;
-    let report = report(cluster, options);
+    }
+}
+
+/// Refuses the verdict of a whole run if the store has served too little.
+pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool) -> Result<(), String> {
     // Reads that never find a value show a wrong target file rather than a wrong store.
     let least = if report.verdict() == Verdict::Failed { 1 } else { DONE_MIN };
     demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(
@@ -59,7 +58,7 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
             store.file.name
         ));
     }
-    Ok(report)
+    Ok(())
 }
 
 /// Waits for an answer that cannot be understood.
@@ -88,16 +87,18 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     proxies::begin(cluster, store.file.has_peer_port()).await?;
     cluster.begin();
     wait_until_ready(cluster, store).await?;
-    println!("each node of {} answers", store.file.name);
+    say(&format!("each node of {} answers", store.file.name));
     cluster.begin_plan();
     under_faults::<nemesis::Tasks, _>(cluster, plan, async {}).await?;
     if store.file.nodes > 1 && cluster.record().counters().get(CONNECTIONS) == 0 {
-        println!("no node was ever cut off: none has reached another one through {{proxy}} or {{peers}}");
+        say(
+            "no node was ever cut off: none has reached another one through {proxy} or {peers}, as far as /proc or lsof show",
+        );
     }
     // The reads may show a write that was lost. A node that does not answer them breaks no promise.
     let until = cluster.since() + LAST_READS_MAX;
     if let Err(why) = workload::read_all(cluster.clone(), options.knobs.clients, until).await {
-        println!("{} after the last request {why}", show::time(LAST_READS_MAX));
+        say(&format!("{} after the last request {why}", show::time(LAST_READS_MAX)));
     }
     let until = cluster.since() + store.file.ready_within;
     let written = workload::keys::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;

@@ -6,7 +6,8 @@ use std::{
     future::pending,
     io,
     net::{Ipv4Addr, SocketAddr},
-    sync::atomic::{AtomicBool, Ordering},
+    path::Path,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -16,8 +17,17 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::cluster::ProcessCluster;
-use crate::{cluster::Cluster, knobs::seeded_rng};
+use super::{
+    cluster::ProcessCluster,
+    lock,
+    places::Places,
+    request::{Protocol, Request},
+    traffic::Traffic,
+};
+use crate::{
+    cluster::Cluster,
+    knobs::{etcd_address, redis_address, seeded_rng},
+};
 
 /// How often a connection looks whether it is still cut.
 const GLANCE: Duration = Duration::from_millis(10);
@@ -35,72 +45,124 @@ pub async fn listen() -> Result<(TcpListener, String), String> {
     with_address.map_err(|error| format!("cannot listen on {}: {error}", Ipv4Addr::LOCALHOST))
 }
 
-/// Opens a proxy for the HTTP port of `node`, and gives its address. No answer names an HTTP address: a route hint has
-/// only the number of a store.
-pub async fn open_http(cluster: &ProcessCluster, node: usize) -> Result<String, String> {
-    let (listener, own) = listen().await?;
-    serve(cluster, listener, cluster.http_address(node));
-    Ok(own)
+/// The proxies of a cluster.
+pub struct Front {
+    cluster: ProcessCluster,
+    traffic: Arc<Mutex<Traffic>>,
+    /// Further ports for the nodes, on a system that lacks [`BEHIND`], such as macOS.
+    spare: Option<Places>,
 }
 
-/// Opens a proxy at `own` for the protocol with this `section` of the configuration, and gives that address. `node` has
-/// not started yet.
-///
-/// A node names its Redis address in `SENTINEL`, its port in `INFO`, and its etcd address in the list of members, and
-/// clients connect to those. So the proxy takes the node's address, and the node moves to that port of another host.
-pub async fn open_advertised(
-    cluster: &ProcessCluster,
+/// The proxy of one port.
+#[derive(Clone)]
+struct Proxy {
+    cluster: ProcessCluster,
+    traffic: Arc<Mutex<Traffic>>,
     node: usize,
-    section: &str,
-    own: String,
-) -> Result<String, String> {
-    let listener = TcpListener::bind(&own).await.map_err(|error| format!("cannot listen on {own}: {error}"))?;
-    let port = listener.local_addr().expect("the listener is bound").port();
-    let behind = SocketAddr::from((BEHIND, port)).to_string();
-    let path = cluster.places().config(node);
-    let named = |error: io::Error| format!("{}: {error}", path.display());
-    let text = std::fs::read_to_string(&path).map_err(named)?;
-    let mut config: toml::Table = text.parse().expect("the simulator has written TOML");
-    let keys = [("addr", &behind), ("advertise-addr", &own)];
-    let keys: toml::Table = keys.into_iter().map(|(key, value)| (key.to_owned(), value.as_str().into())).collect();
-    config.insert(section.into(), keys.into());
-    std::fs::write(&path, config.to_string()).map_err(named)?;
-    serve(cluster, listener, behind);
-    Ok(own)
+    protocol: Protocol,
+    /// Where the node listens.
+    address: String,
 }
 
-/// Leads the connections that arrive at `listener` to `address`.
-fn serve(cluster: &ProcessCluster, listener: TcpListener, address: String) {
-    let (serving, mut rng) = (cluster.clone(), seeded_rng(cluster.seed(), &address));
-    cluster.run(async move {
-        loop {
-            let Ok((client, _)) = listener.accept().await else {
-                serving.sleep(GLANCE).await;
-                continue;
-            };
-            // The client learns of an error by the end of its connection.
-            drop(tokio::spawn(carry(serving.clone(), client, address.clone(), rng.fork())));
-        }
-    });
+impl Front {
+    pub fn new(cluster: &ProcessCluster, traffic: Arc<Mutex<Traffic>>, folder: &Path) -> Result<Self, String> {
+        let has_second_host = std::net::TcpListener::bind((BEHIND, 0)).is_ok();
+        let spare = if has_second_host { None } else { Some(Places::find(cluster.knobs().nodes, folder)?) };
+        Ok(Front { cluster: cluster.clone(), traffic, spare })
+    }
+
+    /// Opens a proxy for the HTTP port of `node`, and gives its address. No answer names an HTTP address: a route hint
+    /// has only the number of a store.
+    pub async fn open_http(&self, node: usize) -> Result<String, String> {
+        let (listener, own) = listen().await?;
+        self.serve(listener, node, Protocol::Http, self.cluster.http_address(node));
+        Ok(own)
+    }
+
+    /// Opens a proxy for the Redis port of `node`, which has not started yet, and gives its address.
+    pub async fn open_redis(&self, node: usize) -> Result<String, String> {
+        self.open_advertised(node, "redis", Protocol::Redis, redis_address).await
+    }
+
+    /// The same for the port of etcd's API.
+    pub async fn open_etcd(&self, node: usize) -> Result<String, String> {
+        self.open_advertised(node, "etcd", Protocol::Http, etcd_address).await
+    }
+
+    /// A node names its Redis address in `SENTINEL`, and its etcd address in the list of members, and clients connect to
+    /// those. So the proxy takes the node's address, and this `section` of the configuration moves the node. It keeps its
+    /// port where there is another host, since `INFO` names the port that is bound.
+    async fn open_advertised(
+        &self,
+        node: usize,
+        section: &str,
+        protocol: Protocol,
+        beside_http: fn(&str) -> String,
+    ) -> Result<String, String> {
+        let own = beside_http(&self.cluster.http_address(node));
+        let listener = TcpListener::bind(&own).await.map_err(|error| format!("cannot listen on {own}: {error}"))?;
+        let behind = match &self.spare {
+            Some(spare) => beside_http(&spare.address(node, 0)),
+            None => {
+                SocketAddr::from((BEHIND, listener.local_addr().expect("the listener is bound").port())).to_string()
+            }
+        };
+        let path = self.cluster.places().config(node);
+        let named = |error: io::Error| format!("{}: {error}", path.display());
+        let text = std::fs::read_to_string(&path).map_err(named)?;
+        let mut config: toml::Table = text.parse().expect("the simulator has written TOML");
+        let keys = [("addr", &behind), ("advertise-addr", &own)];
+        let keys: toml::Table = keys.into_iter().map(|(key, value)| (key.to_owned(), value.as_str().into())).collect();
+        config.insert(section.into(), keys.into());
+        std::fs::write(&path, config.to_string()).map_err(named)?;
+        self.serve(listener, node, protocol, behind);
+        Ok(own)
+    }
+
+    /// Leads the connections that arrive at `listener` to `address`.
+    fn serve(&self, listener: TcpListener, node: usize, protocol: Protocol, address: String) {
+        let mut rng = seeded_rng(self.cluster.seed(), &address);
+        let proxy = Proxy { cluster: self.cluster.clone(), traffic: self.traffic.clone(), node, protocol, address };
+        self.cluster.run(async move {
+            loop {
+                let Ok((client, _)) = listener.accept().await else {
+                    proxy.cluster.sleep(GLANCE).await;
+                    continue;
+                };
+                // The client learns of an error by the end of its connection.
+                drop(tokio::spawn(carry(proxy.clone(), client, rng.fork())));
+            }
+        });
+    }
 }
 
-async fn carry(cluster: ProcessCluster, mut client: TcpStream, address: String, mut rng: Rng) -> io::Result<()> {
-    let mut node = TcpStream::connect(address).await?;
+async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<()> {
+    let Proxy { cluster, traffic, node: number, mut protocol, address } = proxy;
+    let mut node = TcpStream::connect(address).await.inspect_err(|_| lock(&traffic).refused())?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
     let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.split(), node.split());
-    let is_asked = AtomicBool::new(false);
+    let unanswered = Mutex::new(None::<Request>);
     let requests = async {
         let mut bytes = vec![0; CHUNK_BYTES];
         loop {
             let read = from_client.read(&mut bytes).await?;
+            // Before the wait, since a request that a cut holds back for ever is a call too.
+            match &mut *lock(&unanswered) {
+                _ if read == 0 => {}
+                Some(request) => request.extend(&bytes[..read]),
+                none => {
+                    let request = none.insert(Request::new(protocol, &bytes[..read]));
+                    protocol = request.protocol;
+                    lock(&traffic).sent(request);
+                }
+            }
             wait_while_cut(&cluster).await;
             if read == 0 {
                 to_node.shutdown().await?;
                 // Answers may still come.
                 return pending().await;
             }
-            is_asked.store(true, Ordering::Relaxed);
             to_node.write_all(&bytes[..read]).await?;
         }
     };
@@ -110,8 +172,18 @@ async fn carry(cluster: ProcessCluster, mut client: TcpStream, address: String, 
             let read = from_node.read(&mut bytes).await?;
             wait_while_cut(&cluster).await;
             let loss = cluster.client_links().as_ref().map_or(0.0, |links| links.loss());
-            if read == 0 || is_asked.swap(false, Ordering::Relaxed) && rng.chance(loss) {
+            if read == 0 {
                 return Ok(());
+            }
+            let answer = &bytes[..read];
+            // This answer only asks for the body of the request.
+            let request = lock(&unanswered).take_if(|_| answer != b"HTTP/1.1 100 Continue\r\n\r\n");
+            if let Some(request) = request {
+                if rng.chance(loss) {
+                    lock(&traffic).dropped(cluster.since(), number, &request, answer);
+                    return Ok(());
+                }
+                lock(&traffic).answered(&request, answer);
             }
             to_client.write_all(&bytes[..read]).await?;
         }

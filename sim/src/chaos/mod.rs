@@ -6,6 +6,7 @@
 //! Invariants:
 //! - every process is stopped by its own pid, also where the run fails or is interrupted;
 //! - nothing but loopback is listened to or connected to;
+//! - a run that is interrupted is judged as far as it got, and does not pass;
 //! - a run ends: after its plan come waits that each have a bound.
 
 mod cluster;
@@ -20,30 +21,35 @@ mod places;
 mod process;
 mod proxies;
 mod reaper;
+mod request;
 mod software;
+mod traffic;
 mod wires;
 
 use std::{
+    io::{self, Write},
     path::PathBuf,
     sync::{Mutex, MutexGuard},
+    time::Duration,
 };
 
-use matrixkv::env::real::stop_signal;
+use rustix::process::Signal;
 
 use self::{cluster::ProcessCluster, mirror::Mirror};
 use crate::{
     check::Invariant,
     cluster::Cluster,
     fault::Breakable,
+    interrupt,
     knobs::Knobs,
     plan::Plan,
-    run::{End, Recorded, Report, demand_full_replication, judge, read_all, under_faults},
+    run::{End, Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
     target::Target,
 };
 
 pub use self::{
     command::{plan_for_command, run_command},
-    places::{nested_cargo, server},
+    places::{is_under_alias, nested_cargo, server},
     software::{Server, Software},
 };
 
@@ -63,45 +69,99 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Runs it; what cannot be started at all is an error. It prints its progress.
-pub fn run(options: &Options) -> Result<Report, String> {
-    with_cluster(
-        options,
-        |line| println!("{line}"),
-        async |cluster| {
-            tokio::select! {
-                biased;
-                _ = stop_signal() => Err(INTERRUPTED.to_owned()),
-                report = course(cluster, options) => report,
-            }
-        },
-    )
+/// How often a run looks whether it is interrupted.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// The end of a run.
+pub struct Finished {
+    /// Its report.
+    pub report: Report,
+    /// Why a run without a violation shows too little. Its report is undecided then.
+    pub no_verdict: Option<String>,
 }
 
-/// Takes `course` with the processes of `options`, and kills all that are left when it ends or is interrupted.
-fn with_cluster(
+impl Finished {
+    fn new(mut report: Report, never_worked: Option<String>) -> Self {
+        let why = if interrupt::is_interrupted() {
+            Some("the run was interrupted, and no violation was found until then".to_owned())
+        } else {
+            never_worked.map(|why| format!("{why}, so the run shows too little"))
+        };
+        let no_verdict = why.filter(|_| report.verdict() != Verdict::Failed).map(|why| format!("undecided: {why}"));
+        report.undecided = report.undecided.or(no_verdict.clone());
+        Finished { report, no_verdict }
+    }
+}
+
+/// Prints a line. The signal that interrupts a run may have closed its terminal or pipe, and `println!` would panic.
+pub fn say(line: &str) {
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
+/// As [`say`], on the standard error, beside the output of a user's command.
+pub fn warn(line: &str) {
+    let _ = io::stderr().write_all(format!("chaos: {}\n", line.trim_start()).as_bytes());
+}
+
+/// Runs it; what cannot be started at all is an error. It prints its progress.
+pub fn run(options: &Options) -> Result<Finished, String> {
+    let (cluster, takes_writes) = with_cluster(options, say, async |cluster| {
+        say(&format!("nodes: {}, in {}", options.knobs.nodes, options.folder.display()));
+        let course = async {
+            match cluster.foreign() {
+                Some(store) => foreign::course(cluster, options, &store).await,
+                None => course(cluster, options).await.map(|()| true),
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = interruption() => {
+                say("interrupted: judging the history so far; another signal gives it up");
+                Ok(None)
+            }
+            takes_writes = course => takes_writes.map(Some),
+        }
+    })?;
+    let report = report(&cluster, options);
+    if let Some((store, takes_writes)) = cluster.foreign().zip(takes_writes) {
+        foreign::demand_service(&report, &store, takes_writes)?;
+    }
+    let never_worked = report.counters.never_worked(options.knobs.old_builds);
+    Ok(Finished::new(report, never_worked))
+}
+
+/// Takes `course` with the processes of `options`. No process and no task is left then, so the record is complete.
+fn with_cluster<T>(
     options: &Options,
     print: fn(&str),
-    course: impl AsyncFnOnce(&ProcessCluster) -> Result<Report, String>,
-) -> Result<Report, String> {
+    course: impl AsyncFnOnce(&ProcessCluster) -> Result<T, String>,
+) -> Result<(ProcessCluster, T), String> {
+    interrupt::catch();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
     runtime.block_on(async {
         let cluster = ProcessCluster::new(options, print)?;
-        let report = course(&cluster).await;
+        let result = course(&cluster).await;
         cluster.kill_all().await;
-        report
+        Ok((cluster, result?))
     })
 }
 
-const INTERRUPTED: &str = "interrupted";
-
-async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, String> {
-    let Options { knobs, plan, .. } = options;
-    println!("nodes: {}, in {}", knobs.nodes, options.folder.display());
-    if let Some(store) = cluster.foreign() {
-        return foreign::course(cluster, options, &store).await;
+/// Resolves once a signal has interrupted the run.
+async fn interruption() -> Signal {
+    loop {
+        // As in a shell, the status is 128 and the number of the signal.
+        if let Some(signal) =
+            interrupt::exit_status().and_then(|status| Signal::from_named_raw(i32::from(status) - 128))
+        {
+            return signal;
+        }
+        tokio::time::sleep(POLL_PERIOD).await;
     }
+}
+
+async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), String> {
+    let Options { knobs, plan, .. } = options;
     cluster.begin_plan();
     cluster.begin();
     let mirror = (!knobs.old_builds).then(|| Mirror::start(cluster, plan.heal_at));
@@ -117,8 +177,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
         }
     }
     cluster.stop_all().await;
-    cluster.look_for_panics();
-    Ok(report(cluster, options))
+    Ok(())
 }
 
 /// V, third part, as in the simulator: with a leader gone, every key still answers from every other node. Shards with
@@ -139,9 +198,16 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
         Software::Own(server) => server.bug,
         Software::Foreign(_) => None,
     };
+    if cluster.foreign().is_none() {
+        cluster.look_for_panics();
+    }
     let (record, simulated) = (cluster.record_of(), cluster.since());
     let history = record.take_history();
-    let undecided = judge(knobs, plan, record, &history, End { simulated });
+    let mut reached = plan.clone();
+    if interrupt::is_interrupted() {
+        reached.serving.retain(|demand| demand.until <= simulated);
+    }
+    let undecided = judge(knobs, &reached, record, &history, End { simulated });
     let (violations, story) = record.observer.finish();
     Report {
         knobs: knobs.clone(),
@@ -170,6 +236,10 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
 
 /// A node that ends by itself.
 fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
+    // A service manager sends its signal to the nodes too.
+    if interrupt::is_interrupted() {
+        return;
+    }
     let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_words(node));
     cluster.record_of().announce(&message);
     cluster.record_of().violation(Invariant::Stopped, cluster.since(), message);

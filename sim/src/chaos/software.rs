@@ -31,6 +31,14 @@ pub struct Server {
 }
 
 impl Software {
+    /// The variable and its value, by which the processes of another store or of a user's command are found.
+    pub fn mark(&self, seed: u64) -> (&'static str, String) {
+        match self {
+            Software::Own(_) => ("MATRIXKV_CHAOS_RUN", format!("{}-{seed}", std::process::id())),
+            Software::Foreign(store) => store.mark(),
+        }
+    }
+
     /// Writes what the nodes need before they start.
     pub fn prepare(&self, knobs: &Knobs, places: &Places) -> Result<(), String> {
         for node in 0..knobs.nodes {

@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use matrixkv_sim::{
-    chaos::{self, Options, Server, Software},
+    chaos::{self, Finished, Options, Server, Software, say, warn},
     fault::Fault,
     foreign::{ForeignStore, TargetFile},
     knobs::{Clients, Knobs},
@@ -33,6 +33,8 @@ const SECONDS_MAX: u64 = 24 * 60 * 60;
 const FAULTS_ENOUGH: usize = 3;
 
 #[derive(Args)]
+#[command(after_help = "Exit status: 0 passed, 1 violation, 2 no verdict: the run could not begin, a function never \
+                        worked, or it was interrupted before any violation. An interrupted run still writes its files.")]
 pub struct Chaos {
     /// The seed of knobs, faults and requests; a fresh one if not given. Runs of real processes are not reproducible.
     /// With --plan it needs a COMMAND, and draws the knobs that the plan leaves out
@@ -108,15 +110,17 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
         return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
     }
     println!("seed {}", options.knobs.seed);
-    let mut report = chaos::run(&options)?;
+    let Finished { mut report, no_verdict } = chaos::run(&options)?;
     report.plan_file.clone_from(&arguments.plan);
     report.foreign_command = arguments.other_store().map(|_| arguments.command(options.knobs.seed));
     report.arguments = arguments.servers();
     report.keep_plan(Path::new(""));
     if arguments.verbose {
-        println!("{report}")
+        say(&report.to_string());
+    } else if no_verdict.is_some() {
+        say(&format!("{}\nagain: {}", report.summary(), report.again()));
     } else {
-        println!("{}", report.brief())
+        say(&report.brief().to_string());
     }
     arguments.write(&options, &report)?;
     arguments.output.write(&[(&report).into()])?;
@@ -126,9 +130,9 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
             let removed = std::fs::remove_dir_all(&options.folder);
             removed.map_err(|error| format!("{}: {error}", options.folder.display()))?;
         }
-        _ => println!("configurations, logs and data are in {}", options.folder.display()),
+        _ => say(&format!("configurations, logs and data are in {}", options.folder.display())),
     }
-    Ok(good)
+    no_verdict.map_or(Ok(good), Err)
 }
 
 impl Chaos {
@@ -147,24 +151,25 @@ impl Chaos {
         eprintln!("chaos: seed {seed}, {} nodes in {}", options.knobs.nodes, options.folder.display());
         let result = chaos::run_command(&options, &self.command);
         // The logs of the nodes are worth keeping only after a failure.
-        let is_failed = result.as_ref().is_ok_and(|report| report.verdict() != Verdict::Passed);
+        let is_failed = result.as_ref().is_ok_and(|finished| finished.report.verdict() != Verdict::Passed);
         if !is_failed && self.dir.is_none() {
             let removed = std::fs::remove_dir_all(&options.folder);
             removed.unwrap_or_else(|error| eprintln!("chaos: {}: {error}", options.folder.display()));
         }
-        let mut report = result?;
+        let Finished { mut report, no_verdict } = result?;
         let mut again: Vec<_> = std::env::args_os().map(|word| shell_word(&word.to_string_lossy())).collect();
+        again[0] = program_words();
         if self.seed.is_none() {
             again.insert(2, format!("--seed {drawn_from}"));
         }
         report.foreign_command = Some(again.join(" "));
         if self.verbose {
-            eprintln!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters);
+            warn(&format!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters));
         }
-        report.violations.iter().for_each(|violation| eprintln!("chaos: {violation}"));
+        report.violations.iter().for_each(|violation| warn(&violation.to_string()));
         for kind in Fault::kinds().into_iter().filter(|kind| report.counters.skips(kind.name) > 0) {
             let (name, count) = (kind.name, report.counters.skips(kind.name));
-            eprintln!("chaos: skipped {name} {count} times: it had no target, or exists only in simulations");
+            warn(&format!("skipped {name} {count} times: it had no target, or exists only in simulations"));
         }
         let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
         let is_default_plan = self.plan.is_none() && self.profile.is_none() && self.seconds() > 0;
@@ -176,12 +181,18 @@ impl Chaos {
                 self.seconds()
             );
         }
-        eprintln!("chaos: {} after {faults} faults", if is_failed { "FAILED" } else { "ok" });
+        let verdict = match report.verdict() {
+            Verdict::Passed => "ok",
+            Verdict::Undecided => "UNDECIDED",
+            Verdict::Failed => "FAILED",
+        };
+        warn(&format!("{verdict} after {faults} faults"));
         if is_failed {
-            eprintln!("chaos: logs and data are in {}\nchaos: again: {}", options.folder.display(), report.again());
+            warn(&format!("logs and data are in {}", options.folder.display()));
+            warn(&format!("again: {}", report.again()));
         }
         self.output.write(&[(&report).into()])?;
-        Ok(!is_failed)
+        no_verdict.map_or(Ok(!is_failed), |why| Err(format!("chaos: {why}")))
     }
 
     fn what_for_command(&self, seed: u64) -> Result<(Knobs, Plan), String> {
@@ -270,7 +281,7 @@ impl Chaos {
         if let Some(path) = &self.html {
             let page = replay::page(report, self.command(options.knobs.seed));
             std::fs::write(path, &page).map_err(|error| named(path, error))?;
-            println!("drawn in {} ({} bytes)", path.display(), page.len());
+            say(&format!("drawn in {} ({} bytes)", path.display(), page.len()));
         }
         Ok(())
     }
@@ -285,8 +296,7 @@ impl Chaos {
 
     /// The command for another run of this kind.
     fn command(&self, seed: u64) -> String {
-        // Users of the archive have no cargo.
-        let mut words = vec![std::env::args().next().unwrap_or_default(), "chaos".into()];
+        let mut words = vec!["chaos".to_owned()];
         let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
         if let Some(target) = &self.target {
             add("--target", target.clone());
@@ -301,8 +311,13 @@ impl Chaos {
         if let Some(bug) = &self.bug {
             add("--bug", bug.clone());
         }
-        words.into_iter().chain(self.servers()).map(|word| shell_word(&word)).collect::<Vec<_>>().join(" ")
+        words.into_iter().chain(self.servers()).fold(program_words(), |line, word| line + " " + &shell_word(&word))
     }
+}
+
+/// The words with which the user has started this program.
+fn program_words() -> String {
+    if chaos::is_under_alias() { "cargo sim".into() } else { shell_word(&std::env::args().next().unwrap_or_default()) }
 }
 
 /// Milliseconds since 1970: no two runs are alike anyway.

@@ -51,9 +51,9 @@ impl ForeignStore {
         ForeignStore { file, run, notes: Mutex::default() }
     }
 
-    /// The variable that every process of the run has in its environment.
-    pub fn mark(&self) -> String {
-        format!("{MARK}={}", self.run)
+    /// The variable that every process of the run has in its environment, and its value.
+    pub fn mark(&self) -> (&'static str, String) {
+        (MARK, self.run.clone())
     }
 
     /// `text` as a command of the shell, which runs in the folder of the target file.

@@ -3,11 +3,14 @@
 use std::{
     collections::BTreeSet,
     io::{Read, Write},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
+    os::unix::process::CommandExt,
     path::Path,
     process::{Command, Output},
     time::{Duration, Instant},
 };
+
+use crate::skipped::skipped;
 
 fn chaos(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
@@ -16,7 +19,7 @@ fn chaos(arguments: &[&str]) -> Output {
 }
 
 /// Runs the test `name` as the command, unless this is that command.
-fn is_command(name: &str, seconds: &str) -> bool {
+pub fn is_command(name: &str, seconds: &str) -> bool {
     if std::env::var_os("MATRIXKV_CHAOS").is_some() {
         return true;
     }
@@ -40,7 +43,7 @@ fn exchange_at(address: &str, request: &str) -> String {
 }
 
 /// The status and the body.
-fn ask(variable: &str, line: &str, body: &str) -> Option<(u16, String)> {
+pub fn ask(variable: &str, line: &str, body: &str) -> Option<(u16, String)> {
     let head = format!("{line} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\ncontent-length: {}", body.len());
     let answer = exchange(variable, &format!("{head}\r\n\r\n{body}"));
     Some((answer.get(9..12)?.parse().unwrap(), answer.split_once("\r\n\r\n")?.1.to_owned()))
@@ -106,6 +109,10 @@ fn a_command_orders_faults_and_healing() {
 
 #[test]
 fn each_address_that_a_node_names_has_the_faults() {
+    let has_second_host = TcpListener::bind("127.0.0.2:0").is_ok();
+    if !has_second_host {
+        skipped("INFO names the port of the proxy only on a machine with 127.0.0.2");
+    }
     if !is_command("each_address_that_a_node_names_has_the_faults", "0") {
         return;
     }
@@ -118,8 +125,11 @@ fn each_address_that_a_node_names_has_the_faults() {
         let [master, masters, info] =
             ["SENTINEL get-master-addr-by-name matrixkv", "SENTINEL masters", "INFO"].map(words);
         let port = info.iter().find_map(|line| line.strip_prefix("tcp_port:")).unwrap();
-        let addresses = [master[..2].join(":"), format!("{}:{}", masters[3], masters[5]), format!("127.0.0.1:{port}")];
-        assert_eq!(addresses, [given; 3]);
+        let mut addresses = vec![master[..2].join(":"), format!("{}:{}", masters[3], masters[5])];
+        if has_second_host {
+            addresses.push(format!("127.0.0.1:{port}"));
+        }
+        assert!(addresses.iter().all(|address| address == given), "{addresses:?} are not {given}");
         named.extend(addresses);
     }
     assert_eq!(ask("MATRIXKV_CHAOS", "POST /fault", r#"{"fault": "lost-answers", "lasts": "10m"}"#).unwrap().0, 200);
@@ -162,7 +172,8 @@ fn the_command_for_another_run_of_a_plan_draws_the_same_knobs() {
 #[test]
 fn an_interrupted_command_may_clean_up() {
     let script = "trap 'sleep 0.2; echo clean; exit' TERM; kill -TERM $PPID; sleep 60 >/dev/null 2>&1 & wait";
-    let output = chaos(&["--seconds", "0", "--", "sh", "-c", script]);
+    let folder = concat!(env!("CARGO_TARGET_TMPDIR"), "/cleaning-command");
+    let output = chaos(&["--seconds", "0", "--dir", folder, "--", "sh", "-c", script]);
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(2), &b"clean\n"[..]));
 }
 
@@ -174,9 +185,61 @@ fn the_run_fails_with_its_command_and_leaves_no_process() {
     let progress = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(1) && progress.contains("sh ended with exit status: 7"), "{progress}");
     let left: u32 = String::from_utf8_lossy(&output.stdout).trim().parse().expect("the output is the command's alone");
+    if !Path::new("/proc/self").exists() {
+        return skipped("the search for processes that are left needs /proc");
+    }
     // A process that waits for its parent has no command line any more.
     let command_line = |process: &Path| std::fs::read_to_string(process.join("cmdline")).unwrap_or_default();
     assert_eq!(command_line(&Path::new("/proc").join(left.to_string())), "");
     let mut processes = std::fs::read_dir("/proc").unwrap().flatten();
     assert!(!processes.any(|process| command_line(&process.path()).contains(folder.to_str().unwrap())));
+}
+
+#[test]
+fn a_command_that_ctrl_c_ends_with_success_is_no_pass() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("interrupted-command");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+    command.env_remove("CARGO").process_group(0).args(["chaos", "--seconds", "0", "--dir"]).arg(&folder);
+    command.arg("--json").arg(folder.join("result.json")).args(["--", "sh", "-c", "trap 'exit 0' INT; kill -INT 0"]);
+    let output = command.output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(std::fs::read_to_string(folder.join("result.json")).unwrap().contains(r#""verdict":"undecided""#));
+}
+
+#[test]
+fn dropped_answers_are_named_and_writes_that_never_worked_are_no_pass() {
+    if std::env::var_os("MATRIXKV_CHAOS").is_some() {
+        assert_eq!(exchange("MATRIXKV_REDIS", "QUIT\r\n"), "+OK\r\n");
+        assert_eq!(
+            ask("MATRIXKV_CHAOS", "POST /fault", r#"{"fault": "lost-answers", "lasts": "10m"}"#).unwrap().0,
+            200
+        );
+        assert_eq!(exchange("MATRIXKV_REDIS", "*3\r\n$3\r\nset\r\n$1\r\nb\r\n$2\r\n\x1bc\r\n"), "");
+        for number in 0..20 {
+            assert_eq!(ask("MATRIXKV_NODES", &format!("PUT /kv/a{number}"), "1"), None);
+        }
+        return;
+    }
+    let folder = concat!(env!("CARGO_TARGET_TMPDIR"), "/dropped-answers");
+    let own = std::env::current_exe().unwrap();
+    let output = chaos(&["--seconds", "0", "--dir", folder, "--", own.to_str().unwrap(), "dropped_answers_are_named"]);
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    for words in [r#"SET "b" "\x1bc" -> "#, r#"PUT "a19" value="1" -> "#, "none of the 20 calls of PUT /kv/ worked"] {
+        assert!(progress.contains(words), "{words}: {progress}");
+    }
+    assert_eq!(std::fs::read_to_string(format!("{folder}/dropped-answers.log")).unwrap().lines().count(), 21);
+}
+
+/// `sh` stands in for cargo, so `demo` is a script.
+#[test]
+fn under_the_alias_the_server_is_built_as_for_the_demo() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("alias");
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join("demo"), "echo help; echo \"demo $* [$CARGO_PKG_NAME]\" >&2; exit 9").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+    command.envs([("CARGO", "sh"), ("MATRIXKV_SIM_ALIAS", "1"), ("CARGO_PKG_NAME", "sim")]).current_dir(folder);
+    let output = command.arg("chaos").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "demo --help []\nthe server cannot be built: exit status: 9\n");
+    assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0));
 }

@@ -10,6 +10,8 @@ mod lock;
 mod payment;
 mod plain_tokio;
 mod report;
+#[path = "../../../tests/support/skipped.rs"]
+mod skipped;
 mod visits;
 
 use matrixkv_sim::testing::{Sim, Test};

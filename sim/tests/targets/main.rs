@@ -150,6 +150,9 @@ fn pid(path: &Path) -> i32 {
 /// The node stands still when its run is killed, so that it cannot end by itself.
 #[test]
 fn no_process_survives_a_run_that_is_killed() {
+    if !Path::new("/proc/self").exists() {
+        return skipped::skipped("the search for processes that are left needs /proc");
+    }
     let folder = folder("killed");
     let target = folder.join("target.toml");
     fs::write(&target, client(REFUSES)).unwrap();
@@ -168,4 +171,37 @@ fn no_process_survives_a_run_that_is_killed() {
         thread::sleep(POLL);
     }
     fs::remove_dir_all(folder).unwrap();
+}
+
+/// A client's program sends the signal once two of its reads are in the history. The output
+/// is closed by then, as that of `chaos | tee` is after Ctrl-C.
+#[test]
+fn an_interrupted_run_keeps_and_judges_its_history() {
+    for (signal, found, status, verdict) in [("INT", r#""c0-99999""#, 1, "failed"), ("TERM", "null", 2, "undecided")] {
+        let folder = folder(signal);
+        let script = format!(
+            r#"reads=0; while read -r line; do
+                [ $reads = 2 ] && mkdir signalled && kill -{signal} $PPID
+                case $line in
+                *'"get"'*) reads=$((reads + 1)); echo '{{"done":true,"value":{found}}}' ;;
+                *) echo '{{"done":false}}' ;;
+                esac
+            done"#
+        );
+        let target = folder.join("target.toml");
+        fs::write(&target, client(&script) + "client.without = ['cas', 'delete']").unwrap();
+        let mut command = chaos(&target, &folder);
+        command.current_dir(&folder).args(["--history", "history.jsonl", "--json", "result.json"]);
+        let mut run = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        BufReader::new(run.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        assert_eq!(run.wait().unwrap().code(), Some(status));
+        let [history, result] =
+            ["history.jsonl", "result.json"].map(|name| fs::read_to_string(folder.join(name)).unwrap());
+        assert!(
+            history.contains(r#""type":"ok""#) && !history.contains("cas") && !history.contains("delete"),
+            "{history}"
+        );
+        assert!(result.contains(&format!(r#""verdict":"{verdict}""#)), "{result}");
+        fs::remove_dir_all(folder).unwrap();
+    }
 }

@@ -13,12 +13,14 @@ use matrixkv::{
     client::http::Answer,
     env::{Env, real::RealEnv},
 };
+use rustix::process::Signal;
 
 use super::{
     Options, ended, lock,
     places::Places,
     process::{Process, make_folder},
     proxies::Proxies,
+    reaper::Reaper,
     software::Software,
     wires::{self, Wires},
 };
@@ -48,6 +50,8 @@ struct Inner {
     env: RealEnv,
     began: OnceLock<Instant>,
     nodes: Mutex<Vec<Process>>,
+    /// `None` once the run is over. It is locked after `nodes`.
+    reaper: Mutex<Option<Reaper>>,
     wires: Mutex<Wires>,
     proxies: Proxies,
     /// `None` without a user's command.
@@ -62,6 +66,7 @@ impl ProcessCluster {
         make_folder(folder)?;
         let places = Places::find(knobs.nodes, folder)?;
         software.prepare(knobs, &places)?;
+        let reaper = Reaper::start(software.mark(knobs.seed)).map_err(|error| format!("cannot start sh: {error}"))?;
         let inner = Inner {
             knobs: knobs.clone(),
             software: software.clone(),
@@ -70,6 +75,7 @@ impl ProcessCluster {
             env: RealEnv::new(),
             began: OnceLock::new(),
             nodes: Mutex::new((0..knobs.nodes).map(|_| Process::new()).collect()),
+            reaper: Mutex::new(Some(reaper)),
             wires: Mutex::default(),
             proxies: Proxies::default(),
             client_links: Mutex::default(),
@@ -100,20 +106,27 @@ impl ProcessCluster {
         self.0.began.get_or_init(Instant::now);
     }
 
-    /// Starts `node` unless it is there.
+    /// Starts `node` unless it is there, or the run is over.
     pub fn start(&self, node: usize) {
         let mut nodes = lock(&self.0.nodes);
-        if nodes[node].is_there() {
+        if nodes[node].is_there() || lock(&self.0.reaper).is_none() {
             return;
         }
         let Inner { knobs, places, software, .. } = &*self.0;
         let command = software.command(node, knobs, places, !nodes[node].was_started);
         match command.and_then(|command| nodes[node].start(command, &places.log(node))) {
             Ok(()) => {
+                self.tell_reaper(&nodes);
                 self.0.record.observer.event(self.since(), format!("node{node} starts"));
                 self.record_state(node, NodeState::Up);
             }
             Err(why) => self.0.record.violation(Invariant::Stopped, self.since(), why),
+        }
+    }
+
+    fn tell_reaper(&self, nodes: &[Process]) {
+        if let Some(reaper) = &mut *lock(&self.0.reaper) {
+            reaper.set_groups(nodes.iter().filter_map(Process::group));
         }
     }
 
@@ -141,6 +154,7 @@ impl ProcessCluster {
             for node in 0..self.0.knobs.nodes {
                 let mut nodes = lock(&self.0.nodes);
                 let Some(status) = nodes[node].has_ended() else { continue };
+                self.tell_reaper(&nodes);
                 let was_asked = nodes[node].is_stopping;
                 nodes[node].state = NodeState::Down;
                 drop(nodes);
@@ -161,12 +175,18 @@ impl ProcessCluster {
         }
     }
 
-    /// Kills whatever is left.
+    /// Kills whatever is left. No node starts after this.
     pub async fn kill_all(&self) {
-        for node in 0..self.0.knobs.nodes {
-            lock(&self.0.nodes)[node].is_stopping = false;
-            self.kill(node).await;
+        let Some(mut reaper) = lock(&self.0.reaper).take() else { return };
+        for process in lock(&self.0.nodes).iter_mut() {
+            process.is_stopping = true;
+            process.signal(Signal::KILL);
         }
+        reaper.set_groups(std::iter::empty());
+        for node in 0..self.0.knobs.nodes {
+            self.wait_until_gone(node).await;
+        }
+        reaper.finish().await;
     }
 
     /// Whether `node` was started, and runs no more.
