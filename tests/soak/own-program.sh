@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The examples of docs/testing/your-program.md as a user has them: with pytest, and in a crate outside of the checkout, which gets
+# The examples of docs/testing/your-program.md as a user has them: in Python, and in a crate outside of the checkout, which gets
 # the last commit as a git dependency. That crate is a worker pool for plain tokio. It must fail with a planted mistake, shrink,
-# replay, and pass 200 seeds without the mistake. Needs the release binaries, and python3 with venv.
+# replay, and pass 200 seeds without the mistake. Needs the release binaries, and python3.
 #   tests/soak/own-program.sh [python] [rust]   the parts to run; both by default
 #   APP=FOLDER                                  keeps the crate and its build there
 set -euo pipefail
@@ -26,10 +26,7 @@ must_fail() {
 verdict() { grep -m 1 -o 'fails at .*' "$1"; }
 
 python_example() {
-    python3 -m venv "$folder/venv"
-    "$folder/venv/bin/pip" install --quiet pytest
-    target/release/matrixkv-sim chaos --seconds 0 -- \
-        "$folder/venv/bin/python" -B -m pytest -q -p no:cacheprovider sim/tests/programs/test_payment.py
+    target/release/matrixkv-sim chaos --seconds 0 -- python3 examples/payment.py --fixed
 }
 
 rust_examples() (

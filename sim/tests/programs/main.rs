@@ -6,6 +6,7 @@
 mod api;
 mod cache;
 mod command;
+mod examples;
 mod lock;
 mod payment;
 mod plain_tokio;
