@@ -19,7 +19,7 @@ own_crate() {
     cp tests/soak/worker-pool/test.rs "$app/tests/pool.rs"
     cp sim/tests/programs/*.rs "$app/tests/programs"
     # These need the checkout.
-    sed -i '/^mod \(api\|report\|command\);/d' "$app/tests/programs/main.rs"
+    sed -i '/^mod \(api\|report\|command\|examples\|skipped\);/d; /^#\[path/d' "$app/tests/programs/main.rs"
     # In a folder that was kept, the lock file may name an earlier commit. The other crates stay, and so does their build.
     [ ! -e "$app/Cargo.lock" ] || (cd "$app" && cargo update matrixkv)
 }

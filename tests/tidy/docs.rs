@@ -9,7 +9,7 @@ use std::{
 use super::ROOT;
 
 /// The folders that are searched, in addition to the files directly in the repository's root.
-const FOLDERS: [&str; 7] = [".ci", "cfg", "docker", "docs", "sim", "src", "tests"];
+const FOLDERS: [&str; 8] = [".ci", "cfg", "docker", "docs", "examples", "sim", "src", "tests"];
 
 /// All text files, each with its path from the root. Recorded releases are left out, since they are never edited.
 fn texts() -> Vec<(PathBuf, String)> {
