@@ -13,16 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    Finished, Options,
-    cluster::ProcessCluster,
-    control,
-    front::Front,
-    interruption, lock,
-    nemesis::Tasks,
-    places::{is_under_alias, nested_cargo},
-    report,
-    traffic::Traffic,
-    warn, with_cluster,
+    Finished, Options, cluster::ProcessCluster, control, front::Front, interruption, lock, nemesis::Tasks,
+    places::nested_cargo, report, traffic::Traffic, warn, with_cluster,
 };
 use crate::{
     check::Invariant,
@@ -32,6 +24,7 @@ use crate::{
     knobs::Knobs,
     orders::{Orders, wait_until_whole},
     plan::{Plan, Profile, Timed},
+    run::is_quick_build,
     world::ClientLinks,
 };
 
@@ -99,7 +92,7 @@ async fn course(
     wait_for_opening(cluster, plan).await;
     // The command may be cargo, or start it.
     let mut process =
-        if is_under_alias() { nested_cargo(command[0].as_ref()).into() } else { Command::new(&command[0]) };
+        if is_quick_build() { nested_cargo(command[0].as_ref()).into() } else { Command::new(&command[0]) };
     process.args(&command[1..]).kill_on_drop(true).envs([options.software.mark(cluster.seed())]);
     process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
     process.env("MATRIXKV_ETCD", etcd.join(","));

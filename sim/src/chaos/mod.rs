@@ -49,7 +49,7 @@ use crate::{
 
 pub use self::{
     command::{plan_for_command, run_command},
-    places::{is_under_alias, nested_cargo, server},
+    places::{nested_cargo, server},
     software::{Server, Software},
 };
 
@@ -126,7 +126,7 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     if let Some((store, takes_writes)) = cluster.foreign().zip(takes_writes) {
         foreign::demand_service(&report, &store, takes_writes)?;
     }
-    let never_worked = report.counters.never_worked(options.knobs.old_builds);
+    let never_worked = report.counters.never_worked();
     Ok(Finished::new(report, never_worked))
 }
 

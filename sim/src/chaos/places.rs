@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{foreign::Ports, knobs::Place};
+use crate::{foreign::Ports, knobs::Place, run::is_quick_build};
 
 /// Ports of a node: HTTP, the five inner ones, the hook's, those for clients of Redis and etcd, and a reserved one.
 pub const PORTS: u16 = 10;
@@ -95,11 +95,11 @@ fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
 pub fn server() -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     let folder = own.parent().ok_or("this program has no folder")?;
-    if is_under_alias() {
+    if is_quick_build() {
         build_as_demo()?;
     }
     // An installed simulator sees `CARGO` too when the tests of another project run it.
-    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| !is_under_alias() && folder.join("deps").is_dir()) {
+    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| !is_quick_build() && folder.join("deps").is_dir()) {
         build(Path::new(&cargo), folder)?;
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -111,11 +111,6 @@ pub fn server() -> Result<PathBuf, String> {
             folder.display()
         )
     })
-}
-
-/// Whether `cargo sim` has started this program.
-pub fn is_under_alias() -> bool {
-    std::env::var_os("MATRIXKV_SIM_ALIAS").is_some_and(|value| value == "1")
 }
 
 /// The server of `cargo demo` shares its libraries with `cargo sim`. Any other command would build them again.

@@ -17,7 +17,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     replay,
-    run::{Report, Verdict},
+    run::{Report, Verdict, is_quick_build},
     show::shell_word,
 };
 
@@ -317,7 +317,7 @@ impl Chaos {
 
 /// The words with which the user has started this program.
 fn program_words() -> String {
-    if chaos::is_under_alias() { "cargo sim".into() } else { shell_word(&std::env::args().next().unwrap_or_default()) }
+    if is_quick_build() { "cargo sim".into() } else { shell_word(&std::env::args().next().unwrap_or_default()) }
 }
 
 /// Milliseconds since 1970: no two runs are alike anyway.

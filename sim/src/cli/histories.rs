@@ -16,7 +16,7 @@ use matrixkv_checker::{
     linear::{History, read_text, write_file},
     transactions::Consistency,
 };
-use matrixkv_sim::replay;
+use matrixkv_sim::{replay, run};
 
 /// Of several files, the exit status is the first of these that one of them has.
 const WORST_FIRST: [Status; 3] = [Status::Violation, Status::Unreadable, Status::Undecided];
@@ -162,4 +162,15 @@ pub fn convert(options: &Convert) -> Result<bool, String> {
     };
     println!("{} events of {} ({}) in {files}", history.records.len(), name(from), history.format);
     Ok(true)
+}
+
+/// The run of a plan's file is no pass if a function never worked, as its history is none. A seed only gets a warning:
+/// it may draw faults that leave no time, and it must serve reads and writes in the end. A sweep judges the sums.
+pub fn deny_hollow_pass(report: &mut run::Report) {
+    let Some(why) = report.counters.never_worked().filter(|_| report.verdict() == run::Verdict::Passed) else { return };
+    if report.plan_file.is_some() {
+        report.undecided = Some(format!("undecided: {why}, so the run shows too little"));
+    } else {
+        eprintln!("warning: {why}, so this run shows little");
+    }
 }
