@@ -134,9 +134,9 @@ impl Sums {
         format!("last {last}, {hours:.1} simulated hours, {} failed", self.failed.len())
     }
 
-    /// The complaints about single seeds.
+    /// The complaints about single seeds, and about a function that worked in none.
     pub fn failures(&self) -> Vec<String> {
-        let mut complaints = Vec::new();
+        let mut complaints = Vec::from_iter(self.counters.never_worked());
         if !self.failed.is_empty() {
             complaints.push(format!("{} seeds failed: {:?}", self.failed.len(), self.failed));
         }
