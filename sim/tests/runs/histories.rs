@@ -6,7 +6,10 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use matrixkv_sim::linear::{Budget, History, Verdict, check_operations};
+use matrixkv_sim::{
+    linear::{Budget, History, Verdict, check_operations},
+    record::{AT_PRESENT_BUILD, Counters},
+};
 use serde_json::Value;
 
 /// A write, another one, and a read of the first.
@@ -167,4 +170,27 @@ fn each_run_of_a_store_gets_a_verdict_and_a_violation_its_card() {
     }
     let refused = sim(&folder, &["convert", "store/lock/1", "lock.jsonl"], "");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("a mutex cannot be converted"), "{refused:?}");
+}
+
+#[test]
+fn a_plan_whose_deletes_never_worked_is_no_pass() {
+    let folder = folder("hollow");
+    let knobs = "nodes = 3, clients = 1, keys = 1, shards = 1, starts = ['15s', '15s', '15s']";
+    let asks = ["node0: delete 0"; 20];
+    let plan =
+        format!("heal-at = '16s'\nend-at = '16s'\nknobs = {{ {knobs} }}\nclient = [{{ client = 0, asks = {asks:?} }}]");
+    std::fs::write(folder.join("plan.toml"), plan).unwrap();
+    for command in [&["run"][..], &["sweep", "--seeds", "0..1"]] {
+        let output = sim(&folder, &[command, &["--plan", "plan.toml"]].concat(), "");
+        let is_named = String::from_utf8_lossy(&output.stdout).contains("none of the 20 calls of delete worked");
+        assert!(is_named && output.status.code() == Some(1), "{output:?}");
+    }
+}
+
+#[test]
+fn the_counter_of_a_workload_is_not_taken_for_a_function() {
+    let mut counters = Counters::default();
+    counters.add(AT_PRESENT_BUILD, 1);
+    counters.add("calls of a gathering client", 20);
+    assert_eq!(counters.never_worked(), None);
 }
