@@ -112,6 +112,6 @@ mod tests {
     #[test]
     fn the_kernel_says_how_much_there_is() {
         assert_eq!(super::total("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), Some(24_576_000 << 10));
-        assert!(super::found().is_some_and(|bytes| bytes > 1 << 20));
+        assert_eq!(super::found().is_some_and(|bytes| bytes > 1 << 20), fs::exists("/proc/meminfo").unwrap());
     }
 }
