@@ -65,7 +65,7 @@ fn reads_as_redis(port: u16) -> bool {
 /// Runs the commands that the README has after the demo's start, and demands the output that it shows. `cargo test`
 /// must not need curl, so the test sends curl's requests itself.
 fn follow_the_readme(node0: &str) {
-    let readme = include_str!("../../README.md");
+    let readme = include_str!("../../README.md").split("```").nth(1).expect("its first block of code");
     let mut commands = readme.split("\n$ ").skip(1).map(|rest| rest.split_once('\n').unwrap_or((rest, "")));
     let (start, nodes) = commands.next().unwrap();
     assert_eq!(start, "cargo demo");
