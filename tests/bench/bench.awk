@@ -64,7 +64,7 @@ function compare_one(ours, other) {
     if (ours == other || !(ours in rounds) || !(other in rounds)) return
     printf RATIOS, ours, other, ratio(ours, other, "set"), ratio(ours, other, "get"), ratio(ours, other, "mixed"), ratio(ours, other, "scan")
 }
-# MatrixKV over each store of a case that is asked in the same way, and over etcd at its fastest. Then each case over the one before it
+# MatrixKV over each store of a case that is asked in the same way, and over etcd on shared connections. Then each case over the one before it
 # in size.
 function compare(    at, parts) {
     RATIOS = "| %-23s | %-21s | %5s | %5s | %5s | %5s |\n"

@@ -10,7 +10,7 @@
 #   STORES=...    some of "matrixkv etcd-grpc", with a connection for each caller, "matrixkv-rust matrixkv-shared etcd-shared", whose
 #                 callers share connections (these five are the default), "etcd", its JSON gateway, and "matrixkv-grpc-shared",
 #                 the store of the case "etcd-api". `NAME=PATH` is another binary of MatrixKV, which must know `--peers`
-#   ETCD=FOLDER   the etcd to compare with, instead of the newest one of Debian unstable
+#   ETCD=FOLDER   the etcd to compare with, instead of that of Debian 13
 #   TESTS=...     some of the tests that `tests_of` names. "mixed" is half sets and half gets, in a skewed test half of the requests go to
 #                 a thousandth of the keys, "get-beside-N" has one reader on each node beside N writers, and "update" writes as
 #                 the API server of Kubernetes does
@@ -152,17 +152,6 @@ for one in "${cases[@]}"; do
     done
 done
 
-tuned=
-for one in "${cases[@]}"; do
-    for named in "${stores[@]}"; do
-        choose "$one" "$named"
-        [[ $store == *-shared && -n $(tests_of "$case" "$store") ]] || continue
-        await_calm
-        tune
-        tuned+="${tuned:+, }$case $store ${fastest[$cluster set]} / ${fastest[$cluster get]}"
-    done
-done
-
 table=${ROWS:-$work/table}
 : >"$table"
 row() { printf '| %-11s | %-15s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
@@ -185,4 +174,3 @@ for name in $(printf '%s\n' "${!nodes_of[@]}" | sort); do
 done
 echo
 awk -f tests/bench/bench.awk "$table"
-[ -z "$tuned" ] || printf '\nShared connections, for sets / for gets: %s.\n' "$tuned"

@@ -6,6 +6,7 @@ cd "$(dirname "$0")/../.."
 command=$1 rounds=$2
 
 versions="MatrixKV $(git rev-parse --short HEAD)"
+[ -z "${MATRIXKV:-}" ] || versions="MatrixKV $("$MATRIXKV" --version | sed 's/.*(\(.*\))/\1/')"
 [ "${3:-}" != etcd ] || versions+=", etcd $(etcd --version | sed -n 's/^etcd Version: //p')"
 processor=$(LC_ALL=C lscpu | awk -F ': *' '/^ *Model name:/ && !seen++ { print $2 }')
 memory=$(awk '/^MemTotal:/ { printf "%.0f", $2 / 1048576 }' /proc/meminfo)

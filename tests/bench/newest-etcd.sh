@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Prints a folder that has the newest etcd of Debian unstable, since the stable releases are years behind. It is unpacked into
 # target/etcd at the first call. The machine's own lists of sources stay as they are.
+#   tests/bench/newest-etcd.sh [SUITE]   the etcd of another suite of Debian, such as trixie, in target/etcd-SUITE
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-folder=$PWD/target/etcd
+folder=$PWD/target/etcd${1:+-$1}
 if [ ! -x "$folder/usr/bin/etcdctl" ]; then
     mkdir -p "$folder/lists/partial" && cd "$folder"
-    # shellcheck disable=SC2016 # apt fills in the field.
-    apt-get indextargets --format 'deb $(REPO_URI) sid main' 'Label: Debian' | sort -u >sources.list
+    apt-get indextargets --format "deb \$(REPO_URI) ${1:-sid} main" 'Label: Debian' | sort -u >sources.list
     options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
     { apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server etcd-client; } >&2
     for package in etcd-*.deb; do dpkg -x "$package" .; done

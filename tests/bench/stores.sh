@@ -6,7 +6,7 @@ has_short_down_times=false
 say() { :; }
 
 MEMORY_MAX_MB=512
-declare -A nodes_of=() fastest=()
+declare -A nodes_of=()
 next_node=0
 use_cluster() {
     cluster=$1
@@ -29,10 +29,10 @@ first_ctl() { ctl "$(http "${nodes[0]}")" "$@"; }
 cpu_of() { awk '{ print $14 + $15 }' "/proc/${pids[$1]}/stat"; }
 sum() { awk '{ sum += $1 } END { printf "%.0f\n", sum }'; }
 
-# Puts the newest etcd into PATH, unless ETCD names the folder of another one.
+# Puts the etcd of Debian 13 into PATH, unless ETCD names the folder of another one. figures.sh shows that the newest one is slower.
 use_etcd() {
     local folder
-    folder=${ETCD:-$(bash tests/bench/newest-etcd.sh)} || fail "no etcd was found; name its folder in ETCD"
+    folder=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)} || fail "no etcd was found; name its folder in ETCD"
     PATH=$folder:$PATH
 }
 etcd_peer() { echo "http://127.0.0.1:$(($(http_port "$1") + 1))"; }
@@ -67,9 +67,9 @@ load_keys() {
     esac >/dev/null
 }
 # ask OP CALLERS SECONDS: prints the number of requests, how many a second, p50 and p99 in ms, and how many went wrong. The callers of
-# a store whose name ends in "-shared" share the connections that `tune` has found.
+# a store whose name ends in "-shared" share one connection to each node, as in etcd's own clients.
 ask() {
-    local client=matrixkv port=http_port connections=${CONNECTIONS:-} kind=set
+    local client=matrixkv port=http_port connections=${CONNECTIONS:-}
     case $store in
         *-rust) "$rust_client" "$1" "$keys" "$2" "$3" $(each http); return ;;
         etcd) client=etcd ;;
@@ -77,23 +77,14 @@ ask() {
         *-grpc-shared) client=etcd-grpc port=etcd_port ;;
         *-shared) client=matrixkv-shared port=redis_port ;;
     esac
-    [[ $1 != *get && $1 != scan ]] || kind=get
-    [[ $store != *-shared || -n $connections || $2 -lt 32 ]] || connections=${fastest[$cluster $kind]}
+    [[ $store != *-shared || -n $connections || $2 -lt 32 ]] || connections=${#nodes[@]}
     CONNECTIONS=$connections "$work/ask-$client" "$work/$cluster.floors" "$1" "$keys" "$2" "$3" $(each $port)
 }
 # Sets `rust_client` to the program that loads a cluster through the Rust client. RUST_CLIENT names one that is built.
 build_rust_client() {
-    rust_client=${RUST_CLIENT:-$(cargo build --release --bench rust-client --message-format=json |
+    # This builds the server too. Without `-p`, the simulator's tests would turn on the feature `planted` in it.
+    rust_client=${RUST_CLIENT:-$(cargo build --release -p matrixkv --bench rust-client --message-format=json |
         sed -n 's/.*"executable":"\([^"]*rust_client[^"]*\)".*/\1/p')}
-}
-# Finds the number of shared connections at which sets are fastest, and that for gets. One connection goes to the leader alone.
-tune() {
-    local kind count
-    for kind in set get; do
-        fastest[$cluster $kind]=$(for count in 1 3 6 12 24; do
-            echo "$count $(CONNECTIONS=$count ask $kind 256 2)"
-        done | sort -k 3nr | awk 'NR == 1 { print $1 }')
-    done
 }
 # Waits until the nodes of all clusters together use under a fifth of a core, for ten seconds at most. After a test a
 # cluster still flushes, and its shards send heartbeats until they are quiet. That would slow down the next one.

@@ -34,11 +34,7 @@ function print_footprint(title, cluster, asked) {
     printf "| %s | %s | %s | %s |\n", title, memory[cluster], disk[cluster], typical(asked, "set", WRITTEN, "%.1f")
 }
 function print_throughput(    at) {
-    split("small matrixkv-rust;Rust client;small matrixkv-shared;Redis protocol;small matrixkv;HTTP;" \
-        "shards matrixkv-rust;Rust client, 1,000 shards;shards matrixkv-shared;Redis protocol, 1,000 shards;" \
-        "shards matrixkv;HTTP, 1,000 shards;small etcd-shared;etcd", shown, ";")
-    print_rates("writes", "set")
-    print_rates("reads", "get")
+    split("small matrixkv;HTTP;shards matrixkv;HTTP, 1,000 shards;small etcd-shared;etcd", shown, ";")
     print_rates("scans of 100 keys", "scan")
     print "| one caller | write, p50 ms | write, p99 ms | read, p50 ms | read, p99 ms |\n|---|---:|---:|---:|---:|"
     for (at = 1; at in shown; at += 2) {
@@ -64,8 +60,6 @@ function print_etcd_api(    ours, etcd) {
     ours = "etcd-api matrixkv-grpc-shared"
     etcd = "small etcd-shared"
     print_comparison_head("request")
-    print_comparison("put, 256 callers", ours, etcd, "set")
-    print_comparison("get, 256 callers", ours, etcd, "get")
     print_comparison("put, one caller", ours, etcd, "set-1")
     print_comparison("update beside a watcher, 256 callers", ours, etcd, "update")
     print ""
