@@ -5,4 +5,4 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cargo fmt --all -- "$@"
-rustfmt --edition 2024 "$@" sim/src/workload/*/mod.rs .cargo/protobuf-build/lib.rs tests/soak/worker-pool/*.rs tests/soak/etcd/*.rs
+rustfmt --edition 2024 "$@" sim/src/workload/*/mod.rs .cargo/protobuf-build/lib.rs tests/soak/worker-pool/*.rs tests/soak/etcd/*.rs tests/bench/*.rs
