@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Measures every table of docs/reference/benchmarks.md and the figures of README.md, and writes each as soon as it is measured. A
-# measurement that fails does not stop the others. Takes less than an hour on two cores, which must be idle. Needs 30 GB of disk, curl, jq,
+# measurement that fails does not stop the others. Takes about an hour on two cores, which must be idle. Needs 30 GB of disk, curl, jq,
 # and the packages libnghttp2-dev, protobuf-compiler, libprotobuf-dev and python3-venv.
-#   tests/bench/benchmarks.sh [PART...]   only these parts. The part "figures" has the README's table, and takes about eight minutes
+#   tests/bench/benchmarks.sh [PART...]   only these parts. The part "figures" has the README's table, and takes about eleven minutes
 #   MATRIXKV=FILE RUST_CLIENT=FILE        builds of this commit, of the server and of rust_client.rs; else cargo builds them
 #   ETCD=FOLDER                           the etcd to compare with, instead of that of Debian 13; in "figures", beside Debian's
 #   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4); failover has ten kills for each
@@ -67,10 +67,10 @@ measure() {
         figures) measure_figures ;;
         failover) measure_failover ;;
         throughput)
-            LASTS=${LASTS:-2} CASES="small shards" TESTS="set scan set-1 get-1" STORES="matrixkv etcd-shared" from_bench bench
+            LASTS=${LASTS:-4} CASES="small shards" TESTS="set scan set-1 get-1" STORES="matrixkv matrixkv-rust etcd-shared" from_bench bench
             ;;
         etcd-api)
-            LASTS=${LASTS:-3} CASES="small etcd-api" TESTS="set-1 update" STORES="matrixkv-grpc-shared etcd-shared" from_bench etcd-api
+            LASTS=${LASTS:-4} CASES="small etcd-api" TESTS="set-1 update" STORES="matrixkv-grpc-shared etcd-shared" from_bench etcd-api
             ;;
         txn)
             LASTS=${LASTS:-2} CASES=txn TESTS="set txn-one txn-two txn-hot txn-one-1 txn-two-1" STORES="matrixkv etcd-shared" from_bench txn

@@ -34,7 +34,7 @@ function print_footprint(title, cluster, asked) {
     printf "| %s | %s | %s | %s |\n", title, memory[cluster], disk[cluster], typical(asked, "set", WRITTEN, "%.1f")
 }
 function print_throughput(    at) {
-    split("small matrixkv;HTTP;shards matrixkv;HTTP, 1,000 shards;small etcd-shared;etcd", shown, ";")
+    split("small matrixkv-rust;Rust client;small matrixkv;HTTP;shards matrixkv;HTTP, 1,000 shards;small etcd-shared;etcd", shown, ";")
     print_rates("scans of 100 keys", "scan")
     print "| one caller | write, p50 ms | write, p99 ms | read, p50 ms | read, p99 ms |\n|---|---:|---:|---:|---:|"
     for (at = 1; at in shown; at += 2) {
