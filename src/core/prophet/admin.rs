@@ -8,7 +8,7 @@ use crate::{
     health::Contact,
     planted::{Bug, planted},
     types::{Peer, PeerRole, ShardId, StoreId},
-    wire::{AdminRequest, ProphetReply, ShardHeartbeat, StoreState},
+    wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
 
 /// Splits whose new shards Prophet expects to report.
@@ -67,6 +67,19 @@ impl Prophet {
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
             Err(why) => Some(self.refusal(request, why)),
+        }
+    }
+
+    /// Decides the command whose last step is `goal` again, on the membership that has overtaken its operator. The
+    /// command was accepted on a heartbeat, which may be older than a change that the administrator had already seen.
+    pub(super) fn decide_again(&mut self, shard: ShardId, goal: ShardStep) {
+        let begun = match goal {
+            ShardStep::Lead(peer) => self.transfer_leader(shard, peer.store),
+            ShardStep::Put(peer) => self.add_replica(shard, peer.store),
+            ShardStep::Remove(peer) => self.remove_replica(shard, peer.store),
+        };
+        if let Err(why) = begun {
+            self.log_decision(format!("{shard}: the administrator's command no longer applies: {why}"));
         }
     }
 

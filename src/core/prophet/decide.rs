@@ -17,7 +17,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
-    wire::{ShardOrder, ShardStep, StoreInfo, StoreState},
+    wire::{OperatorOutcome, ShardOrder, ShardStep, StoreInfo, StoreState},
 };
 
 /// A new leader waits for heartbeats of this part of the stores and shards before it moves anything.
@@ -56,8 +56,16 @@ impl Prophet {
     pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let view = self.leader.view_mut();
         let heartbeat = view.shards.get(&shard)?;
+        let commanded = view.operators.get(shard).filter(|operator| operator.kind == Kind::Admin);
+        let goal = commanded.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
-            self.log_decision(format!("{shard}: operator {outcome}"));
+            self.log_decision(format!("{shard}: operator {}", outcome.text()));
+            // The checkers find Prophet's own goals again, but they know nothing of a command.
+            if outcome == OperatorOutcome::Overtaken
+                && let Some(goal) = goal
+            {
+                self.decide_again(shard, goal);
+            }
         }
         if self.has_heard_enough() {
             self.check(shard);

@@ -228,14 +228,14 @@ impl Operators {
     }
 
     /// Compares the shard's operator with a heartbeat. Gives its outcome if it ended.
-    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<&'static str> {
+    pub fn observe(&mut self, heartbeat: &ShardHeartbeat, now: Instant) -> Option<OperatorOutcome<'static>> {
         let shard = heartbeat.route.shard.id;
         let outcome = match self.running.get_mut(&shard)?.observe(heartbeat, now) {
             Progress::Runs => return None,
-            Progress::Finished => DONE,
-            Progress::Overtaken => OperatorOutcome::Overtaken.text(),
+            Progress::Finished => OperatorOutcome::Done,
+            Progress::Overtaken => OperatorOutcome::Overtaken,
         };
-        self.end(shard, outcome, now);
+        self.end(shard, outcome.text(), now);
         Some(outcome)
     }
 

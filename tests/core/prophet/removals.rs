@@ -397,3 +397,28 @@ fn planted_bugs_fail_these_tests() {
         assert!(result.is_err(), "{name} does not notice {}", bug.name());
     }
 }
+
+/// Prophet accepts each command before it hears that a move has added a learner and removed it again.
+#[test]
+fn a_command_outlasts_a_change_that_prophet_had_not_heard_of() {
+    use AdminRequest::{AddReplica, RemoveReplica, TransferLeader};
+
+    let order_after = |command: fn(_, _) -> AdminRequest, place: usize| {
+        let mut cluster = Cluster::new(4);
+        cluster.shard.epoch.conf_ver += 2;
+        assert_eq!(cluster.admin(command(cluster.shard.id, cluster.stores[place])), ProphetReply::Accepted);
+        (cluster.report(), cluster.stores[place])
+    };
+    assert!(matches!(order_after(RemoveReplica, 1), (Some(ShardStep::Remove(peer)), store) if peer.store == store));
+    assert!(matches!(order_after(TransferLeader, 1), (Some(ShardStep::Lead(peer)), store) if peer.store == store));
+    assert!(matches!(order_after(AddReplica, 3), (Some(ShardStep::Put(peer)), store) if peer.store == store));
+}
+
+#[test]
+fn a_removal_that_a_change_has_made_unsafe_is_not_decided_again() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(cluster.admin(AdminRequest::RemoveReplica(cluster.shard.id, cluster.stores[0])), ProphetReply::Accepted);
+    cluster.obey(ShardStep::Remove(cluster.shard.peers[2]));
+    cluster.obey(ShardStep::Remove(cluster.shard.peers[1]));
+    assert!(matches!(cluster.report(), Some(ShardStep::Put(_))), "the last voter stays, and the shard is repaired");
+}
