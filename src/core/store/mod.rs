@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::damage::BLAME;
 pub use inspect::{
     Inspection, inspect,
-    rehearse::rehearse,
+    rehearse::{Rehearsed, rehearse},
     rescue::{Rescued, rescue, rescue_with},
 };
 pub use io::{

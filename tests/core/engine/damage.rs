@@ -5,13 +5,16 @@ use std::path::Path;
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, Engine, EngineError, Live, Reclaimer, Table},
+    engine::{Batch, Engine, EngineError, Live, Reclaimer, Table, log_key},
     env::{Disk, File, MemoryDisk, ReadFault},
     planted::{Bug, CAN_PLANT, plant},
-    store::{Rescued, Store, StoreConfig, rescue_with},
-    types::{Incarnation, KeyRange, Rng, StoreId},
-    wire::encode,
+    raft::{Group, GroupRow},
+    shard::{Command, KvMachine, Proposal},
+    store::{Rehearsed, Rescued, Store, StoreConfig, rehearse, rescue_with},
+    types::{Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
+    wire::{Edit, Write, encode},
 };
+use protobuf::Message as _;
 
 use super::{
     FILE, killed,
@@ -58,6 +61,29 @@ fn a_copy_repairs_a_value_for_old_views_too() {
     assert!(engine.repair(damaged, copy).unwrap(), "the peer has the old value until its next flush");
     assert_eq!(view.get(Table::Data, &key(5)).unwrap(), Some(Bytes::from(row(4000))));
     assert!(engine.damaged_values().is_empty() && engine.check().is_ok());
+}
+
+/// A peer that heard a plain "no copy" from this replica would take its own damaged value for lost.
+#[test]
+fn a_search_of_the_log_names_the_damage_that_it_could_not_pass() {
+    let engine = with_damaged_value(&MemoryDisk::default());
+    let id = ShardId(7);
+    let peer = Peer { replica: ReplicaId(8), store: StoreId(1), role: PeerRole::Voter };
+    let machine = KvMachine::empty(Shard { id, range: KeyRange::all(), epoch: Epoch::FIRST, peers: vec![peer] });
+    let mut batch = Batch::new(engine.view());
+    Group::write_first(id, peer.replica, &[peer], &machine, &mut batch).unwrap();
+    engine.commit(batch).unwrap();
+    let search = || rehearse(&engine.view(), id, &key(6), 0, &[]).unwrap();
+    assert_eq!(search(), Rehearsed::Missing { blocked_by: [].into() });
+
+    let append = Write::plain(key(5).into(), Edit::Append("more".into()));
+    let command = encode(&Command::Write(append, Proposal::plain(Epoch::FIRST.version)));
+    let index = GroupRow::read(&engine.view(), id).unwrap().unwrap().applied + 1;
+    let entry = raft::eraftpb::Entry { index, data: encode(&vec![command]).into(), ..Default::default() };
+    let mut batch = Batch::new(engine.view());
+    batch.put(Table::Log, log_key(id, index), entry.write_to_bytes().unwrap().into());
+    engine.commit(batch).unwrap();
+    assert_eq!(search(), Rehearsed::Missing { blocked_by: [key(5).into()].into() });
 }
 
 #[test]

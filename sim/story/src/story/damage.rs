@@ -4,7 +4,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Table, group_key, log_key, row_hash},
     raft::GroupRow,
-    store::{Rescued, rehearse, rescue},
+    store::{Rehearsed, Rescued, rehearse, rescue},
     wire::{RaftMessage, SnapshotId, decode, encode},
 };
 use protobuf::Message as _;
@@ -59,7 +59,7 @@ impl Cluster {
             self.node(other).disk.view().get(Table::Data, key.as_bytes()).unwrap().expect("the store has the key");
         let hash = row_hash(key.as_bytes(), &row);
         let copy = rehearse(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
-        let found = if copy == Some(row) { "a" } else { "no" };
+        let found = if copy == Rehearsed::Found(row) { "a" } else { "no" };
         self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
     }
 

@@ -14,7 +14,7 @@ use crate::{
         driver::mailbox::{ReplyTo, StoreMailbox},
     },
     planted::{Bug, planted},
-    store::{self, StoredReplica},
+    store::{self, Rehearsed, StoredReplica},
     types::ShardId,
     wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
 };
@@ -75,8 +75,6 @@ impl<E: Env> DiskRequests<E> {
     fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
         self.context.env.clone().spawn("send a copy", async move {
             let (engine, id) = (self.context.engine.clone(), (key.clone(), hash));
-            // A report says neither that this node has a copy, nor that it has none.
-            let undecided = || DiskReply::Report(Box::default());
             // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
             let has_damage = self.disk_state.has_damaged_file();
             let has_damage = if planted(Bug::MissCopyBehindDamage) { false } else { has_damage };
@@ -88,8 +86,9 @@ impl<E: Env> DiskRequests<E> {
                     Lookup::Missing => {}
                 }
             }
-            let found =
-                self.context.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
+            let disk_state = self.disk_state.clone();
+            let find = move || find_copy(&engine, &disk_state, shard, &key, hash, &start);
+            let found = self.context.env.disk().offload_read(find).await;
             let reply = match found {
                 Ok(copy @ DiskReply::Copy(_)) => copy,
                 Ok(none) => {
@@ -106,7 +105,19 @@ impl<E: Env> DiskRequests<E> {
     }
 }
 
-fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<DiskReply, EngineError> {
+/// A report says neither that this node has a copy, nor that it has none.
+fn undecided() -> DiskReply {
+    DiskReply::Report(Box::default())
+}
+
+fn find_copy(
+    engine: &Engine,
+    disk_state: &DiskState,
+    shard: ShardId,
+    key: &[u8],
+    hash: u64,
+    start: &[u8],
+) -> Result<DiskReply, EngineError> {
     let is_also_damaged = match engine.find_copy(key, hash) {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
@@ -122,8 +133,14 @@ fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8
     };
     // The view follows the search, so its index shows each replacement that has hidden the row from it.
     let view = engine.view();
-    if let Some(copy) = store::rehearse(&view, shard, key, hash, start)? {
-        return Ok(DiskReply::Copy(copy));
+    let blocked_by = match store::rehearse(&view, shard, key, hash, start)? {
+        Rehearsed::Found(copy) => return Ok(DiskReply::Copy(copy)),
+        Rehearsed::Missing { blocked_by } => blocked_by,
+    };
+    // A transaction that waits here for the repair of one key may write the last copy of another.
+    if !blocked_by.is_subset(&disk_state.sought_in_vain()) {
+        disk_state.begin_repair();
+        return Ok(undecided());
     }
     let has_other = match view.get(Table::Data, key) {
         // Otherwise a later entry has replaced the damaged copy.

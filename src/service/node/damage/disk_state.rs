@@ -1,10 +1,14 @@
 //! The state of a node's disk, as its repairs and scrubs report it.
 
-use std::sync::{
-    Mutex, MutexGuard,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
+use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::aside_values::AsideValues;
@@ -19,6 +23,8 @@ use crate::{
 pub(in crate::node) struct DiskState {
     /// Without the store's part.
     report: Mutex<DiskReport>,
+    /// The keys of the damaged values for which every replica has answered the last request, and none with a copy.
+    sought_in_vain: Mutex<BTreeSet<Bytes>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has given up the lost values.
     pub(super) must_discard: AtomicBool,
@@ -64,6 +70,10 @@ impl DiskState {
 
     pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {
         self.report.lock().expect("no holder panics")
+    }
+
+    pub(super) fn sought_in_vain(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
+        self.sought_in_vain.lock().expect("no holder panics")
     }
 
     /// The engines of the folder, with the names of their files.

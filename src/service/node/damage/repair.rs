@@ -2,7 +2,8 @@
 //! and it works while every replica has some damage.
 //!
 //! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
-//! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost.
+//! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost, nor
+//! is one that a replica may yet compute from its log, once another value is repaired there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -115,6 +116,9 @@ impl<E: Env> Repairer<E> {
             }
             self.sought.insert(sought.value.offset(), sought);
         }
+        for gone in before.values() {
+            self.disk_state.sought_in_vain().remove(&gone.value.key);
+        }
         let due = self.sought.iter().filter(|(_, sought)| sought.due <= now);
         let mut due: Vec<_> = due.map(|(offset, sought)| (sought.due, *offset)).collect();
         due.sort_unstable();
@@ -130,7 +134,8 @@ impl<E: Env> Repairer<E> {
         let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &replicas))).await;
         for (offset, fate) in offsets.into_iter().zip(fates) {
             let Some(fate) = fate? else {
-                self.sought.remove(&offset);
+                let gone = self.sought.remove(&offset).expect("it was due");
+                self.disk_state.sought_in_vain().remove(&gone.value.key);
                 self.sent = None;
                 continue;
             };
@@ -163,6 +168,12 @@ impl<E: Env> Repairer<E> {
             let replies = join_all(others.map(|peer| self.ask(peer.store, owner, value))).await;
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
+            }
+            // An undecided reply counts as an answer, or two stalled replicas would wait for each other for good.
+            if replies.contains(&None) {
+                self.disk_state.sought_in_vain().remove(&value.key);
+            } else {
+                self.disk_state.sought_in_vain().insert(value.key.clone());
             }
             fate = fate_by(&replies, owner.applied);
             if fate == Fate::Lost {
@@ -234,6 +245,7 @@ impl<E: Env> Repairer<E> {
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
         let is_repaired = self.context.env.disk().offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
+            self.disk_state.sought_in_vain().remove(&value.key);
             log::warn!(key = brief(&value.key), "a value in store.values was damaged, and is repaired");
             self.disk_state.report().repaired += 1;
             self.context.metrics.value_repaired();
