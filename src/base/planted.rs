@@ -78,8 +78,6 @@ bugs! {
     ListenToGivenUp = "listen-to-given-up",
     /// A node rounds the versions of other folders down before it saves them.
     RoundSavedVersions = "round-saved-versions",
-    /// A node exits on the word of a witness that it does not know, or would not admit.
-    ObeyAnyWitness = "obey-any-witness",
     /// A follower goes on, and answers reads, although its leader has other entries than it has committed.
     IgnoreForkedLog = "ignore-forked-log",
     /// A restore continues a merged shard first, which destroys the last rows of keys that were split off before.

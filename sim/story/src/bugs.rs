@@ -281,7 +281,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
 
         Bug::RoundSavedVersions => (&[Durable, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
-        Bug::ObeyAnyWitness => (&[Stopped], &[Plan("copy-from-a-drill.toml")]),
         Bug::IgnoreForkedLog => (&[Durable], &[Plan("newest-snapshot-starts-last.toml")]),
         Bug::RestoreAbsorberFirst => {
             (ANY, &[Core("the_last_rows_of_a_merged_shard_go_on_before_the_shard_that_absorbed_it")])

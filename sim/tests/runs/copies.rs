@@ -26,3 +26,9 @@ fn a_cluster_returns_from_skewed_snapshots() {
 fn a_member_that_a_recovery_drops_votes_again() {
     must_hold_with(PutBack::DroppedMember);
 }
+
+/// Aims at `stopped`.
+#[test]
+fn a_copy_from_a_drill_ends_no_sound_node() {
+    must_hold_with(PutBack::DrilledCopy);
+}

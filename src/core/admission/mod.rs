@@ -43,7 +43,9 @@ const GREET_OBJECTOR_EVERY: Duration = Duration::from_secs(1);
 /// A node that calls for this time without being admitted is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// A node that has sent nothing for this time was away, and could answer nothing.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// A node that is not admitted is no longer reported this long after its last call.
+const REPORT_FOR: Duration = Duration::from_secs(15);
 /// Incarnations whose greetings are kept. One that is forgotten is greeted again.
 const CONTACTS_MAX: usize = 4096;
 
@@ -367,7 +369,7 @@ impl Admission {
 
     /// The stores that have called lately, and for a while in vain.
     pub fn ignored(&self, now: Instant) -> BTreeMap<StoreId, Ignored> {
-        let calling = self.contacts.values().filter(|contact| now.since(contact.heard_at) <= SILENCE_MAX);
+        let calling = self.contacts.values().filter(|contact| now.since(contact.heard_at) <= REPORT_FOR);
         calling.filter_map(|contact| Some((contact.store, contact.reported?))).collect()
     }
 
@@ -396,9 +398,6 @@ impl Admission {
 
 /// Whether an objection ends this node. One witness suffices, since a lone survivor must stop two given-up nodes.
 fn obeys(witness: &Standing, is_trusted: bool, refusal: Refusal) -> bool {
-    if planted(Bug::ObeyAnyWitness) {
-        return !witness.is_gone;
-    }
     // Release 0.1.5 proves nothing to a store that is gone.
     let cannot_prove = matches!(refusal, Refusal::GivenUp(_)) && witness.version < ClusterVersion::RESTORES;
     witness.is_known && !witness.is_gone && (is_trusted || cannot_prove)
