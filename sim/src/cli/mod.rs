@@ -135,7 +135,7 @@ struct Compare {
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
     /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long, value_parser = seconds)]
+    #[arg(long)]
     seconds: Option<u64>,
     /// Another build of this program for the second run, such as one without optimisation
     #[arg(long)]
@@ -157,7 +157,7 @@ struct Mutants {
     #[arg(long)]
     bug: Option<String>,
     /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long, value_parser = seconds)]
+    #[arg(long)]
     seconds: Option<u64>,
     /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
     #[arg(long, value_delimiter = ',', default_values = ["all", "steered"])]
@@ -229,14 +229,6 @@ fn verdict(is_good: bool) -> &'static str {
         (true, true) => "INTERRUPTED",
         (false, false) => "FAILED",
         (false, true) => "FAILED, and interrupted",
-    }
-}
-
-/// The length of a seed.
-fn seconds(text: &str) -> Result<u64, String> {
-    match text.parse::<u64>() {
-        Ok(0) => Err("a seed of no time has no faults and no writes to check; give at least 1".into()),
-        parsed => parsed.map_err(|error| error.to_string()),
     }
 }
 

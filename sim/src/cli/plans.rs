@@ -47,7 +47,7 @@ struct Which {
 #[derive(Args)]
 struct Expand {
     /// Simulated seconds of the seed. Without it a seed takes up to 60
-    #[arg(long, value_parser = super::seconds)]
+    #[arg(long)]
     seconds: Option<u64>,
     /// The seed's faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]

@@ -28,7 +28,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
     /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long, value_parser = super::seconds)]
+    #[arg(long)]
     seconds: Option<u64>,
     /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]

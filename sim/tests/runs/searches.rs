@@ -104,10 +104,8 @@ fn a_sweep_has_a_line_for_each_seed_and_ends_with_its_verdict() {
 
 #[test]
 fn a_search_that_would_test_nothing_is_refused() {
-    for arguments in
-        ["hunt --minutes 0", "sweep --seeds 3..3", "sweep --seeds 0..2 --seconds 0", "run --seed 1 --seconds 0"]
-    {
+    for arguments in ["hunt --minutes 0", "sweep --seeds 3..3"] {
         let lines = Search::start("empty", "", arguments, "").ends_with(2, "");
-        assert!(lines[0].contains("no seed") || lines[0].contains("no time"), "{lines:#?}");
+        assert!(lines[0].contains("no seed"), "{lines:#?}");
     }
 }
