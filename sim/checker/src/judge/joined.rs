@@ -1,7 +1,7 @@
 //! Recognises logs of several clients that were joined one after the other. The order of the lines says what came
 //! first, so such a file can accuse a sound store, and can hide a stale read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use crate::{edn::Edn, source::exact_time};
 
@@ -14,6 +14,10 @@ pub struct Joined {
     events: usize,
     /// The number of each client's first event.
     first_events: BTreeMap<u64, usize>,
+    /// The time of each client's first event, and of its latest one.
+    spans: BTreeMap<u64, RangeInclusive<i128>>,
+    /// Whether a client's time falls back over most of its log, as when two recorders use one process number.
+    pub has_shared_number: bool,
     last_client: Option<u64>,
     last_time: Option<i128>,
     /// Whether a client has come back after the event of another.
@@ -27,6 +31,11 @@ pub struct Joined {
 impl Joined {
     pub fn observe(&mut self, client: u64, line: usize, event: &Edn) {
         self.events += 1;
+        if let Some(time) = exact_time(event) {
+            let span = self.spans.entry(client).or_insert(time..=time);
+            self.has_shared_number |= span.start() < span.end() && time < span.start().midpoint(*span.end());
+            *span = *span.start()..=time;
+        }
         if let Some(time) = exact_time(event)
             && self.last_time.replace(time) > Some(time)
         {

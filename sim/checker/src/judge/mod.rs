@@ -34,7 +34,7 @@ pub use options::Options;
 use report::Draft;
 pub use report::{Report, Status};
 #[doc(hidden)]
-pub use successes::Successes;
+pub use successes::{Successes, cas_refused_in_vain};
 use survey::Survey;
 
 pub use crate::source::files::find;
@@ -88,6 +88,10 @@ fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
         draft.notes.insert(0, warning.clone());
     }
     let report = draft.finish(name, model, &survey);
+    // Such logs cannot be sorted, and in their present order they may hide a stale read.
+    if survey.joined.has_shared_number && report.status == Status::Valid {
+        sort_by_time(text).map_err(|error| with_warning(error.to_string()))?;
+    }
     if survey.joined.has_seam() && judge_by_time(name, text, options).is_ok_and(|other| other.status != report.status) {
         return Err(with_warning("the lines and the times of the events lead to different verdicts".into()));
     }

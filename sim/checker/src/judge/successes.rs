@@ -11,26 +11,10 @@ use crate::{
 const CALLS_MIN: u64 = 20;
 
 /// Parts of the errors with which stores answer a compare-and-set that found another value, or no key.
-const FALSE_CONDITION: [&str; 18] = [
-    "condition",
-    "match",
-    "expected",
-    "compar",
-    "conflict",
-    "differ",
-    "value",
-    "version",
-    "found",
-    "exist",
-    "missing",
-    "applied",
-    "false",
-    "cas-fail",
-    "cas fail",
-    "404",
-    "409",
-    "412",
-];
+const FALSE_CONDITION: &str = "condition match expected compar conflict differ equal value version found exist such missing \
+                               applied false stale changed unmet wrong current casfail cas-fail cas-error 404 409 412";
+/// Parts of errors that have another cause, although they may contain one of those, as in "no leader found".
+const OUTAGE: &str = "connect leader timeout timed-out unavailable page valueerror";
 
 /// The calls of each function, or of a group of functions such as all writes.
 #[derive(Debug, Default)]
@@ -61,15 +45,29 @@ impl Successes {
 }
 
 /// Whether the `:fail` of a cas may mean that its condition was false. Jepsen's clients give no error in that case.
-pub fn may_be_false_condition(event: &Edn) -> bool {
+fn may_be_false_condition(event: &Edn) -> bool {
     // Older logs have the error in place of the value.
     let in_value = event.get("value").filter(|value| value.word().is_some());
     let Some(error) = event.get("error").or(event.get("exception")).or(in_value) else { return true };
-    let error = error.to_string().to_lowercase().replace('_', "-").replace("unexpected", "");
-    FALSE_CONDITION.iter().any(|part| error.contains(part))
+    let error = error.to_string().to_lowercase().replace(['_', ' '], "-").replace("unexpected", "");
+    let has_one_of = |parts: &str| parts.split(' ').any(|part| error.contains(part));
+    // The numbers are Maelstrom's codes for a missing key and a failed precondition.
+    matches!(error.trim_matches('"'), "" | "20" | "22") || has_one_of(FALSE_CONDITION) && !has_one_of(OUTAGE)
 }
 
-/// As [`Successes::never_worked`], if each cas that failed had expected the only value that its register could have.
+/// Whether a `:fail` is the store's regular answer to the function `f`, so that the call has worked.
+pub fn is_regular_failure(f: &str, event: &Edn) -> bool {
+    match f {
+        "cas" => may_be_false_condition(event),
+        "dequeue" => {
+            matches!(event.get("error").or(event.get("value")).and_then(Edn::word), Some("empty" | "exhausted"))
+        }
+        _ => false,
+    }
+}
+
+/// As [`Successes::never_worked`], if no cas succeeded, and all or many that failed had expected the only value that
+/// their register could have.
 pub fn cas_refused_in_vain(operations: &[Operation]) -> Option<String> {
     let swaps = || operations.iter().filter(|one| one.f == Function::Cas);
     let calls = swaps().count() as u64;
@@ -91,6 +89,8 @@ pub fn cas_refused_in_vain(operations: &[Operation]) -> Option<String> {
         let is_alone = *others_end <= last.invoke_index && end(last) < cas.invoke_index;
         is_alone && matches!(last.f, Function::Set | Function::Delete) && last.value == Value::Text(expected.clone())
     };
-    let is_in_vain = swaps().filter(|one| one.outcome == Outcome::Failed).all(was_true);
-    is_in_vain.then(|| format!("none of the {calls} calls of cas worked, although their conditions were true"))
+    let failed = || swaps().filter(|one| one.outcome == Outcome::Failed);
+    let refused = failed().filter(|one| was_true(one)).count();
+    let is_in_vain = refused >= failed().count().min(CALLS_MIN as usize);
+    is_in_vain.then(|| format!("none of the {calls} calls of cas worked, although {refused} had a true condition"))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     joined::Joined,
-    successes::{Successes, may_be_false_condition},
+    successes::{Successes, is_regular_failure},
 };
 use crate::{
     edn::Edn,
@@ -49,6 +49,8 @@ pub struct Survey<'t> {
     pub syntax: Syntax,
     pub tally: Tally,
     pub successes: Successes,
+    /// What the last call of each client does.
+    accesses: BTreeMap<u64, Access>,
     pub unfinished_line: Option<usize>,
     pub joined: Joined,
     pub keys: Keys,
@@ -76,6 +78,12 @@ pub struct Survey<'t> {
     open: BTreeMap<u64, Option<Edn<'t>>>,
 }
 
+#[derive(Clone, Copy)]
+struct Access {
+    reads: bool,
+    writes: bool,
+}
+
 impl<'t> Survey<'t> {
     pub fn of(source: Source<'t>) -> Result<Self, HistoryError> {
         let mut events = Events::new(source);
@@ -83,6 +91,7 @@ impl<'t> Survey<'t> {
             syntax: events.syntax().unwrap_or(Syntax::Edn),
             tally: Tally::default(),
             successes: Successes::default(),
+            accesses: BTreeMap::new(),
             unfinished_line: None,
             joined: Joined::default(),
             keys: Keys::default(),
@@ -157,8 +166,8 @@ impl<'t> Survey<'t> {
         let Some(asked) = (event_type != EventType::Invoke).then(|| self.open.remove(&client)).flatten() else {
             return;
         };
-        if event_type == EventType::Ok || event_type == EventType::Fail && f == "cas" && may_be_false_condition(event) {
-            self.count(event, 0, 1);
+        if event_type == EventType::Ok || event_type == EventType::Fail && is_regular_failure(f, event) {
+            self.count(client, event, 0, 1);
         }
         self.tally.done += usize::from(event_type == EventType::Ok);
         self.tally.failed += usize::from(event_type == EventType::Fail);
@@ -176,7 +185,7 @@ impl<'t> Survey<'t> {
     }
 
     /// Counts an event for its function, and for the reads and the writes. A transaction may be both.
-    fn count(&mut self, event: &Edn, calls: u64, worked: u64) {
+    fn count(&mut self, client: u64, event: &Edn, calls: u64, worked: u64) {
         let f = source::function(event);
         let value = source::key_and_value(event).map(|(_, value)| value).or(event.get("value"));
         let steps = value.and_then(Edn::list).unwrap_or_default().iter().filter_map(source::operation_name);
@@ -190,10 +199,17 @@ impl<'t> Survey<'t> {
                 writes = true;
             }
         }
-        if reads {
+        // An answer may lack the steps of its transaction, so the invocation decides.
+        let mut access = Access { reads, writes };
+        if calls > 0 {
+            self.accesses.insert(client, access);
+        } else if let Some(invoked) = self.accesses.remove(&client) {
+            access = invoked;
+        }
+        if access.reads {
             self.successes.add("reads", calls, worked);
         }
-        if writes {
+        if access.writes {
             self.successes.add("writes", calls, worked);
         }
         if !f.is_empty() {
@@ -204,7 +220,7 @@ impl<'t> Survey<'t> {
     fn invoke(&mut self, client: u64, line: usize, event: &Edn<'t>) {
         let f = source::function(event);
         self.tally.operations += 1;
-        self.count(event, 1, 0);
+        self.count(client, event, 1, 0);
         self.tally.unanswered_reads += usize::from(source::is_read(f));
         self.keys.observe(line, event);
         let asked = event.get("value").filter(|_| f == "add" || source::is_read(f) || source::takes_value(f)).cloned();

@@ -508,7 +508,14 @@ fn a_function_that_never_worked_is_no_pass() {
 
 #[test]
 fn a_cas_whose_condition_was_false_has_worked() {
-    for (error, status) in [("", Valid), ("[:precondition-failed]", Valid), (":connection-refused", Undecided)] {
+    for (error, status) in [
+        ("", Valid),
+        ("[:precondition-failed]", Valid),
+        (":not-equal", Valid),
+        ("22", Valid),
+        (":connection-refused", Undecided),
+        (":no-leader-found", Undecided),
+    ] {
         assert_text(
             &(history("0 :write 1 | 0 :read nil > 1") + &repeated(20, ":cas [2 N]", ":fail", error)),
             status,
@@ -576,4 +583,24 @@ fn a_caller_may_name_the_workload_of_transactions() {
     let text = history("0 :txn [[:w 1 7]]");
     assert!(transactions::History::parse_as(&text, Workload::RwRegister).is_ok());
     assert!(transactions::History::parse_as(&text, Workload::ListAppend).is_err());
+}
+
+#[test]
+fn one_false_condition_excuses_no_cas_that_always_fails() {
+    let calls = repeated(20, ":cas [1 N]", ":fail", "") + &repeated(1, ":cas [2 N]", ":fail", "");
+    assert_text(&(history("0 :write 1 | 0 :read nil > 1") + &calls), Undecided, "20 had a true condition");
+}
+
+#[test]
+fn an_empty_queue_and_an_answer_without_steps_have_worked() {
+    let empty = repeated(20, ":dequeue nil", ":fail", ":empty");
+    assert_text(&(empty + &history("0 :enqueue 1 | 0 :drain nil > [1]")), Valid, "");
+    let writes = history("0 :txn [[:write 1 7]] > nil").repeat(20);
+    assert_text(&(writes + &history("0 :txn [[:read 1 nil]] > [[:read 1 7]]")), Valid, "");
+}
+
+#[test]
+fn joined_logs_with_one_process_number_hide_no_stale_read() {
+    let stale = joined("1 :write 1 | 0 :read nil", |n| n.to_string());
+    assert_text(&stale.replace(":process 1", ":process 0"), Unreadable, "give each client a number of its own");
 }
