@@ -179,11 +179,12 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
             // This answer only asks for the body of the request.
             let request = lock(&unanswered).take_if(|_| answer != b"HTTP/1.1 100 Continue\r\n\r\n");
             if let Some(request) = request {
+                // A write has worked even if its answer is dropped, and a test may drop all on purpose.
+                lock(&traffic).answered(&request, answer);
                 if rng.chance(loss) {
                     lock(&traffic).dropped(cluster.since(), number, &request, answer);
                     return Ok(());
                 }
-                lock(&traffic).answered(&request, answer);
             }
             to_client.write_all(&bytes[..read]).await?;
         }

@@ -46,6 +46,7 @@ use crate::{
     run::{End, Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
     target::Target,
 };
+use matrixkv_checker::{history::operations, judge::cas_refused_in_vain};
 
 pub use self::{
     command::{plan_for_command, run_command},
@@ -125,8 +126,14 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     let report = report(&cluster, options);
     if let Some((store, takes_writes)) = cluster.foreign().zip(takes_writes) {
         foreign::demand_service(&report, &store, takes_writes)?;
+    } else if let Some(store) = cluster.foreign().filter(|_| report.verdict() == Verdict::Failed)
+        && let Err(why) = foreign::demand_service(&report, &store, true)
+    {
+        // An interrupted run keeps its files, but its violation may come from a wrong target file.
+        say(&why);
     }
-    let never_worked = report.counters.never_worked();
+    let refused_cas = || cas_refused_in_vain(&operations(&report.recorded.as_ref()?.history).ok()?);
+    let never_worked = report.counters.never_worked().or_else(refused_cas);
     Ok(Finished::new(report, never_worked))
 }
 

@@ -44,6 +44,11 @@ impl Traffic {
     fn count(&mut self, request: &Request, calls: u64, worked: u64) {
         self.successes.add(REQUESTS, calls, worked);
         for function in &request.functions {
+            match function.split_once(' ') {
+                Some(("GET" | "HEAD", _)) => self.successes.add("reads", calls, worked),
+                Some(("PUT" | "POST" | "DELETE", _)) => self.successes.add("writes", calls, worked),
+                _ => {}
+            }
             if self.functions.len() < FUNCTIONS_MAX {
                 self.functions.insert(function.clone());
             }

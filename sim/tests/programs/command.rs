@@ -217,6 +217,7 @@ fn dropped_answers_are_named_and_writes_that_never_worked_are_no_pass() {
         assert_eq!(exchange("MATRIXKV_REDIS", "*3\r\n$3\r\nset\r\n$1\r\nb\r\n$2\r\n\x1bc\r\n"), "");
         for number in 0..20 {
             assert_eq!(ask("MATRIXKV_NODES", &format!("PUT /kv/a{number}"), "1"), None);
+            assert_eq!(ask("MATRIXKV_NODES", "POST /txn", "no JSON"), None);
         }
         return;
     }
@@ -225,10 +226,10 @@ fn dropped_answers_are_named_and_writes_that_never_worked_are_no_pass() {
     let output = chaos(&["--seconds", "0", "--dir", folder, "--", own.to_str().unwrap(), "dropped_answers_are_named"]);
     let progress = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
-    for words in [r#"SET "b" "\x1bc" -> "#, r#"PUT "a19" value="1" -> "#, "none of the 20 calls of PUT /kv/ worked"] {
+    for words in [r#"SET "b" "\x1bc" -> "#, r#"PUT "a19" value="1" -> "#, "none of the 20 calls of POST /txn worked"] {
         assert!(progress.contains(words), "{words}: {progress}");
     }
-    assert_eq!(std::fs::read_to_string(format!("{folder}/dropped-answers.log")).unwrap().lines().count(), 21);
+    assert_eq!(std::fs::read_to_string(format!("{folder}/dropped-answers.log")).unwrap().lines().count(), 41);
 }
 
 /// `sh` stands in for cargo, so `demo` is a script.
