@@ -116,7 +116,12 @@ impl EmptyFolder {
         let down = self.down.max(GLANCE);
         // The healing would end this task, and the cluster cannot recover without its administrator.
         Procedure::begin(world, async move |procedure| {
-            procedure.world.sleep(down).await;
+            let world = &procedure.world;
+            let until = world.now() + down;
+            // The healing starts the nodes early.
+            while world.now() < until && nodes.iter().any(|node| world.state(*node) == State::Down) {
+                world.sleep(GLANCE).await;
+            }
             nodes.iter().for_each(|node| procedure.world.restart(*node));
             give_up(procedure, &nodes, &stores).await;
         });

@@ -51,8 +51,10 @@ fn two_of_three_nodes_return_empty() {
         let fault = format!("fault = [{{ at = '6s', fault = 'empty-folder', also = {also} }}]");
         PlanFile::parse(&format!("knobs = {{ nodes = 3, clients = 2 }}\nheal-at = '9s'\nend-at = '10s'\n{fault}"))
     };
-    let file = plan("[1]").unwrap();
-    at_least(&must_hold(file.knobs, file.plan), "stores given up", 2);
+    for also in ["[1]", "[1], down = '10m'"] {
+        let file = plan(also).unwrap();
+        at_least(&must_hold(file.knobs, file.plan), "stores given up", 2);
+    }
     assert!(plan("[1, 2]").unwrap_err().contains("every member of Prophet"));
 }
 
