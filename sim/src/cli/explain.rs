@@ -71,7 +71,11 @@ fn describe(name: &str) -> Result<Vec<String>, String> {
         parts.push(format!("[knobs]\n{rows}"));
     }
     if parts.is_empty() {
-        return Err(format!("there is no fault or knob {name:?}; `{} explain` lists them", simulator("")));
+        return Err(format!(
+            "there is no fault or knob {name:?}; `{} explain` lists them, but for those within \
+             the knobs `lasting-fault` and `thresholds`",
+            simulator("")
+        ));
     }
     Ok(parts)
 }
