@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     net::{TcpListener, TcpStream},
+    ops::Range,
     path::Path,
     process,
     sync::{LazyLock, Mutex},
@@ -64,17 +65,21 @@ fn ends_address(character: char) -> bool {
     !matches!(character, '0'..='9' | '.' | ':')
 }
 
-/// The port of 127.0.0.1 that stands for this address. It lies below the ephemeral ports, so that no outgoing
-/// connection takes it while its node is down.
+/// The port of 127.0.0.1 that stands for this address.
 fn port_for(address: &str) -> u16 {
     static PORTS: Mutex<BTreeMap<String, u16>> = Mutex::new(BTreeMap::new());
-    let mut ports = PORTS.lock().unwrap();
+    *PORTS.lock().unwrap().entry(address.to_owned()).or_insert_with(free_port)
+}
+
+/// A port that no other test gets. It lies below the ephemeral ports, so that no outgoing connection takes it while its
+/// node is down.
+pub fn free_port() -> u16 {
     // Two runs on one machine most likely begin far apart.
-    let first = 20_000 + (process::id() % 97) as u16 * 100;
-    let next = ports.values().max().map_or(first, |last| last + 1);
+    static UNUSED: LazyLock<Mutex<Range<u16>>> =
+        LazyLock::new(|| Mutex::new(20_000 + (process::id() % 97) as u16 * 100..32_768));
     // `bind` could leave the port taken, since a process that another thread starts holds the socket until `exec`.
     let is_free = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).is_err();
-    *ports.entry(address.to_owned()).or_insert_with(|| (next..32_768).find(is_free).expect("a port is free"))
+    UNUSED.lock().unwrap().find(is_free).expect("a port is free")
 }
 
 /// A Mac's shell allows 256 open files, and some tests have more connections. The nodes inherit the limit.

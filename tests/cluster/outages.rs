@@ -151,11 +151,12 @@ fn a_dead_shard_blocks_no_key_of_a_healthy_one() {
 /// redis-py sends a pipeline again if no byte arrives within its timeout.
 #[test]
 fn a_slow_pipeline_gets_its_first_replies_before_its_last_command_runs() {
-    const SCRIPTS: usize = 100;
+    // Each is short, so that a busy machine takes none beyond the time limit of a script.
+    const SCRIPTS: usize = 250;
     let folder = Folder::new();
     let nodes = cluster(&folder, 1, 1);
     let (mut slow, mut other) = (connect(&nodes[0]), connect(&nodes[0]));
-    let loaded = other.ask("SCRIPT LOAD \"for i = 1, 8000000 do end return redis.call('INCR', KEYS[1])\"");
+    let loaded = other.ask("SCRIPT LOAD \"for i = 1, 2000000 do end return redis.call('INCR', KEYS[1])\"");
     let call = format!("EVALSHA {} 1 n\r\n", loaded.lines().nth(1).expect(&loaded));
     // It is short enough to arrive in one piece.
     slow.send(call.repeat(SCRIPTS).as_bytes());

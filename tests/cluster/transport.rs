@@ -20,7 +20,7 @@ use matrixkv::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::support::within;
+use crate::{machine::free_port, support::within};
 
 type Wire = <RealEnv as Env>::Network;
 
@@ -47,7 +47,7 @@ fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
 
 /// An address that no socket listens on at this moment.
 fn free_address() -> String {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    format!("127.0.0.1:{}", free_port())
 }
 
 fn limits() -> NetworkLimits {

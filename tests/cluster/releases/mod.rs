@@ -21,7 +21,6 @@ mod transcript;
 
 use std::{
     env, fs,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -31,6 +30,7 @@ use serde_json::json;
 use self::session::{replay, runtime};
 use crate::{
     keyspaces::{call, etcd_address},
+    machine::free_port,
     support::{Folder, Node, PATIENCE, Plan, next_host},
 };
 
@@ -126,9 +126,8 @@ fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() 
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
     // The nodes of other tests have the usual ports, each on its own address.
-    let listeners = [8081, 8082, 8083, 8084, 8085].map(|port| (port, TcpListener::bind("0.0.0.0:0").unwrap()));
-    for (port, listener) in listeners {
-        let free = listener.local_addr().unwrap().port();
+    for port in [8081, 8082, 8083, 8084, 8085] {
+        let free = free_port();
         plan.config = plan.config.replace(&format!(":{port}\""), &format!(":{free}\""));
     }
     let mut node = plan.start();
