@@ -9,7 +9,7 @@ default:
 # Formatting and lints, as CI has them
 check:
     bash .ci/format.sh --check
-    cargo clippy --workspace --all-targets -- -D warnings
+    cargo clippy --workspace --all-targets --test programs -- -D warnings
 
 # All tests, simulations included
 test:
@@ -77,7 +77,7 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# Every table of docs/reference/benchmarks.md and the figures of README.md, measured here and written there, in less than an hour
+# Every table of docs/reference/benchmarks.md and the figures of README.md, measured here and written there, in about an hour
 benchmarks *parts:
     bash tests/bench/benchmarks.sh {{parts}}
 

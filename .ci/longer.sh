@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Runs the tests that `cargo test` skips and whose reason ends in "run by `.ci/run`", or a short comparison with a real etcd.
+# `simulated` and `real` each add one of the test programs that sim/Cargo.toml keeps out of `cargo test`.
 #   .ci/longer.sh simulated|real|etcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 case ${1:-} in
-    simulated) binaries=(--test runs) files=(sim/tests/runs) ;;
-    real) binaries=(--test cluster) files=(tests/cluster) ;;
+    simulated) binaries=(--test runs) files=(sim/tests/runs) whole=(--lib) ;;
+    real) binaries=(--test cluster) files=(tests/cluster) whole=(--test programs) ;;
     etcd)
         # Other versions answer differently, and the verdict must not follow Debian's.
         version=$("${ETCD:-$(bash tests/bench/newest-etcd.sh)}/etcd" --version) || true
@@ -16,4 +17,7 @@ case ${1:-} in
     *) echo "usage: .ci/longer.sh simulated|real|etcd" >&2 && exit 2 ;;
 esac
 mapfile -t names < <(grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "${files[@]}" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/\1/p')
-exec cargo test --no-fail-fast "${binaries[@]}" -- --ignored "${names[@]}"
+status=0
+cargo test --no-fail-fast "${whole[@]}" || status=$?
+cargo test --no-fail-fast "${binaries[@]}" -- --ignored "${names[@]}" || status=$?
+exit "$status"

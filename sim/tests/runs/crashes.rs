@@ -61,6 +61,7 @@ pub fn power_lost_right_after_a_vote() {
 /// vote is durable and counts, or it is lost and was never sent. Aims at election safety. Seen to fail with the planted
 /// bugs `skip-sync` and `forget-vote`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
         let crash = |n| {
@@ -116,6 +117,7 @@ fn power_lost_after_a_sync_that_failed_and_a_restart() {
 /// All nodes lose power at once, and what was acknowledged is there. Aims at durability and election safety. Seen to
 /// fail with the planted bug `skip-sync`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn all_nodes_lose_power_at_once() {
     let knobs = busy(5);
     let down = vec![millis(500); knobs.nodes];
@@ -126,6 +128,7 @@ pub fn all_nodes_lose_power_at_once() {
 /// A node dies again and again while it starts. Aims at identical replicas. Seen to fail with the planted bug
 /// `apply-twice-after-restart`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_node_dies_at_every_moment_of_its_start() {
     let lives = (1..=12).map(|n| millis(n * n)).collect::<Vec<_>>();
     let plan = repeated(secs(6), secs(8), 3, |n| KillLoop { node: Target::Node(n as usize), lives: lives.clone() });
@@ -135,6 +138,7 @@ pub fn a_node_dies_at_every_moment_of_its_start() {
 /// A node loses power inside each of the first operations on its disk. Aims at election safety and durability. Seen to
 /// fail with the planted bugs `skip-sync` and `forget-vote`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_at_every_durable_step_of_a_start() {
     let knobs = Knobs { disk_latency: (millis(1), millis(2)), ..busy(108) };
     let mut plan = Plan::empty(LENGTH);
@@ -150,6 +154,7 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
 /// A leader that is cut off with its clients acknowledges nothing and reads nothing stale. Aims at linearizability.
 /// Seen to fail with the planted bug `read-without-quorum`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn leader_cut_off_with_clients_on_its_side() {
     let cut = |n| Isolate { node: Target::Leader(n as u64), lasts: secs(3) };
     must_hold(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
@@ -186,6 +191,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
 /// One link in one direction is gone. Aims at linearizability. Seen to fail with the planted bug
 /// `acknowledge-before-commit`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn one_way_cuts() {
     let cut = |n| CutOneWay { from: n as usize % 4, to: (n as usize + 1 + n as usize / 4) % 4, lasts: secs(2) };
     let plan =
@@ -196,6 +202,7 @@ pub fn one_way_cuts() {
 /// A third of all envelopes is lost, a third comes twice, and many come late, some over a restart of their receiver.
 /// Aims at linearizability and election safety. Seen to fail with the planted bug `propose-doubled-envelope`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_storm_of_duplicate_and_late_envelopes() {
     let knobs = Knobs { think_max: millis(200), ..few_keys(57) };
     let mut links = knobs.links;
@@ -318,6 +325,7 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
 /// election safety, consistent ranges and members. Seen to fail with the planted bug `revive-lost-member`, and when
 /// Prophet gives such a store its old id.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_known_node_returns_empty() {
     returns_empty(30, 1);
     let report = returns_empty(130, 3);

@@ -66,6 +66,7 @@ fn a_witness_reads_no_rows_ahead_of_a_request() {
 /// No copy is left, and a committed write needs the value. The shard has a second such value, which keeps the followers
 /// from their snapshot. With small logs they also have a backlog. Aims at recovery.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
     let usual = Knobs { lasting_fault: Some(LastingFault::LostValues { stalls: true }), ..Knobs::draw_lasting(1) };
     for knobs in [usual.clone(), Knobs { compact_bytes: 64 << 10, ..usual }] {
@@ -143,12 +144,14 @@ fn read_errors_pass(after: u64) -> Report {
 
 /// Aims at recovery: no node gives up its sound files.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn read_errors_meet_the_starts_of_all_nodes() {
     at_least(&read_errors_pass(3), "fault read-errors", 1);
 }
 
 /// A node marks its folder and starts again. Aims at recovery: the mark goes, and no node gives up its sound files.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn read_errors_meet_all_running_nodes() {
     at_least(&read_errors_pass(110), "restarts after a read error", 1);
 }

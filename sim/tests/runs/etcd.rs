@@ -66,6 +66,7 @@ pub fn commits_of_replaced_sequencers_come_late() {
 /// Each revision is staged in parts, no node keeps the log's tail, and history is compacted after two seconds. A
 /// watcher gets one row of the log at a time, so progress is asked for while it is behind.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_user_has_tiny_limits_and_a_short_history() {
     let mut knobs = Knobs { has_users: true, etcd_retention: secs(2), ..serving_etcd(2, 3) };
     let tiny = ["etcd-apply-keys", "etcd-page-rows", "etcd-part-bytes", "etcd-tail-bytes"];

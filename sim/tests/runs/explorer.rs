@@ -20,6 +20,7 @@ fn search(bug: Option<Bug>, jobs: usize, schedules: u64) -> (Search, Option<Fail
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn schedules_pass_and_do_not_depend_on_the_jobs() {
     let [one, two] = [1, 2].map(|jobs| {
         let (search, failure) = search(None, jobs, 200);

@@ -57,6 +57,7 @@ fn profiles_and_histories_are_read_in_each_form() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_plan_is_swept_over_seeds_and_shrunk_within_its_runs() {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("outside-of-a-checkout");
     fs::create_dir_all(&folder).unwrap();

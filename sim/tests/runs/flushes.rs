@@ -11,6 +11,7 @@ use crate::support::{at_least, busy, eager, millis, must_hold, secs, splitting};
 
 /// The sums of a shard follow from the heads of its rows, wherever their values are.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn shards_of_long_values_split() {
     let knobs = Knobs { journal_bytes_max: 8 << 10, ..splitting(61) };
     at_least(&must_hold(knobs, Plan::empty(secs(20))), "splits applied", 3);
@@ -18,6 +19,7 @@ pub fn shards_of_long_values_split() {
 
 /// Each commit that overtakes a flush stops its whole store, reads and heartbeats too.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn writes_slow_down_to_the_speed_of_the_flush() {
     let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
         let knobs =

@@ -65,6 +65,7 @@ pub fn links_that_flap_at_the_period_of_elections() {
 /// Nodes are cut off one by one and come back in another order, again and again. Aims at linearizability and liveness.
 /// Seen to fail with the planted bugs `read-without-quorum`, `honour-any-destroy` and `lingering-learner`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn swizzles_over_subsets() {
     let orders: [(&[usize], &[usize]); 4] =
         [(&[0, 1, 2], &[1, 2, 0]), (&[3, 0], &[0, 3]), (&[2, 3, 1, 0], &[0, 3, 2, 1]), (&[1, 4], &[4, 1])];

@@ -53,6 +53,7 @@ fn two_of_five_are_faulty_for_an_hour() {
 /// every key is read and written. The store that was cut off has all data in the end. Aims at liveness and
 /// linearizability. Seen to fail when neither a lost store nor a request wakes a follower; one of the two is enough.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn quiet_shards_miss_their_leader() {
     for seed in [61, 161] {
         let knobs = Knobs { quiet_after_ticks: 2, clients: 24, think_max: secs(2), ..everywhere(seed) };

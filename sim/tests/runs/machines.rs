@@ -22,6 +22,7 @@ const RESERVE: u64 = matrixkv_sim::knobs::DISK_RESERVE;
 /// Nodes die at any moment, many times, between applying entries and persisting the result. Aims at identical replicas.
 /// Seen to fail with the planted bug `apply-twice-after-restart`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn crashes_between_data_and_applied_index() {
     let lives = [300, 450, 600, 750].map(millis).to_vec();
     let kills = |n: u32| KillLoop { node: Target::Node(n as usize % 4), lives: lives.clone() };
@@ -55,6 +56,7 @@ fn reads_do_not_wait_for_the_syncs_of_writes() {
 /// A group of one, and power is lost right after it answered. Aims at durability. Seen to fail with the planted bugs
 /// `acknowledge-before-commit` and `skip-sync`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_group_of_one_loses_power() {
     // A commit takes so long that the power goes in the midst of it.
     let knobs = Knobs { replicas: 1, disk_latency: (millis(5), millis(15)), ..patient(splitting(6)) };
@@ -270,6 +272,7 @@ pub fn a_node_returns_with_an_old_copy() {
 /// stores, and each shard goes on with all its keys. Aims at durability, linearizability, consistent ranges and
 /// members, liveness.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn most_replicas_are_lost_for_good() {
     // A write that was acknowledged just before may stand on lost disks only, so the clients are quiet then.
     let asks = |key| {

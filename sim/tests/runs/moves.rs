@@ -104,6 +104,7 @@ pub fn two_of_three_replicas_are_replaced() {
 /// no election; when the store is back they are destroyed all the same. Aims at liveness. Seen to fail with the planted
 /// bug `lingering-learner`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_learner_is_removed_while_it_is_away() {
     for seed in [44, 144] {
         let mut plan = learners_come_to_node_4(12);
@@ -194,6 +195,7 @@ pub fn everything_moves_at_once() {
 /// Half of the clients export a shard again and again, page by page, and the others write to it, while its replicas and
 /// its leadership move and it splits. Aims at linearizability. Seen to fail with the planted bug `export-from-newest`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn exports_go_on_while_replicas_move() {
     let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
     let plan =
@@ -216,6 +218,7 @@ pub fn exports_go_on_while_replicas_move() {
 /// Two stores are down and back; their replicas could not be replaced, so they resume. Aims at durability and liveness.
 /// Seen to fail when Prophet tells the replicas of a store that is Down that they are removed.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn replicas_that_were_not_replaced_resume() {
     let mut knobs = Knobs { nodes: 4, ..moving(55) };
     knobs.starts.truncate(4);

@@ -63,6 +63,7 @@ pub fn the_data_path_goes_on_without_prophet() {
 /// consistent ranges and members, liveness. Seen to fail with the planted bugs `give-id-twice` and
 /// `down-from-saved-heartbeats`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn prophet_changes_hands() {
     let kill = |n: u32| match n % 2 {
         0 => Fault::from(Kill { node: Target::ProphetLeader, down: millis(400) }),
@@ -78,6 +79,7 @@ pub fn prophet_changes_hands() {
 /// refuse requests without a token. Aims at access control and liveness. Seen to fail with the planted bug
 /// `forget-users`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn strangers_stay_out() {
     let down = vec![secs(3), secs(3), secs(3), millis(100), millis(100)];
     let knobs = Knobs { has_users: true, ..patient(moving(93)) };
@@ -180,6 +182,7 @@ pub fn nodes_come_back_at_other_ports() {
 /// The last peer starts long after the others, while clients try to write. No cluster is founded without it, and no key
 /// is written before all is replicated. Then the founder loses its folder, and returns to its cluster.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn peers_wait_for_each_other_and_for_replicas() {
     let starts = vec![secs(1), millis(0), secs(6), millis(0)];
     let knobs = Knobs { has_peers: true, nodes: 4, starts, clients: 4, ..moving(5) };

@@ -1,4 +1,4 @@
-//! Fixed seeds of each profile, of which 12 run with every `cargo test`, and a seed that runs twice. A change of the
+//! Fixed seeds of each profile, of which one runs with every `cargo test`, and a seed that runs twice. A change of the
 //! core makes other runs of them, so none is picked for what it happens to reach. `matrixkv-sim hunt` tries new ones.
 
 use std::{ops::Range, path::Path, sync::Mutex, time::Duration};
@@ -16,17 +16,17 @@ use crate::support::{busy, share};
 
 type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
-    [("all", 0..4), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
+    [("all", 0..28), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
 
 #[test]
 fn fixed_seeds_pass() {
-    must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().map(|seed| (*profile, seed))));
+    must_pass(SEEDS.iter().map(|(profile, seeds)| (*profile, seeds.start)));
 }
 
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
 fn more_fixed_seeds_pass() {
-    must_pass((4..28).map(|seed| ("all", seed)));
+    must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().skip(1).map(|seed| (*profile, seed))));
 }
 
 /// A new route or command fails this test until a workload or a fault draws it.

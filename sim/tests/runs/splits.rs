@@ -18,6 +18,7 @@ fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> At
 /// The log is compacted below a follower that was away, on links that lose every fifth envelope, and every replica has
 /// everything in the end. Aims at liveness. Seen to fail when a snapshot that was lost is not sent again.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_follower_that_the_log_has_left_behind() {
     let knobs = Knobs { compact_threshold: 4, ..patient(moving(34)) };
     let links = Links { loss: 0.2, ..knobs.links };
@@ -129,6 +130,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
 
 /// Only the fault whose probe is reached strikes.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_node_is_killed_at_a_probe_of_its_split() {
     let kill_at = |probe: &str| AtProbe {
         patience: secs(0),

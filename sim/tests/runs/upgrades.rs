@@ -19,6 +19,7 @@ use crate::support::{at_least, busy, fair, millis, moving, must_hold, must_hold_
 /// as soon as Prophet has heard of the newer one. Writes with a condition are refused until all nodes have the newer
 /// build, and done from then on. Seen to fail with the planted bug `use-version-early`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn nodes_get_a_newer_build_one_after_the_other() {
     let nodes = 4;
     let knobs = Knobs { nodes, starts: vec![millis(0); nodes], old_builds: true, ..fair(patient(busy(8))) };
@@ -64,6 +65,7 @@ fn folders_of_format_6_are_migrated_under_power_cuts() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn seeds_begin_with_the_builds_of_releases_and_use_what_those_serve() {
     let drawn = (0..2000).map(|seed| seed::draw(seed, secs(60), &Profile::all()).0);
     let old: Vec<_> = drawn.filter(|knobs| knobs.old_builds).collect();

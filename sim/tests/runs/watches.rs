@@ -36,6 +36,7 @@ pub fn watches_go_on_over_splits_and_elections() {
 
 /// Replicas lose their histories by restarts, snapshots, merges and trimming, while watchers are away.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn watchers_learn_of_lost_history() {
     let knobs = Knobs { shards: 4, history_bytes: Some(4 << 10), compact_threshold: 4, ..watched(601) };
     let plan = repeated(secs(4), millis(800), 16, |n| match n % 4 {
@@ -75,6 +76,7 @@ pub fn a_watch_ends_with_the_rights_of_its_user() {
 
 /// Values are so long that the socket of a watcher which stops reading fills up. It is cut off, and resumes.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn slow_watchers_are_cut_off_and_miss_nothing() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(602) };
     let knobs =

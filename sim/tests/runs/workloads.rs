@@ -55,6 +55,7 @@ fn must_hold_beside(seed: u64, workloads: &[(Clients, u64)]) -> Report {
 
 /// Aims at the set's contents. Seen to fail with the planted bug `acknowledge-before-commit`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_set_that_is_added_to_through_all_faults() {
     must_hold_beside(202, &[(Clients::Set, 15)]);
 }
@@ -62,23 +63,27 @@ fn a_set_that_is_added_to_through_all_faults() {
 /// Aims at monotonic reads. Seen to fail with the planted bug `acknowledge-before-commit`. (Stale reads are rarer here
 /// than a checker needs: none of 80 seeds showed it `read-without-quorum`, which the registers do see.)
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn numbers_ascend_through_all_faults() {
     must_hold_beside(305, &[(Clients::Monotonic, 150)]);
 }
 
 /// Aims at deleted values that come back. Seen to fail with the planted bug `retry-unknown-write`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn keys_deleted_and_made_again_through_all_faults() {
     must_hold_beside(213, &[(Clients::Churn, 150)]);
 }
 
 /// No add is lost, and none is done twice. Aims at linearizability.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_number_is_added_to_through_all_faults() {
     must_hold_beside(210, &[(Clients::Counter, 150)]);
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn locks_and_counters_through_all_faults() {
     let mut knobs = Knobs { think_max: millis(400), ..beside(214, &[]) };
     knobs.thresholds.clear();
@@ -90,6 +95,7 @@ pub fn locks_and_counters_through_all_faults() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn batches_through_all_faults() {
     let mut knobs = Knobs { think_max: millis(400), ..beside(215, &[]) };
     knobs.set(Batches { gathers_calls: true });
@@ -98,6 +104,7 @@ fn batches_through_all_faults() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn all_workloads_at_once() {
     let endless = [Clients::Monotonic, Clients::Churn, Clients::Counter].map(|workload| (workload, 150));
     must_hold_beside(204, &[&[(Clients::Set, 15)], &endless[..]].concat());
@@ -114,6 +121,7 @@ fn a_run_without_other_workloads_has_none_of_their_counters() {
 /// Clients read a value and replace it if it is still the same, all at once and on two keys. Seen to fail with the
 /// planted bug `judge-before-proposal`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn clients_race_to_replace_the_same_value() {
     let knobs = eager(Knobs { keys: 2, shards: 1, shard_capacity: 64 << 20, ..busy(206) });
     let plan = Plan::empty(secs(16));
@@ -130,6 +138,7 @@ pub fn clients_race_to_replace_the_same_value() {
 /// Writes come in several copies. Meanwhile others write to the same keys and delete them, shards split, and leaders
 /// die. Aims at linearizability.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn copies_of_a_write_change_nothing() {
     let knobs = Knobs { keys: 4, shard_capacity: 256, ..splitting(209) };
     let step = |client: usize, n: usize| {
@@ -145,6 +154,7 @@ pub fn copies_of_a_write_change_nothing() {
 /// Many values have a lifetime, while shards split and their leaders die, are cut off and hand over. None is removed
 /// too early, and each is gone soon when the cluster is calm. Aims at linearizability and liveness.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn lifetimes_end_through_all_faults() {
     for seed in [207, 208] {
         let knobs = Knobs { keys: 12, shard_capacity: 256, ..splitting(seed) };

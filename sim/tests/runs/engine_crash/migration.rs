@@ -91,6 +91,7 @@ fn survives_each(arm: fn(&SimDisk, u64), has_fired: fn(&SimDisk) -> bool) {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_at_any_step_of_a_migration_loses_nothing() {
     survives_each(SimDisk::arm_crash, SimDisk::crashed);
 }

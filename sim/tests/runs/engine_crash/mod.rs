@@ -352,6 +352,7 @@ fn a_commit_is_atomic_and_durable() {
 
 /// Each rule of the flush is needed: without it rows are missing after a crash, or deleted rows are back.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_bug_in_the_flush_is_found() {
     for bug in found_by(Finder::EngineCrashes) {
         let breaks = |seed: &u64| std::panic::catch_unwind(|| run(*seed, Some(bug))).is_err();
@@ -427,6 +428,7 @@ fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn an_engine_that_died_while_it_made_its_file_opens_again() {
     let mut created = 0;
     for seed in 0..8 {
@@ -586,12 +588,14 @@ fn commit_unsynced(engine: &Engine, key: &str, value: &Bytes) {
 
 /// Seen to fail when an incarnation begins with the same record number and checksum seed as the previous one.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn records_of_incarnations_that_begin_alike_do_not_mix() {
     begin_alike(false);
 }
 
 /// With a synced record in the journal, a start goes on behind it, without a checkpoint.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn records_of_incarnations_that_resume_alike_do_not_mix() {
     begin_alike(true);
 }
@@ -636,6 +640,7 @@ fn begin_alike(has_synced_record: bool) {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn the_same_seed_gives_the_same_crashes() {
     assert_eq!(run(1, None).1, run(1, None).1);
     assert_ne!(run(1, None).1, run(2, None).1);

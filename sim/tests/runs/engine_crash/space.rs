@@ -51,6 +51,7 @@ fn occupied(disk: &SimDisk) -> u64 {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn random_writes_cost_few_bytes_and_leave_little_garbage() {
     const KEYS: u64 = 60_000;
     let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
@@ -108,6 +109,7 @@ fn assert_little_garbage(bug: Bug, write: fn(&SimDisk, &[u64])) {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn frequent_restarts_do_not_fill_the_disk() {
     assert_little_garbage(Bug::ForgetSlices, |disk, keys| {
         keys.chunks(1000).for_each(|keys| change(&raised(disk), keys.iter().copied(), Some(1000)));
@@ -115,6 +117,7 @@ fn frequent_restarts_do_not_fill_the_disk() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn commits_that_overtake_each_flush_do_not_fill_the_disk() {
     assert_little_garbage(Bug::CheckpointKeepsGarbage, |disk, keys| {
         commit(&raised(disk), keys.iter().copied(), Some(1000), || {});
