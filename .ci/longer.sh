@@ -16,7 +16,7 @@ case ${1:-} in
         ;;
     *) echo "usage: .ci/longer.sh simulated|real|etcd" >&2 && exit 2 ;;
 esac
-mapfile -t names < <(grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "${files[@]}" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/\1/p')
+mapfile -t names < <(grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "${files[@]}" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/::\1/p')
 status=0
 cargo test --no-fail-fast "${whole[@]}" || status=$?
 cargo test --no-fail-fast "${binaries[@]}" -- --ignored "${names[@]}" || status=$?
