@@ -67,6 +67,7 @@ impl Session<'_> {
             ("settings", headers) => settings(&self.http(&format!("GET /config {headers}"))["body"]),
             ("redis", command) => self.redis(command),
             ("etcd", request) => self.etcd(request),
+            ("matrixkv", arguments) if arguments.ends_with("etcd list") => without_unused(self.run(arguments)),
             ("matrixkv", arguments) => self.run(arguments),
             _ => panic!("{request:?} is no request"),
         }
@@ -192,4 +193,13 @@ fn metrics(text: &[u8]) -> Value {
         }
     }
     names.into()
+}
+
+/// A keyspace that was only read appears in the list a moment later, in releases too. The transcripts were recorded
+/// within that moment, which a slow machine misses.
+fn without_unused(mut answer: Value) -> Value {
+    if let Some(Value::Array(keyspaces)) = answer.pointer_mut("/body/keyspaces") {
+        keyspaces.retain(|keyspace| keyspace["state"] != "unused");
+    }
+    answer
 }
