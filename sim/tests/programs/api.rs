@@ -143,7 +143,5 @@ fn mistakes_of_a_test_are_explained() {
 #[test]
 fn the_manual_shows_the_example_that_runs() {
     let example = include_str!("visits.rs");
-    let test = &example[example.find("#[test]").unwrap()..];
-    assert!(include_str!("../../../README.md").contains(test));
     assert!(include_str!("../../../docs/testing/your-program.md").contains(example.split_once("\n\n").unwrap().1));
 }

@@ -34,6 +34,8 @@ fn has_python() -> bool {
 fn the_history_has_the_violation_that_the_guide_shows() {
     let [printed, _] = simulator("check examples/stale-read.edn", 1);
     assert!(printed.contains("stale read") && include_str!("../../../docs/testing/histories.md").contains(&printed));
+    let (shown, _) = printed.split_once("<- stale read").unwrap();
+    assert!(include_str!("../../../README.md").contains(shown));
 }
 
 #[test]
