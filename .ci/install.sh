@@ -42,6 +42,9 @@ if [ "${1:-}" = soak ]; then
     command -v node >/dev/null || missing+=(nodejs)
     command -v java >/dev/null || missing+=(default-jdk-headless)
     command -v go >/dev/null || missing+=(golang-go)
+    # Build and run the server for aarch64.
+    command -v aarch64-linux-gnu-gcc >/dev/null || missing+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
+    command -v qemu-aarch64 >/dev/null || missing+=(qemu-user)
     # A file system that copies on write.
     PATH=$PATH:/usr/sbin command -v mkfs.btrfs >/dev/null || missing+=(btrfs-progs)
     # Make the machines of a deployment.
