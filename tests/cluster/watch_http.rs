@@ -212,6 +212,12 @@ fn a_token_outlives_restarts_but_not_a_restore_from_earlier_copies() {
     let cluster = asked(&nodes[0], "/prophet")["cluster-id"].as_u64().unwrap();
     let released = Token { cluster, ..Token::decode(&early).unwrap() }.encode();
     for node in &nodes {
+        // A node that cannot ask the issuer's store yet answers `read-again` to any token, which would prove nothing.
+        within("the node finds the issuer", || {
+            let events = Stream::resume(node, &early).next();
+            assert!(events == ["a=1", "b=1"] || events[0] == "read-again ..", "{events:?}");
+            events == ["a=1", "b=1"]
+        });
         let mut stream = Stream::resume(node, &late);
         let mut left_at_once = Stream::resume(node, &stream.token());
         for stream in [&mut stream, &mut left_at_once] {
