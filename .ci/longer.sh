@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that `cargo test` skips and whose reason ends in "run by `.ci/run`", or a short comparison with a real etcd.
-# `simulated` and `real` each add one of the test programs that sim/Cargo.toml keeps out of `cargo test`.
+# `simulated` and `real` add the test programs that `test = false` keeps out of `cargo test`.
 #   .ci/longer.sh simulated|real|etcd
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -93,6 +93,7 @@ lasts = "3s"
 
 /// The node itself compares the stores that it takes for saved with its row.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
     for seed in 0..4 {
         let PlanFile { mut knobs, plan, .. } = PlanFile::parse(TWO_JOIN).unwrap();

@@ -16,6 +16,7 @@ use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting
 
 /// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_restored_cluster_equals_its_backup() {
     let knobs = Knobs { has_users: true, shard_capacity: 1024, ..patient(splitting(3)) }
         .with(Backups { backs_up: true, increments: 0 });
@@ -50,6 +51,7 @@ fn a_cluster_of_the_first_version_is_backed_up() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_failed_backup_names_the_error_of_each_node() {
     Test::new().seeds(0..1).plan("heal-at = '1s'").run(|sim| async move {
         let (nodes, pace) = (["node0:1".to_owned(), "node1:2".to_owned()], Pace { rate: None, page_bytes: 4096 });

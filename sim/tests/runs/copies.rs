@@ -17,6 +17,7 @@ fn must_hold_with(put_back: PutBack) {
 
 /// Aims at D, V and `stopped`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_cluster_returns_from_skewed_snapshots() {
     must_hold_with(PutBack::Snapshots);
 }

@@ -23,12 +23,14 @@ fn endure(fault: LastingFault, seed: u64) -> Report {
 
 /// Each node has damaged values at once, and loses power inside a repair. Aims at recovery and durability.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn values_are_damaged_on_all_nodes() {
     at_least(&endure(LastingFault::DamagedValues { nodes: 3 }, 1), "power cuts in repairs", 1);
 }
 
 /// Two of three nodes have a damaged page, so they have to be refilled one after the other. Aims at recovery.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn files_are_damaged_on_two_nodes() {
     at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
 }
@@ -53,12 +55,14 @@ fn only_turns_meet_the_page_again(seed: u64) {
 
 /// Aims at recovery.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_witness_reads_no_rows_ahead_of_its_entries() {
     only_turns_meet_the_page_again(COLD_SEED);
 }
 
 /// With an even seed the key is only read. Aims at recovery.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_witness_reads_no_rows_ahead_of_a_request() {
     only_turns_meet_the_page_again(8);
 }
@@ -99,12 +103,14 @@ pub fn the_slow_scrub_finds_what_no_request_reads() {
 
 /// A follower's disk fills up, and all keys are deleted. Aims at recovery and cost.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn deleting_frees_a_small_disk() {
     endure(LastingFault::SmallDisk { holes: false, majority: false }, 1);
 }
 
 /// Their leader has space, and must leave them theirs for the deletions.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn deleting_frees_the_disks_of_two_followers() {
     endure(LastingFault::SmallDisk { holes: true, majority: true }, 1);
 }
@@ -124,6 +130,7 @@ pub fn bits_rot_under_transactions() {
 /// The engine opens, and in most of these runs the store does not. Its node must still ask Prophet whether it can be
 /// spared. Aims at recovery.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_node_whose_store_cannot_open_is_refilled() {
     let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '10s', fault = 'bit-flip', part = 'log' }]\n[knobs]\n\
         nodes = 3\nshards = 1\nclients = 2";

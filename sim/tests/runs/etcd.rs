@@ -33,6 +33,7 @@ fn crashes() -> Plan {
 
 /// Aims at the order of revisions, at watches and at leases.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn sequencers_change() {
     let report = must_hold(serving_etcd(1, 8), crashes());
     for (counter, times) in
@@ -76,6 +77,7 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
 
 /// A cluster reserves the range once, so each short run has one race.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn plain_writes_race_with_the_reservation() {
     let mut written = 0;
     for seed in 1..=3 {

@@ -38,6 +38,7 @@ fn endure(fault: LastingFault) {
 
 /// Aims at service.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn leaders_leave_a_distant_node() {
     endure(LastingFault::DistantNode { round_trip: millis(200) });
 }
@@ -50,6 +51,7 @@ pub fn a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader() {
 
 /// Aims at recovery and cost.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_node_catches_up_behind_a_narrow_link() {
     endure(narrow_link(1_250_000, 4 << 20));
 }
@@ -62,6 +64,7 @@ fn no_request_waits_for_a_frozen_leader_that_was_replaced() {
 
 /// Aims at service.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn greedy_scans_starve_no_small_write() {
     endure(LastingFault::GreedyScans { clients: 64 });
 }

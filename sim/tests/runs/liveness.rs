@@ -128,6 +128,7 @@ fn ends_with(seed: u64, fault: LastFault) {
 /// The followers of a killed leader ask for votes as soon as its port refuses them. Aims at the bounds in time. Seen to
 /// fail with the planted bug `no-fast-failover`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_killed_leader_is_replaced_before_a_time_out() {
     ends_with(62, LastFault::Kill);
 }
@@ -135,6 +136,7 @@ pub fn a_killed_leader_is_replaced_before_a_time_out() {
 /// A node that is asked to stop hands its leaderships over at once, and answers the writes in flight. Aims at the
 /// bounds in time. Seen to fail with the planted bug `stop-without-hand-over`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_node_that_stops_hands_over() {
     ends_with(63, LastFault::Stop);
 }

@@ -36,6 +36,7 @@ pub fn crashes_between_data_and_applied_index() {
 
 /// Syncs take 30 ms and messages hardly any time, so a read that waited for a sync would show.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn reads_do_not_wait_for_the_syncs_of_writes() {
     let knobs = patient(moving(3));
     let links = Links { latency: (millis(1), millis(1)), loss: 0.0, ..knobs.links };
@@ -159,6 +160,7 @@ pub fn disks_are_full() {
 /// Aims at liveness. Seen to fail when only the disk's own free space counts, and when the free pages count only while
 /// the disk has three quarters of the reserve: the flush of the rows that waited in memory takes more.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn deleted_rows_free_space_on_full_disks() {
     const LARGE: usize = 300_000;
     // A node on a short disk gives its slack back, so the disk is filled again until there is none.
@@ -191,6 +193,7 @@ pub fn deleted_rows_free_space_on_full_disks() {
 /// to fail when they reserve no space for a start, and when followers take no entry at all from the leader of a new
 /// term.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn nodes_start_on_full_disks() {
     let full = |plan: Plan, node| {
         let at = secs(9) + millis(500) * node as u32;

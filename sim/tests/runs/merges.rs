@@ -41,6 +41,7 @@ pub fn merging(seed: u64) -> Knobs {
 /// Keys fill shards and are deleted, three times, while nodes are harmed at each step of the merges. Aims at ranges and
 /// members, versions and lifetimes.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
     let knobs = Knobs { workloads: [Clients::Tide].into(), ..merging(500) }.with(Watches { watches: 1 });
     let knobs = knobs.with(Keys { deletes_ranges: true, ..Keys::default() });
@@ -60,6 +61,7 @@ pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
 /// A paused node misses a merge and a split at the same key, and then goes on with the shards of before. Aims at ranges
 /// and members, and at linearizability.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
     let knobs = Knobs { shards: 3, merge_after: Duration::ZERO, workloads: [Clients::Leases].into(), ..merging(501) };
     let again = |n: u32| MergeAndSplit {
@@ -90,6 +92,7 @@ pub fn a_majority_is_lost_in_the_midst_of_a_merge() {
 /// All requests go to one small shard, for some seconds. It is split, other nodes lead the parts, and these are merged
 /// only when the load is over.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
     let knobs = Knobs { shard_capacity: 64 << 20, split_load: 40, clients: 4, keys: 8, ..merging(520) };
     let step = |client: usize, n: usize| Step {

@@ -77,6 +77,7 @@ fn every_seed_takes_the_seconds_that_are_given() {
 
 #[test]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs the program")]
+#[ignore = "long: run by `.ci/run`"]
 fn the_simulator_waits_for_its_children_if_its_parent_ignores_sigchld() {
     let script = "trap '' CHLD; exec \"$0\" twice --seed 100 --seconds 2";
     // Unlike dash, bash passes an ignored SIGCHLD on.

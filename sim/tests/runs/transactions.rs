@@ -51,6 +51,7 @@ fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
 /// Without faults no transaction is refused, however hot its keys are, and although its holds last long enough for
 /// resolvers to look at them.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn hot_keys_over_slow_links() {
     let knobs = Knobs { tick: millis(60), ..dense(1, (20, 30), secs(5)) };
     let report = must_hold(knobs, Plan { heal_at: secs(1), ..Plan::empty(secs(22)) });
@@ -61,6 +62,7 @@ pub fn hot_keys_over_slow_links() {
 /// The requests of a read, and the pauses of a cut, reach one shard long after the other. Meanwhile the clients of
 /// other nodes commit.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn readers_reach_one_shard_late() {
     let knobs = Knobs { mix: Mix::Divided, ..dense(2, (1, 3), secs(2)) }
         .with(Transactions { transaction_round: millis(100), ..Transactions::default() });
@@ -71,6 +73,7 @@ pub fn readers_reach_one_shard_late() {
 
 /// Answers to decisions are lost with their connections, so coordinators send them again.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn connections_break_under_decisions() {
     let plan = repeated(secs(4), millis(50), 280, |n| Reset { a: n as usize % 3, b: (n as usize + 1) % 3 });
     must_transact(dense(3, (3, 8), secs(2)), plan, secs(18));
@@ -78,6 +81,7 @@ pub fn connections_break_under_decisions() {
 
 /// A leader stands still just after it has applied a decision, and the coordinator gives up before the answer comes.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn leaders_stall_at_their_commits() {
     let plan = repeated(secs(4), millis(600), 11, |n| {
         let harm = [Harm::Pause, Harm::DiskStall][n as usize % 2];

@@ -43,6 +43,7 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
 /// All nodes run the newer build for a while, and one goes back and forth. Writes with a condition are refused until
 /// the administrator finishes the upgrade, and done from then on.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_held_upgrade_waits_for_the_administrator() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 3, ..fair(patient(busy(8))) };
     let mut plan = Plan::empty(secs(40));
@@ -57,6 +58,7 @@ pub fn a_held_upgrade_waits_for_the_administrator() {
 
 /// Aims at durability and identical replicas, in the cluster that is migrated after the run.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn folders_of_format_6_are_migrated_under_power_cuts() {
     let report =
         must_hold(Knobs { clients: 1, ..patient(moving(6)) }.with(Upgrades { migrates: true }), Plan::empty(secs(6)));

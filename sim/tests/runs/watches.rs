@@ -21,6 +21,7 @@ fn watched(seed: u64) -> Knobs {
 
 /// Shards split and change their leaders, and no replica loses its history. So no watcher may be told to read again.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn watches_go_on_over_splits_and_elections() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], merge_after: Duration::ZERO, ..watched(600) };
     let plan = repeated(secs(4), millis(600), 18, |n| match n % 2 {
@@ -53,6 +54,7 @@ pub fn watchers_learn_of_lost_history() {
 /// One link of each node is often late, and the others commit quickly. So a watcher that lists or resumes is ahead of
 /// the changes that its node has.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn watchers_are_ahead_of_their_nodes() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(603) };
     let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };

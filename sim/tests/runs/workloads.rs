@@ -112,6 +112,7 @@ fn all_workloads_at_once() {
 
 /// The register clients have an rng of their own, so a seed gives the same requests with and without other workloads.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_run_without_other_workloads_has_none_of_their_counters() {
     let knobs = beside(205, &[]);
     let report = must_hold(knobs, Plan::empty(secs(10)));
