@@ -8,32 +8,16 @@
 
 #![cfg_attr(not(feature = "tools"), allow(dead_code, unused_imports, reason = "the tools use the rest"))]
 
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod chaos;
 #[doc(hidden)]
 pub mod check;
-#[cfg(feature = "tools")]
-mod client;
 #[doc(hidden)]
 pub mod cluster;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod explore;
 #[doc(hidden)]
 pub mod fault;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod foreign;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod interrupt;
 #[doc(hidden)]
 pub mod knobs;
 mod listener;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod mutants;
+mod minimise;
 #[doc(hidden)]
 pub mod nemesis;
 mod orders;
@@ -41,39 +25,19 @@ mod orders;
 pub mod plan;
 #[doc(hidden)]
 pub mod plan_file;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod prophet;
 #[doc(hidden)]
 pub mod record;
 #[doc(hidden)]
 pub mod replay;
 #[doc(hidden)]
 pub mod run;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod scale;
 #[doc(hidden)]
 pub mod script;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod seed;
-#[doc(hidden)]
-pub mod shrink;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod steer;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod sweep;
 #[doc(hidden)]
 pub mod target;
 pub mod testing;
-#[cfg(feature = "tools")]
-mod trial;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub mod workload;
+#[cfg_attr(not(feature = "tools"), path = "tools/absent.rs")]
+mod tools;
 #[doc(hidden)]
 pub mod world;
 
@@ -83,8 +47,7 @@ pub use matrixkv_checker::{history, linear, transactions};
 #[doc(hidden)]
 pub use matrixkv_sim_env as env;
 use matrixkv_story::span;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-pub use matrixkv_story::story;
 #[doc(hidden)]
 pub use matrixkv_story::{bugs, invariant, show};
+#[doc(hidden)]
+pub use tools::*;

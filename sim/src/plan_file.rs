@@ -240,13 +240,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("shards", knobs.shards, 1, knobs.keys)?;
     within("skew", knobs.skew as usize, 1, 100)?;
     let millis = |time: Duration| usize::try_from(time.as_millis()).unwrap_or(usize::MAX);
-    #[cfg(feature = "tools")]
     crate::workload::check(knobs)?;
-    #[cfg(not(feature = "tools"))]
-    if let Some(key) = knobs.of_workloads.keys().next() {
-        let key = matrixkv::text::printable(key);
-        return Err(format!("knobs: `{key}` is unknown, or a knob of the simulator's own clients, which do not run"));
-    }
     within("cpu-slowdown", knobs.cpu_slowdown as usize, 0, 10_000)?;
     within("zone-distance in ms", millis(knobs.zone_distance), 0, 10_000)?;
     if knobs.zones < 2 && !knobs.zone_distance.is_zero() {

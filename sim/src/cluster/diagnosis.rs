@@ -7,7 +7,6 @@ use crate::show;
 
 /// Notes the status after the first failure to recover. Any other run sends no request, and so keeps its trace.
 pub async fn note_if_unrecovered(cluster: &impl Cluster) {
-    #[cfg(feature = "tools")]
     if cluster.foreign().is_some() {
         return;
     }

@@ -69,7 +69,6 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     }
 
     /// The store, if it is not MatrixKV.
-    #[cfg(feature = "tools")]
     fn foreign(&self) -> Option<Arc<crate::foreign::ForeignStore>> {
         None
     }

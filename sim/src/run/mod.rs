@@ -5,19 +5,9 @@
 //! - a run ends with a report whatever happens in it, a panic of a node and an endless loop included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
-#[cfg(feature = "tools")]
-mod course;
-#[cfg(feature = "tools")]
-mod drive;
-#[cfg(feature = "tools")]
-mod early;
-#[cfg(feature = "tools")]
-mod liveness;
 mod log;
 mod report;
 mod results;
-#[cfg(feature = "tools")]
-mod settle;
 mod start;
 mod watchdog;
 
@@ -36,8 +26,6 @@ use matrixkv::{
 use matrixkv_story::panic;
 
 use self::watchdog::Watchdog;
-#[cfg(feature = "tools")]
-use crate::seed::Length;
 use crate::{
     check::{
         Invariant, Violation, linear,
@@ -49,23 +37,16 @@ use crate::{
     history::{Event, Function, Outcome, Value, operations},
     knobs::Knobs,
     linear::write_events,
-    plan::{Plan, Profile, fast_clocks},
+    plan::{Plan, fast_clocks},
     record::{Activity, Record},
     world::World,
 };
 
-#[cfg(feature = "tools")]
-pub(crate) use course::{demand_full_replication, read_all, under_faults};
-#[cfg(feature = "tools")]
-pub use drive::run;
-#[cfg(feature = "tools")]
-pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
 pub use results::{RunResult, json_lines, junit};
 pub(crate) use start::{End, start_nodes};
 
-#[cfg(feature = "tools")]
-pub use crate::seed::LENGTH;
+pub use crate::tools::run::*;
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -112,19 +93,6 @@ pub struct Recorded {
 }
 
 impl Options {
-    /// All as `seed` decides, for `length`.
-    #[cfg(feature = "tools")]
-    pub fn of_seed(seed: u64, length: impl Into<Length>) -> Self {
-        Self::of_profile(seed, length, &Profile::all())
-    }
-
-    /// The same, with the faults of `profile`.
-    #[cfg(feature = "tools")]
-    pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
-        let (knobs, plan) = crate::seed::draw(seed, length, profile);
-        Self::of_plan(knobs, plan)
-    }
-
     /// `plan` instead of the seed's own.
     pub fn of_plan(knobs: Knobs, plan: Plan) -> Self {
         Options { knobs, plan, bug: None, history: None, trace: None, log: None, recording: false, until: Until::End }

@@ -11,13 +11,11 @@ use std::{
 use matrixkv::planted::Bug;
 
 use super::Recorded;
-#[cfg(feature = "tools")]
-use crate::seed::{self, Length};
 use crate::{
     check::{Invariant, Line, Reached, Story, Violation},
     fault::Fault,
     knobs::Knobs,
-    plan::{Plan, Profile},
+    plan::Plan,
     plan_file::PlanFile,
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
@@ -132,32 +130,8 @@ impl Report {
         PlanFile { about, breaks, bug: self.bug, knobs: self.knobs.clone(), plan: self.plan.clone() }.text()
     }
 
-    /// The arguments with which one of our profiles draws just this run from its seed.
-    #[cfg(feature = "tools")]
     fn seed_arguments(&self) -> Option<String> {
-        let (seed, is_real) = (self.knobs.seed, self.trace_hash.is_none());
-        let draws = |(name, seconds): &(&str, Option<u64>)| {
-            let profile: Profile = name.parse().expect("the built-in profiles are valid");
-            let length = Length::of_flag(*seconds);
-            let (knobs, plan) = match is_real {
-                true => (Knobs::draw_real(seed), Plan::draw(&self.knobs, length.longest(), &profile)),
-                false => seed::draw(seed, length, &profile),
-            };
-            knobs == self.knobs && plan == self.plan
-        };
-        let usual = if is_real { "chaos" } else { "all" };
-        // The flag takes whole seconds, and without it a seed may choose a fraction.
-        let flags = [Some(self.plan.end_at.as_secs()), None];
-        let (name, seconds) = Profile::names().flat_map(|name| flags.map(|seconds| (name, seconds))).find(draws)?;
-        let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
-        let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
-        Some(format!("--seed {seed}{seconds}{profile}"))
-    }
-
-    /// No profile draws the run of a user's program.
-    #[cfg(not(feature = "tools"))]
-    fn seed_arguments(&self) -> Option<String> {
-        None
+        super::seed_arguments(&self.knobs, &self.plan, self.trace_hash.is_none())
     }
 
     /// The command that does this run again, where `plan` is its plan as a file.

@@ -17,13 +17,13 @@ use super::{
 };
 use crate::{
     check::{Invariant, Violation},
+    minimise::Case,
     nemesis::Tasks,
     orders::{Orders, wait_until_whole},
     plan::Plan,
     record::Transcript,
     run::{End, Options, Report, run_course, start_nodes},
     show,
-    shrink::Case,
     world::World,
 };
 

@@ -36,9 +36,9 @@ use self::{
 };
 use crate::{
     knobs::Knobs,
+    minimise::Case,
     plan::{Plan, Profile},
     plan_file::{LENGTH_MAX, PlanFile},
-    shrink::Case,
 };
 
 pub use self::{

@@ -18,9 +18,9 @@ use crate::{
     check::{Invariant, Violation},
     fault::Fault,
     knobs::Knobs,
+    minimise::{Case, Failing, minimise},
     plan::Plan,
     run::Report,
-    shrink::{Case, Failing, subsets::minimise},
 };
 
 /// Removing a fault shifts all later random choices, so a smaller plan is tried with so many seeds.

@@ -17,7 +17,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this page from the sources. -->";
 
-const DECLARING: [&str; 5] = ["src/fault/", "src/knobs", "src/world/", "story/src/check/", "src/workload/"];
+const DECLARING: [&str; 5] = ["src/fault/", "src/knobs", "src/world/", "story/src/check/", "tools/workload/"];
 
 /// The sources that declare the types of plans.
 fn sources() -> String {

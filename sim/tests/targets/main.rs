@@ -49,7 +49,7 @@ fn chaos(target: &Path, folder: &Path) -> Command {
     command
 }
 
-const TUTORIAL: &str = include_str!("../../../sim/src/chaos/README.md");
+const TUTORIAL: &str = include_str!("../../../sim/src/tools/chaos/README.md");
 
 /// Runs the tutorial's command that begins so, in a folder like the unpacked archive, and demands this exit status.
 /// Returns the folder; `None` if this machine has no Python.

@@ -1,5 +1,5 @@
 //! The coverage of a run: which facts followed each other in a shard, and which came during which faults.
-//! `sim/src/steer` compares runs by it.
+//! `sim/src/tools/steer` compares runs by it.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -2,9 +2,8 @@
 //! which the cluster has to settle.
 
 use super::{
-    End, Options, Report, Until,
     course::{read_all, under_faults},
-    early, run_course, settle, start_nodes,
+    early, settle,
 };
 use crate::{
     check::Invariant,
@@ -13,6 +12,7 @@ use crate::{
     knobs::seeded_rng,
     nemesis::Tasks,
     plan::Plan,
+    run::{End, Options, Report, Until, run_course, start_nodes},
     trial,
     workload::{self, Phase, Running},
     world::{State, World},

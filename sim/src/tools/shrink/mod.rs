@@ -8,15 +8,13 @@
 //! - the result has failed as it is, and fails again: plan and knobs alone decide a run;
 //! - the same input and options give the same result, whatever the number of jobs.
 
-#[cfg(feature = "tools")]
 mod judge;
-#[cfg(feature = "tools")]
 mod passes;
-pub(crate) mod subsets;
 
 use matrixkv::planted::Bug;
 
-use crate::{check::Invariant, knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Report};
+pub use crate::minimise::{Case, Failing};
+use crate::{check::Invariant, plan_file::PlanFile};
 
 /// How hard to try.
 #[derive(Clone, Copy, Debug)]
@@ -27,24 +25,6 @@ pub struct Options {
     pub tries: u64,
     /// The most runs, the first one included.
     pub runs_max: u64,
-}
-
-/// A run that can be tried.
-#[derive(Clone, Debug)]
-pub struct Case {
-    /// Its knobs, with the seed.
-    pub knobs: Knobs,
-    /// The faults and requests.
-    pub plan: Plan,
-}
-
-/// A run that fails.
-#[derive(Clone, Debug)]
-pub struct Failing {
-    /// The run.
-    pub case: Case,
-    /// Its report.
-    pub report: Report,
 }
 
 /// The result of shrinking.
@@ -74,7 +54,6 @@ pub struct Progress {
 }
 
 /// Shrinks `case`. Fails if it passes.
-#[cfg(feature = "tools")]
 pub fn shrink(
     case: Case,
     bug: Option<Bug>,
@@ -90,13 +69,6 @@ pub fn shrink(
     let mut best = Failing { case, report: first };
     passes::all(&mut judge, &mut best);
     Ok(Shrunk { smallest: best, breaks, bug, runs: judge.runs(), gave_up: judge.gave_up() })
-}
-
-impl Case {
-    /// Faults and requests; without a list of requests the faults alone.
-    pub fn steps(&self) -> usize {
-        self.plan.faults.len() + self.plan.requests().unwrap_or_default()
-    }
 }
 
 impl Shrunk {

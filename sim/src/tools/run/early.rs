@@ -8,11 +8,11 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 
-use super::End;
 use crate::{
     check::{Finding, Invariant, ledger::Ledger, linear, model::FastClocks},
     history::Event,
     plan::{Plan, fast_clocks},
+    run::End,
     world::World,
 };
 

@@ -6,7 +6,7 @@ use matrixkv::planted::{Bug, plant};
 use super::Failure;
 use crate::{
     check::{Invariant, Violation},
-    shrink::subsets::minimise,
+    minimise::minimise,
     story::{self, Cluster},
 };
 

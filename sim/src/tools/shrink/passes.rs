@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Case, Failing, judge::Judge, subsets::minimise};
+use super::{Case, Failing, judge::Judge};
 use crate::{
     fault::{Fault, Isolate, Kill, PowerLossAll},
     knobs::{KeyShape, Knobs, Links, PROPHET_NODES},
+    minimise::minimise,
     plan::{Liveness, Plan},
     script::{Act, Asked, Script},
     target::Target,

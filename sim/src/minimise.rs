@@ -1,6 +1,33 @@
 //! The parts to leave out next: all, then halves, quarters and so on, down to single ones (delta debugging, Zeller and
 //! Hildebrandt 2002, without its complements: those come as the next halves).
 
+use crate::{knobs::Knobs, plan::Plan, run::Report};
+
+/// A run that can be tried.
+#[derive(Clone, Debug)]
+pub struct Case {
+    /// Its knobs, with the seed.
+    pub knobs: Knobs,
+    /// The faults and requests.
+    pub plan: Plan,
+}
+
+/// A run that fails.
+#[derive(Clone, Debug)]
+pub struct Failing {
+    /// The run.
+    pub case: Case,
+    /// Its report.
+    pub report: Report,
+}
+
+impl Case {
+    /// Faults and requests; without a list of requests the faults alone.
+    pub fn steps(&self) -> usize {
+        self.plan.faults.len() + self.plan.requests().unwrap_or_default()
+    }
+}
+
 /// The lists that lack one chunk of `size` items of `items`, the last chunk first: what comes late often came after the
 /// failure.
 pub fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {

@@ -15,8 +15,8 @@ use crate::{history::Function, span};
 /// Nodes that a store may have at most.
 const NODES_MAX: usize = 9;
 
-const ETCD: &str = include_str!("../../targets/etcd.toml");
-const REDIS: &str = include_str!("../../targets/redis.toml");
+const ETCD: &str = include_str!("../../../targets/etcd.toml");
+const REDIS: &str = include_str!("../../../targets/redis.toml");
 
 /// The targets that come with the simulator, each with a line that its file lacks.
 const KNOWN: [(&str, &str, &str); 4] = [

@@ -27,8 +27,8 @@ use crate::{
 };
 
 /// The folders, and for each key the values that it may have. `make.py` beside them made both with the old release.
-const FOLDERS: &[u8] = include_bytes!("../../../format6/killed.tar.gz");
-const VALUES: &str = include_str!("../../../format6/killed.json");
+const FOLDERS: &[u8] = include_bytes!("../../../../format6/killed.tar.gz");
+const VALUES: &str = include_str!("../../../../format6/killed.json");
 
 /// The first three are members of Prophet.
 const NODES: usize = 4;

@@ -1,0 +1,21 @@
+//! All that a test of a user's program does not need: the simulator's own clients, and the tools of its command line.
+//!
+//! The crate's root re-exports these modules. Without the feature `tools`, `absent.rs` stands in for this file.
+
+pub mod chaos;
+pub(crate) mod client;
+pub mod explore;
+pub mod foreign;
+pub mod interrupt;
+pub mod mutants;
+pub mod prophet;
+pub(crate) mod run;
+pub mod scale;
+pub mod seed;
+pub mod shrink;
+pub mod steer;
+pub mod sweep;
+pub(crate) mod trial;
+pub mod workload;
+
+pub use matrixkv_story::story;

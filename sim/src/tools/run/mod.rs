@@ -1,0 +1,53 @@
+//! A run with the simulator's own clients. [`crate::run`] re-exports these items.
+
+mod course;
+mod drive;
+mod early;
+mod liveness;
+mod settle;
+
+pub(crate) use course::{demand_full_replication, read_all, under_faults};
+pub use drive::run;
+pub(crate) use liveness::FAULTY_MINORITIES;
+
+pub use crate::seed::LENGTH;
+use crate::{
+    knobs::Knobs,
+    plan::{Plan, Profile},
+    run::Options,
+    seed::{self, Length},
+};
+
+impl Options {
+    /// All as `seed` decides, for `length`.
+    pub fn of_seed(seed: u64, length: impl Into<Length>) -> Self {
+        Self::of_profile(seed, length, &Profile::all())
+    }
+
+    /// The same, with the faults of `profile`.
+    pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
+        let (knobs, plan) = seed::draw(seed, length, profile);
+        Self::of_plan(knobs, plan)
+    }
+}
+
+/// The arguments with which one of our profiles draws just this run from its seed.
+pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan, is_real: bool) -> Option<String> {
+    let seed = knobs.seed;
+    let draws = |(name, seconds): &(&str, Option<u64>)| {
+        let profile: Profile = name.parse().expect("the built-in profiles are valid");
+        let length = Length::of_flag(*seconds);
+        let (drawn_knobs, drawn_plan) = match is_real {
+            true => (Knobs::draw_real(seed), Plan::draw(knobs, length.longest(), &profile)),
+            false => seed::draw(seed, length, &profile),
+        };
+        drawn_knobs == *knobs && drawn_plan == *plan
+    };
+    let usual = if is_real { "chaos" } else { "all" };
+    // The flag takes whole seconds, and without it a seed may choose a fraction.
+    let flags = [Some(plan.end_at.as_secs()), None];
+    let (name, seconds) = Profile::names().flat_map(|name| flags.map(|seconds| (name, seconds))).find(draws)?;
+    let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
+    let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
+    Some(format!("--seed {seed}{seconds}{profile}"))
+}
