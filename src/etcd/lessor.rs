@@ -5,11 +5,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use matrixkv_base::{
-    planted::{Bug, planted},
-    probe::probe,
-    wire::ScanDetail,
-};
+use matrixkv_base::{planted, probe::probe, wire::ScanDetail};
 use prost::Message;
 
 use crate::{
@@ -46,7 +42,7 @@ pub(crate) async fn load(
     let mut leases = Leases::new(sequencer, now);
     for LeaseGrantRequest { id, ttl } in granted {
         let left = remaining.get(&id).copied().unwrap_or(seconds(ttl));
-        let left = if planted(Bug::EtcdExpireAtTakeover) { Duration::ZERO } else { left };
+        planted!(EtcdExpireAtTakeover, let left = Duration::ZERO);
         leases.start(id, ttl, now + left);
     }
     *keyspace.leases() = leases;

@@ -18,8 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv_base::{
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::{Attempts, Instant},
     wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
@@ -351,7 +350,7 @@ impl<'a> Sequencer<'a> {
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
-        let unchanged = if planted(Bug::EtcdCommitOnAnyHead) { Test::When(When::Always) } else { unchanged };
+        planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
         let mut conditions = vec![(rows.head(), unchanged)];
         if row.is_some() && self.head.is_unused() && !self.keyspace.name.is_empty() {
             // The first revision and `ctl etcd give` exclude each other, or the user would have two keyspaces.

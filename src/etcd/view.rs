@@ -7,12 +7,7 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use matrixkv_base::{
-    planted::{Bug, planted},
-    probe::probe,
-    types::KeyRange,
-    wire::ScanDetail,
-};
+use matrixkv_base::{planted, probe::probe, types::KeyRange, wire::ScanDetail};
 use prost::Message;
 
 use crate::{
@@ -111,9 +106,7 @@ impl<'a> View<'a> {
             if before.generation != after.generation {
                 continue;
             }
-            if planted(Bug::EtcdReadWithoutLog) {
-                return Ok(page);
-            }
+            planted!(EtcdReadWithoutLog, return Ok(page));
             let revision = revision.unwrap_or(own.revision);
             match self.correct(&mut page, range, want, revision, before.applied, &after).await {
                 Err(status) if status == Status::COMPACTED && revision >= self.keyspace.sync().await?.compacted => {}

@@ -12,10 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use matrixkv_base::{
-    planted::{Bug, planted},
-    probe::probe,
-};
+use matrixkv_base::{planted, probe::probe};
 
 use crate::{
     Code, Status,
@@ -308,7 +305,7 @@ impl Stream<'_> {
             return;
         }
         let has_all = self.watchers.values().all(|watcher| self.is_at(watcher, head));
-        let has_all = if planted(Bug::EtcdProgressEarly) { true } else { has_all };
+        planted!(EtcdProgressEarly, let has_all = true);
         if self.progress_wanted.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
             probe!(Etcd, "an etcd watch stream reports its progress");
             self.respond(NO_WATCHER, head.revision, WatchResponse::default());

@@ -10,7 +10,7 @@ function indent(text) {
     return RLENGTH
 }
 
-# Marks the lines of the file that only a planted bug runs: the block behind its condition.
+# Marks the lines of the file that only a planted bug runs: those of its statement.
 function find_planted(path,    text, number, depth) {
     split("", planted)
     depth = -1
@@ -20,11 +20,11 @@ function find_planted(path,    text, number, depth) {
             planted[number] = 1
             continue
         }
-        if (depth >= 0 && text ~ /^ *}$/) planted[number] = 1
+        if (depth >= 0 && text ~ /^ *}\);$/) planted[number] = 1
         depth = -1
-        if (text ~ /if planted\(.*\{$/) {
+        if (text ~ /^ *planted!\(/) {
             planted[number] = 1
-            depth = indent(text)
+            if (text !~ /;$/) depth = indent(text)
         }
     }
     close(path)
@@ -38,7 +38,7 @@ function end_range() {
 /^SF:/ {
     path = substr($0, 4)
     file = substr(path, length(root) + 1)
-    is_counted = index(path, root "src/") == 1 && file !~ /^src\/(cli\/|service\/env\/real\/|base\/(planted|log|disk\/memory)\.rs)/
+    is_counted = index(path, root "src/") == 1 && file !~ /^src\/(cli\/|service\/env\/real\/|base\/planted\/|base\/(log|disk\/memory)\.rs)/
     if (is_counted) find_planted(path)
     lines = missed = 0
     ranges = ""

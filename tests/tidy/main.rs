@@ -4,6 +4,7 @@
 
 mod crates;
 mod docs;
+mod planted;
 mod reads;
 
 use std::{

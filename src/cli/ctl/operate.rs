@@ -19,7 +19,7 @@ use crate::{
     cli::out::print_line,
     client::http::{Answer, RequestError},
     env::Env,
-    planted::{Bug, planted},
+    planted,
     text::printable,
     types::Instant,
     wire::OperatorOutcome,
@@ -130,7 +130,7 @@ impl<E: Env> Asker<'_, E> {
                     if matches!(error, RequestError::NotSent(_)) { Delivery::NotSent } else { Delivery::Unknown }
                 }
             };
-            let delivery = if planted(Bug::RestoreWithoutSession) { Delivery::NotSent } else { delivery };
+            planted!(RestoreWithoutSession, let delivery = Delivery::NotSent);
             match self.look_on(&goal, began, deadline, delivery).await {
                 Looked::End(end) => return end,
                 // The command was decided on an older state of the shard, so it is given again.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Caller;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     types::{FolderVersion, Incarnation, NodeToken},
 };
 
@@ -109,9 +109,7 @@ impl Memory {
 
     pub fn to_save(&self) -> SavedVersions {
         let mut versions: SavedVersions = self.last.iter().map(|(node, last)| (*node, last.version)).collect();
-        if planted(Bug::RoundSavedVersions) {
-            versions.values_mut().for_each(|version| version.batch -= version.batch % 256);
-        }
+        planted!(RoundSavedVersions, versions.values_mut().for_each(|version| version.batch -= version.batch % 256));
         if let Some(refusal) = self.refusal {
             versions.insert(REFUSAL, refusal.as_version());
         }

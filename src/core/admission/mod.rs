@@ -29,8 +29,7 @@ use self::{
     memory::Memory,
 };
 use crate::{
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::{CallId, ClusterVersion, FolderVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
@@ -257,8 +256,7 @@ impl Admission {
             return Judgement { passage: Passage::Exit(refusal), ..Judgement::default() };
         }
         let is_agreed = (is_trusted || contact.is_tolerated) && contact.opinion == Opinion::Accepts;
-        // Admission also stops a copy that lacks addresses, so that reversal must take it out too.
-        let is_agreed = if planted(Bug::AdmitUnproven) || planted(Bug::SaveAddressesLate) { true } else { is_agreed };
+        planted!(AdmitUnproven | SaveAddressesLate, let is_agreed = true);
         judgement.is_admitted = is_agreed && !standing.is_gone;
         if judgement.is_admitted {
             contact.waits_since = None;

@@ -1,19 +1,14 @@
 //! The list of versions in a data folder. Each start of its node adds one, with the number of batches that the files had
 //! then. That number is also the end of the version before it.
 
-use crate::{
-    planted::{Bug, planted},
-    types::FolderVersion,
-};
+use crate::{planted, types::FolderVersion};
 
 /// Versions in a folder's list.
 const VERSIONS_MAX: usize = 4096;
 
 /// Whether a folder with these versions contains all that was durable in the version `heard`.
 pub fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
-    if planted(Bug::TrustCopies) {
-        return true;
-    }
+    planted!(TrustCopies, return true);
     // A version that the list has forgotten fails too, or a copy would pass after enough starts.
     let position = versions.iter().position(|version| version.incarnation == heard.incarnation);
     position.is_some_and(|at| versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch))

@@ -8,7 +8,7 @@ use super::{
     layers::Layer,
     memory::Memory,
 };
-use crate::planted::{Bug, planted};
+use crate::planted;
 
 /// The mark of the last batch in the file.
 pub(super) const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
@@ -41,7 +41,7 @@ impl Engine {
             flush.tree_rows_max = tree_rows_max;
         }
         let must_collect = matches!(occasion, Occasion::Commit);
-        let must_collect = if planted(Bug::CheckpointKeepsGarbage) { false } else { must_collect };
+        planted!(CheckpointKeepsGarbage, let must_collect = false);
         if must_collect {
             flush.collect_garbage(&tree);
         }

@@ -7,7 +7,7 @@ use std::sync::{PoisonError, atomic::Ordering};
 
 use super::{Batch, Engine, EngineError, Inner, checkpoint::Occasion, journal::Journal, record};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -62,7 +62,7 @@ impl Engine {
         let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
         let unwritten = self.journal().as_mut().expect("only a failed commit keeps it").take_unwritten();
-        let must_sync = if planted(Bug::SkipSync) { false } else { must_sync };
+        planted!(SkipSync, let must_sync = false);
         unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
         if must_sync {
             self.0.durable.store(unwritten.last, Ordering::Release);
@@ -112,15 +112,21 @@ impl Engine {
     /// Whether this batch is durable now, and with it all earlier ones.
     fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
         let must_sync = batch.must_sync();
-        let must_sync = if planted(Bug::SkipSync) { false } else { must_sync };
+        planted!(SkipSync, let must_sync = false);
         let fits = self.fits(journal, &batch);
         let (changes, hints) = batch.into_changes();
+        planted!(ReuseSegment if !fits && self.must_flush(), let fits = {
+            let rows = self.memory().rows_of(&changes);
+            let fits = record::length(&changes) <= journal.limit() && rows <= self.0.sizes.segment_rows;
+            if fits {
+                journal.switch_segment().map_err(EngineError::disk)?;
+            }
+            fits
+        });
         if !fits {
             let is_other_free = !self.must_flush();
-            let may_switch = is_other_free;
-            let may_switch = if planted(Bug::ReuseSegment) { true } else { may_switch };
             let is_too_long = record::length(&changes) > journal.limit();
-            if !may_switch || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
+            if !is_other_free || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
                 probe!(Engine, !is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(Engine, is_too_long, "a batch is longer than a segment of the journal");
                 self.checkpoint(journal, [&changes], Occasion::Commit)?;
@@ -128,9 +134,7 @@ impl Engine {
                 return Ok(true);
             }
             journal.switch_segment().map_err(EngineError::disk)?;
-            if is_other_free {
-                self.memory().freeze(journal.mark());
-            }
+            self.memory().freeze(journal.mark());
         }
         let quotes = self.memory().quotes(hints, &changes);
         journal.append(&changes, &quotes);

@@ -15,10 +15,7 @@ use super::{
     layers,
     values::{Outline, Place},
 };
-use crate::{
-    planted::{Bug, planted},
-    probe::probe,
-};
+use crate::{planted, probe::probe};
 
 /// A damaged value of [`Table::Data`].
 #[derive(Clone, Debug)]
@@ -78,9 +75,7 @@ impl Engine {
 
     /// Whether a new read proves that the value is gone from this disk. It is also listed after a mere read error.
     pub fn is_destroyed(&self, damaged: &DamagedValue) -> bool {
-        if planted(Bug::ReadErrorIsDamage) {
-            return true;
-        }
+        planted!(ReadErrorIsDamage, return true);
         let values = self.memory().tables().values.clone();
         values.is_some_and(|values| values.has_wrong_bytes(&damaged.key, &damaged.place))
     }

@@ -27,10 +27,7 @@ use super::{
     tree::Tree,
     values::{self, Values},
 };
-use crate::{
-    planted::{Bug, planted},
-    probe::probe,
-};
+use crate::{planted, probe::probe};
 
 /// A flush writes a segment in about so many parts.
 const PARTS: usize = 8;
@@ -124,7 +121,7 @@ impl Engine {
         let kept = before.deferred.oldest.map_or(0, |oldest| tree.extents.bytes_since(oldest));
         let kept_max = KEPT_SEGMENTS * segment_bytes as u64 + tree.extents.bytes().1 / 2;
         let must_hurry = kept > kept_max;
-        let must_hurry = if planted(Bug::DeferForLong) { false } else { must_hurry };
+        planted!(DeferForLong, let must_hurry = false);
         let mut flush = Flush {
             number,
             before,
@@ -260,7 +257,7 @@ impl Flush {
                 return Ok(());
             }
             let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
-            let is_replaced = if planted(Bug::CollectReplaced) { false } else { is_replaced };
+            planted!(CollectReplaced, let is_replaced = false);
             if !is_replaced {
                 live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
             }
@@ -291,9 +288,7 @@ impl Flush {
                 records.clear();
             }
         }
-        if planted(Bug::PlaceBeforeValue) {
-            return Ok(end);
-        }
+        planted!(PlaceBeforeValue, return Ok(end));
         if end > offset {
             values.file.sync()?;
         }
@@ -342,26 +337,25 @@ impl Flush {
             rows.filter_map(|(row, sign)| Some((row?, sign)))
                 .try_for_each(|(row, sign)| tree.extents.count(key, row, sign))
         })?;
-        let raises_mark = is_last;
-        let raises_mark = if planted(Bug::MarkTooSoon) { true } else { raises_mark };
-        if let Some(mark) = self.mark.filter(|_| raises_mark) {
+        planted!(MarkTooSoon if !is_last, self.mark.into_iter().try_for_each(|mark| put_mark(&transaction, mark))?);
+        if let Some(mark) = self.mark.filter(|_| is_last) {
             put_mark(&transaction, mark)?;
         }
         let mut free = Vec::new();
         if has_places && is_last {
             let oldest = left.oldest.unwrap_or(u64::MAX);
             runs::save(self.number, run, (left.round, spans), &transaction).map_err(EngineError::disk)?;
-            let needed = oldest;
-            let needed = if planted(Bug::ForgetRuns) { needed.max(self.number) } else { needed };
-            runs::remove_before(needed, &transaction).map_err(EngineError::disk)?;
-            let oldest = if planted(Bug::FreeDeferred) { u64::MAX } else { oldest };
+            planted!(ForgetRuns, runs::remove_before(self.number, &transaction).map_err(EngineError::disk)?);
+            runs::remove_before(oldest, &transaction).map_err(EngineError::disk)?;
+            planted!(FreeDeferred, let oldest = u64::MAX);
             free = tree.extents.free_empty(oldest);
             self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
         }
         if has_places {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
         }
-        match is_first || raises_mark {
+        planted!(MarkTooSoon, let is_first = true);
+        match is_first || is_last {
             // With quick repair the file opens at once after a crash, however large it is.
             true => transaction.set_quick_repair(true),
             false => transaction.set_durability(Durability::None).map_err(EngineError::disk)?,
@@ -370,7 +364,10 @@ impl Flush {
         if !is_last {
             return Ok(None);
         }
-        tree.rewrite.iter().try_for_each(|rewrite| rewrite.follow(&self.rows))?;
+        tree.rewrite.iter().try_for_each(|rewrite| {
+            planted!(RewriteWithoutFlushes, return Ok(()));
+            rewrite.write(&self.rows)
+        })?;
         tree.retire(&self.before, free);
         Tables::open(&tree.database, left.clone(), self.before.values.clone()).map(Some)
     }

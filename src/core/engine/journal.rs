@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     env::{Disk, File},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
 };
 
@@ -108,9 +108,7 @@ impl Unwritten {
         if !must_sync {
             return Ok(());
         }
-        if planted(Bug::PretendSync) {
-            return Ok(());
-        }
+        planted!(PretendSync, return Ok(()));
         self.file.sync()?;
         // The next sync makes the head durable, which is soon enough.
         self.file.write_at(0, &head(self.last))
@@ -200,7 +198,7 @@ impl Journal {
     /// durable afterwards.
     pub fn resume(&mut self, found: &[Found], first: &AllChanges) -> io::Result<()> {
         // After a failed sync Linux shows bytes that it will never write, unless they are written again.
-        let found = if planted(Bug::TrustPageCache) { &[] } else { found };
+        planted!(TrustPageCache, let found = &[]);
         for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
         {
             probe!(Engine, "a start writes unsynced records of the journal again");
@@ -280,7 +278,7 @@ impl Journal {
     pub fn switch_segment(&mut self) -> io::Result<()> {
         probe!(Engine, !self.is_synced, "a segment ends with batches that are not synced");
         let must_sync = !self.is_synced;
-        let must_sync = if planted(Bug::FlushTooSoon) { false } else { must_sync };
+        planted!(FlushTooSoon, let must_sync = false);
         self.write(must_sync)?;
         (self.segment, self.at) = (1 - self.segment, 0);
         Ok(())

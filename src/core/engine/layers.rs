@@ -13,7 +13,7 @@ use super::{
     record::{AllChanges, row_bytes},
     rows::Row,
 };
-use crate::planted::{Bug, planted};
+use crate::planted;
 
 /// The changes of consecutive batches: the last one of each row.
 pub(super) type Layer = AllChanges;
@@ -38,9 +38,9 @@ pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
             let (place, replaced) = rows.insert(key, value);
             let (key, value) = rows.at(place).expect("inserted just now");
             gone += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
-            let is_new = key.is_new;
-            let is_new = if planted(Bug::ForgetRemoval) { is_new || replaced.is_some() } else { is_new };
-            if value.is_none() && is_new {
+            let cancels_out = value.is_none() && key.is_new;
+            planted!(ForgetRemoval if replaced.is_some(), let cancels_out = value.is_none());
+            if cancels_out {
                 gone += row_bytes(key, &None);
                 rows.restore(place, None);
             }
@@ -52,9 +52,7 @@ pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
 /// The layer as a start has it. A flush may have written some of it before, so no row is new any more.
 pub(super) fn aged(layer: Layer) -> Layer {
     let age = |(mut key, value): (Key, _)| {
-        if planted(Bug::NewAfterStart) {
-            return (key, value);
-        }
+        planted!(NewAfterStart, return (key, value));
         key.is_new = false;
         (key, value)
     };

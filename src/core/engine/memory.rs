@@ -10,7 +10,7 @@ use super::{
     quotes::{self, Quotes},
     record::AllChanges,
 };
-use crate::planted::{Bug, planted};
+use crate::planted;
 
 /// Tables and layers. Views take both at one moment.
 pub(super) struct Memory {
@@ -99,7 +99,7 @@ impl Memory {
     /// The quotes for the next batch of the segment in use.
     pub fn quotes(&self, hints: Quotes, changes: &AllChanges) -> Quotes {
         let layers = self.unfrozen();
-        let layers = if planted(Bug::QuoteOtherSegment) { &self.layers } else { layers };
+        planted!(QuoteOtherSegment, let layers = &self.layers);
         quotes::find(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 

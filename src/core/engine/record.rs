@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Table, changes::Changes, key::Key};
-use crate::planted::{Bug, planted};
+use crate::planted;
 
 /// Bytes of a record before its changes.
 const PREFIX_BYTES: usize = 8 + 8 + 4;
@@ -167,7 +167,7 @@ impl Record<'_> {
                     continue;
                 }
                 let is_removed = value == REMOVED;
-                let is_removed = if planted(Bug::ReplayEmptyAsRemoved) { is_removed || value == 0 } else { is_removed };
+                planted!(ReplayEmptyAsRemoved, let is_removed = is_removed || value == 0);
                 let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take(&mut bytes, value)?)) };
                 rows.insert(key, value);
             }

@@ -21,10 +21,7 @@ use super::{
     runs::{RUNS, SLICES},
     start::STARTS,
 };
-use crate::{
-    env::Disk,
-    planted::{Bug, planted},
-};
+use crate::env::Disk;
 
 /// A copy under way.
 pub(super) struct Rewrite {
@@ -45,15 +42,8 @@ impl Rewrite {
         Ok(Rewrite { database: attach(file, cache_bytes, failure.clone())?, last: (0, None) })
     }
 
-    /// A flush has written these rows to the old file.
-    pub fn follow(&self, rows: &[Row]) -> Result<(), EngineError> {
-        if planted(Bug::RewriteWithoutFlushes) {
-            return Ok(());
-        }
-        self.write(rows)
-    }
-
-    fn write(&self, rows: &[Row]) -> Result<(), EngineError> {
+    /// Writes rows of the old file to the new one. Each flush must pass its rows on, since the copy may be past them.
+    pub fn write(&self, rows: &[Row]) -> Result<(), EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
         write_rows(&transaction, rows, |_, _, _, _| Ok(()))?;
         transaction.commit().map_err(EngineError::disk)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use redb::WriteTransaction;
 
 use super::{EngineError, Table, key::Key};
-use crate::planted::{Bug, planted};
+use crate::planted;
 
 /// Bytes that a row costs redb beside its key and its value, about.
 pub(super) const ROW_BYTES: usize = 64;
@@ -22,14 +22,10 @@ pub(super) fn write_rows(
     for rows in rows.chunk_by(|a, b| a.0 == b.0) {
         let mut open = transaction.open_table(rows[0].0.definition()).map_err(EngineError::disk)?;
         for (table, key, new) in rows {
+            planted!(FlushNoRemovals if new.is_none(), continue);
             let old = match new {
                 Some(new) => open.insert(&key[..], &new[..]),
-                None => {
-                    if planted(Bug::FlushNoRemovals) {
-                        continue;
-                    }
-                    open.remove(&key[..])
-                }
+                None => open.remove(&key[..]),
             };
             let old = old.map_err(EngineError::disk)?;
             on_change(*table, key, old.as_ref().map(|old| old.value()), new.as_deref())?;

@@ -11,7 +11,7 @@ use redb::{ReadTransaction, ReadableTable as _, TableDefinition, TableError, Wri
 
 use super::deferred::{Deferred, Row, Span};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -35,7 +35,7 @@ pub(super) fn open(transaction: &ReadTransaction) -> Result<(Deferred, u64), red
         let (key, piece) = piece?;
         let (flush, nth) = key.value();
         let is_sliced = nth == LAST_PIECE;
-        let is_sliced = if planted(Bug::ForgetSlices) { false } else { is_sliced };
+        planted!(ForgetSlices, let is_sliced = false);
         if is_sliced {
             sliced.push(flush);
         }
@@ -79,9 +79,7 @@ fn moved(transaction: &ReadTransaction, rows: &[Row], flushes: &[u64]) -> Result
         for (first, last) in spans {
             for nth in rows.partition_point(|row| row.key < first)..rows.partition_point(|row| row.key <= last) {
                 are_moved[nth] |= rows[nth].flush <= flush;
-                if planted(Bug::SliceCoversLater) {
-                    are_moved[nth] = true;
-                }
+                planted!(SliceCoversLater, are_moved[nth] = true);
             }
         }
     }

@@ -16,12 +16,7 @@ use super::{
     rewrite::Rewrite,
     tree::Tree,
 };
-use crate::{
-    env::Disk,
-    log,
-    planted::{Bug, planted},
-    probe::probe,
-};
+use crate::{env::Disk, log, planted, probe::probe};
 
 /// A part of a rewrite copies this part of a segment.
 const REWRITE_PARTS: usize = 16;
@@ -99,9 +94,7 @@ impl Engine {
         if shrinking.is_done() && shrinking.renewal == Renewal::Flush {
             self.renewed(Renewal::Flush);
         }
-        if planted(Bug::VerifyPassesDamage) {
-            self.renewed(if shrinking.is_done() { shrinking.renewal } else { Renewal::None });
-        }
+        planted!(VerifyPassesDamage, self.renewed(if shrinking.is_done() { shrinking.renewal } else { Renewal::None }));
         Ok(shrinking)
     }
 
@@ -140,7 +133,7 @@ impl Engine {
         // must leave the space that the flush of later deletions needs.
         let needed = with.reserve / 4 + (self.0.sizes.segment_bytes as u64).min(with.reserve / 4);
         let has_space = disk.space(folder_of(path)).map_err(EngineError::disk)?.available >= needed;
-        let has_space = if planted(Bug::CollectIntoLastSpace) { true } else { has_space };
+        planted!(CollectIntoLastSpace, let has_space = true);
         let live_share = with.live_share.filter(|_| has_space);
         if !is_waiting && !live_share.is_some_and(|share| flush.collect_sparse(tree, share, began + 1)) {
             return Ok(if with.collects() { Step::Rewrite } else { Step::Done });

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     env::Disk,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -213,9 +213,7 @@ impl Engine {
 
     /// The free bytes that a flush of the waiting rows may need. The `reserve` is meant to be four times the most.
     pub fn flush_bytes(&self, reserve: u64) -> u64 {
-        if planted(Bug::OverrateFlush) {
-            return reserve / 4;
-        }
+        planted!(OverrateFlush, return reserve / 4);
         let pages = (self.rows_waiting() + FLUSH_PAGES_MIN) * BLOCK_BYTES as u64;
         let rows = PAGES_PER_ROWS * self.memory().bytes() as u64;
         if self.must_flush() { reserve / 4 } else { (pages + rows).min(reserve / 4) }

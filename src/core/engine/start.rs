@@ -17,10 +17,7 @@ use super::{
     memory::Memory,
     record::{self, first_batch},
 };
-use crate::{
-    planted::{Bug, planted},
-    probe::probe,
-};
+use crate::{planted, probe::probe};
 
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
@@ -45,7 +42,7 @@ impl Engine {
             memory.add(rows);
             if segments.peek().is_some() {
                 probe!(Engine, "a start goes on with an interrupted flush");
-                let mark = if planted(Bug::ResumeWithLastMark) { journal.mark() } else { mark };
+                planted!(ResumeWithLastMark, let mark = journal.mark());
                 memory.freeze(mark);
             }
         }

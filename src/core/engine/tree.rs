@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     env::{Disk, File},
-    planted::{Bug, planted},
+    planted,
 };
 
 /// The files, and the work on them that is under way.
@@ -110,7 +110,7 @@ impl Tree {
     /// first states.
     pub fn retire(&mut self, tables: &Arc<Tables>, extents: Vec<(u64, u64)>) {
         let tables = Arc::downgrade(tables);
-        let tables = if planted(Bug::ReleaseUnderView) { Weak::new() } else { tables };
+        planted!(ReleaseUnderView, let tables = Weak::new());
         self.old_states.insert(self.state, tables);
         self.state += 1;
         self.old_extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.state)));

@@ -58,8 +58,7 @@ pub use self::{
 };
 use crate::{
     env::ReadFault,
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::{Instant, StoreId},
 };
@@ -250,12 +249,12 @@ impl FolderLife {
     /// whether they are whole and no other node has gone on without them.
     pub fn take_back(&self, number: u32, consent: Result<(), String>) -> Result<Proof<TakeBack>, String> {
         assert_eq!(self.state, State::Opening { failures: 0 }, "files are taken back only while no node has them open");
-        let consent = if planted(Bug::TakeBackUnchecked) { Ok(()) } else { consent };
+        planted!(TakeBackUnchecked, let consent = Ok(()));
         consent.map(|()| Proof(TakeBack { number }))
     }
 
     fn not_opened(&mut self, failures: usize, fault: ReadFault, why: String, local: &Local) -> Action {
-        let fault = if planted(Bug::ReadErrorIsDamage) { ReadFault::WrongBytes } else { fault };
+        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         // Shared storage gives a passing error to all nodes at once, so a read error must last before it counts.
         if fault == ReadFault::Unreadable
             && let Some(pause) = OPENING_PAUSES.get(failures).copied().map(Duration::from_secs)
@@ -315,7 +314,7 @@ impl FolderLife {
     /// The mark with the error of this run is durable.
     fn marked(&mut self, fault: ReadFault) -> Action {
         let runs = self.mark.as_ref().expect("it was just saved").runs();
-        let fault = if planted(Bug::ReadErrorIsDamage) { ReadFault::WrongBytes } else { fault };
+        planted!(ReadErrorIsDamage, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < TRIES {
             log::error!(target: "matrixkv::node::refill", why = self.why, "the disk cannot read a file: this node starts again, and reads it anew");
             self.state = State::Restarting;
@@ -353,7 +352,7 @@ impl FolderLife {
     }
 
     fn rechecked(&mut self, now: Instant, failed_checks: usize, fault: Option<ReadFault>, local: &Local) -> Action {
-        let fault = if planted(Bug::KeepDamageMark) { Some(ReadFault::WrongBytes) } else { fault };
+        planted!(KeepDamageMark, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
             // An engine has met an error during the check, which the mark is about to get.
             None if local.has_failed_engine => return Action::Look,
@@ -390,9 +389,7 @@ impl FolderLife {
     }
 
     fn try_to_leave(&mut self, cause: Cause) -> Action {
-        if planted(Bug::LeaveWithoutAsking) {
-            return self.give_up();
-        }
+        planted!(LeaveWithoutAsking, return self.give_up());
         self.state = State::Leaving(cause, Phase::Surveying);
         Action::Survey
     }
@@ -500,9 +497,8 @@ impl FolderLife {
 
     /// The `survey` has followed the verification, so it shows a recovery that has come meanwhile.
     fn remove(&mut self, survey: &Survey, local: &Local) -> Action {
-        let was_recovered = survey.was_recovered;
-        let was_recovered = if planted(Bug::RemoveFilesAfterRecovery) { false } else { was_recovered };
-        if was_recovered {
+        planted!(RemoveFilesAfterRecovery, let survey = &Survey { was_recovered: false, ..survey.clone() });
+        if survey.was_recovered {
             return self.keep_aside(AFTER_RECOVERY, local);
         }
         self.state = State::Removing;

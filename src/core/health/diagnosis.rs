@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     config::ClusterSettings,
-    planted::{Bug, planted},
+    planted,
     types::{KeyRange, ShardId, StoreId, brief},
     wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
@@ -66,11 +66,9 @@ impl Diagnosis {
             sound[..before].last().is_some_and(|sound| sound.covers(range))
         };
         let shards = self.call.shards();
-        let shards = if planted(Bug::LoseTroubleOnSplit) {
+        planted!(LoseTroubleOnSplit, let shards = {
             shards.into_iter().filter(|(shard, _)| self.shards.contains_key(shard)).collect()
-        } else {
-            shards
-        };
+        });
         self.shards.retain(|_, seen| is_sound(seen));
         self.shards.extend(shards.into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
     }

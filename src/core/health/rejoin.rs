@@ -3,7 +3,7 @@
 
 use super::{Diagnosis, Leader, MemberAnswer, shards::Seen};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     types::{KeyRange, StoreId},
     wire::{Checkup, Note, StoreInfo, StoreState},
 };
@@ -56,7 +56,7 @@ impl Diagnosis {
         let is_earlier =
             |store| !self.call.answers(store) && self.call.stores.get(&store).is_some_and(|(info, _)| was_here(info));
         let has_earlier = seen.shard.voters().any(|peer| is_earlier(peer.store));
-        let has_earlier = if planted(Bug::ReadyBeforeRefill) { false } else { has_earlier };
+        planted!(ReadyBeforeRefill, let has_earlier = false);
         let voters = seen.shard.voters().count();
         if has_earlier {
             return Some("still counts on its earlier data folder");

@@ -7,12 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Command, Prophet, Send, Waiting};
-use crate::{
-    planted::{Bug, planted},
-    probe::probe,
-    types::ReplicaId,
-    wire::MemberInfo,
-};
+use crate::{planted, probe::probe, types::ReplicaId, wire::MemberInfo};
 
 /// Members whose addresses are remembered from their messages.
 const HEARD_MAX: usize = 16;
@@ -38,7 +33,7 @@ impl Prophet {
     pub(super) fn member(&self, id: ReplicaId) -> Option<&MemberInfo> {
         let known = self.meta().and_then(|meta| meta.member(id));
         let heard = self.heard.get(&id).filter(|(_, before)| before.as_ref() == known);
-        let heard = if planted(Bug::IgnoreUnknownMember) { heard.filter(|_| known.is_some()) } else { heard };
+        planted!(IgnoreUnknownMember, let heard = heard.filter(|_| known.is_some()));
         heard.map(|(now, _)| now).or(known)
     }
 

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     health::Contact,
-    planted::{Bug, planted},
+    planted,
     types::{Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
@@ -59,7 +59,7 @@ impl Prophet {
                 if state == StoreState::Removed {
                     // Their learners may be there already, and must not become voters before the removal is applied.
                     let shards: Vec<_> = self.leader.view().operators.on(store).map(|(shard, _)| shard).collect();
-                    let shards = if planted(Bug::PromoteOnRemovedStore) { Vec::new() } else { shards };
+                    planted!(PromoteOnRemovedStore, let shards = Vec::new());
                     for shard in shards {
                         self.leader.view_mut().operators.end(shard, "cancelled: its store is being removed", self.now);
                     }

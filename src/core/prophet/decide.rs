@@ -12,8 +12,7 @@ use super::{
     scheduler::{self, Scheduler},
 };
 use crate::{
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
@@ -95,10 +94,8 @@ impl Prophet {
             return false;
         };
         let is_down = |peer: &Peer| cluster.state(peer.store) == StoreState::Down || self.is_gone(peer.store);
-        let is_own = operator.kind != Kind::Admin;
-        let is_own = if planted(Bug::RemoveNeededVoter) { false } else { is_own };
-        let is_own = if planted(Bug::RemoveSoundVoter) { false } else { is_own };
-        is_own
+        planted!(RemoveNeededVoter | RemoveSoundVoter, return false);
+        operator.kind != Kind::Admin
             && leaving.role == PeerRole::Voter
             && cluster.liveness(heartbeat, &leaving) != Liveness::Dead
             && heartbeat.route.shard.voters().any(is_down)
@@ -233,9 +230,7 @@ impl Prophet {
         let mut operators = std::mem::take(&mut self.leader.view_mut().operators);
         let catch_up = CATCH_UP_DEADLINE.max(self.save_interval());
         let is_heard = |store| {
-            if planted(Bug::WaitForSilentStore) {
-                return true;
-            }
+            planted!(WaitForSilentStore, return true);
             self.leader.view().is_alive(store, self.now)
         };
         operators.expire(self.now, catch_up, |shard, peer| match peer {
@@ -275,9 +270,7 @@ impl Prophet {
 
     /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.
     fn is_silent(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        if planted(Bug::WaitForSilentReplica) {
-            return false;
-        }
+        planted!(WaitForSilentReplica, return false);
         let silent = self.leader.view().shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
         let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
         silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)
@@ -291,11 +284,7 @@ impl Prophet {
         let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.leader.view().silence(store.id, self.now);
             let is_down = silence > self.store_down_time(meta, store);
-            let is_down = if planted(Bug::DownFromSaved) {
-                is_down || !self.leader.view().stores.contains_key(&store.id)
-            } else {
-                is_down
-            };
+            planted!(DownFromSaved if !self.leader.view().stores.contains_key(&store.id), let is_down = true);
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
                 StoreState::Down if self.leader.view().stores.contains_key(&store.id) && !is_down => {

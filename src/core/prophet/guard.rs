@@ -9,7 +9,7 @@
 
 use super::{Prophet, cluster::Cluster};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     raft::keeps_live_majority,
     types::{KeyRange, Peer, PeerRole, Shard, StoreId},
     wire::{ShardHeartbeat, ShardOrder, ShardStep, StoreState},
@@ -33,7 +33,7 @@ impl Cluster<'_> {
         let is_in_use = matches!(self.state(peer.store), StoreState::Up | StoreState::Draining);
         let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
         let is_heard = self.is_alive(peer.store);
-        let is_heard = if planted(Bug::CountUnheardVoter) { true } else { is_heard };
+        planted!(CountUnheardVoter, let is_heard = true);
         if !is_in_use || is_quarantined || heartbeat.silence(peer.replica).is_some() {
             Liveness::Dead
         } else if !is_heard {
@@ -70,10 +70,10 @@ impl Prophet {
             }
             ShardStep::Put(peer) => {
                 let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
-                let is_saved = if planted(Bug::RemoveNeededStore) { true } else { is_saved };
+                planted!(RemoveNeededStore, let is_saved = true);
                 // An operator whose store is gone ends only at the next tick.
                 let is_gone = self.is_gone(peer.store);
-                let is_gone = if planted(Bug::PromoteOnRemovedStore) { false } else { is_gone };
+                planted!(PromoteOnRemovedStore, let is_gone = false);
                 !is_gone && (peer.role == PeerRole::Learner || is_saved)
             }
             ShardStep::Lead(_) => true,
@@ -89,9 +89,7 @@ impl Prophet {
         if held > 0 {
             return Err(format!("{store} holds {held} replicas; drain it first"));
         }
-        if planted(Bug::RemoveNeededStore) {
-            return Ok(());
-        }
+        planted!(RemoveNeededStore, return Ok(()));
         // The new half of a split may report later than the old one, and has replicas on the same stores.
         let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
         if !KeyRange::all().without(ranges).is_empty() {

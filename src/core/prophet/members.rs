@@ -11,7 +11,7 @@ use super::{
     meta::{Command, too_old},
 };
 use crate::{
-    planted::{Bug, planted},
+    planted,
     types::ReplicaId,
     wire::{JoinReply, JoinRequest, MemberInfo},
 };
@@ -55,9 +55,7 @@ impl Prophet {
         }
         let members = meta.members();
         if let Some(known) = members.iter().find(|known| known.name == member.name) {
-            if planted(Bug::ReviveMember) {
-                return Some(self.welcome(self.meta()?, known.id));
-            }
+            planted!(ReviveMember, return Some(self.welcome(self.meta()?, known.id)));
             return Some(self.replace(known));
         }
         if let Some(known) = members.iter().find(|known| known.peer_address == member.peer_address) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{Command, Prophet, Waiting, cluster::Cluster};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
@@ -27,10 +27,9 @@ type Ended = (ShardId, Vec<u8>);
 
 fn ends(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version;
-    let is_newer = if planted(Bug::DropAnyVersion) { true } else { is_newer };
+    planted!(DropAnyVersion, let is_newer = true);
     let is_within = newer.range.contains(&older.range.start);
-    let is_within =
-        if planted(Bug::DropOverlapped) { is_within || newer.range.overlaps(&older.range) } else { is_within };
+    planted!(DropOverlapped, let is_within = is_within || newer.range.overlaps(&older.range));
     newer.id != older.id && is_newer && is_within
 }
 
@@ -44,9 +43,7 @@ impl Prophet {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return Vec::new() };
         let ended = |other: &Shard| ends(shard, other).then(|| (other.id, other.range.start.clone()));
         let within = meta.beginning_in(&shard.range);
-        if planted(Bug::DropOverlapped) {
-            return within.chain(meta.before(&shard.range.start)).filter_map(ended).collect();
-        }
+        planted!(DropOverlapped, return within.chain(meta.before(&shard.range.start)).filter_map(ended).collect());
         within.filter_map(ended).collect()
     }
 
@@ -187,14 +184,14 @@ impl Prophet {
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Shards that an older build has created do not know that their border is to stay.
         let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
-        let is_initial = if planted(Bug::MergePinned) { false } else { is_initial };
+        planted!(MergePinned, let is_initial = false);
         if ordered.len() >= MERGING_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
         let (left, right) = self.pair(known).ok()?;
         let is_free = |shard: ShardId| {
             let calm = self.leader.view().traffic.calm_for(shard, self.now);
-            let calm = if planted(Bug::MergeBusy) { Duration::MAX } else { calm };
+            planted!(MergeBusy, let calm = Duration::MAX);
             !ordered.contains_key(&shard) && calm >= settings.merge_after.max(patience)
         };
         let fits = right.size == 0 || left.size + right.size <= settings.shard_capacity / 2;

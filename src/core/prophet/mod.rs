@@ -60,8 +60,7 @@ use self::leader::{Leader, Leadership};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, View},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::{Group, Outcome, Outgoing},
     threshold::{Threshold, threshold},
@@ -258,10 +257,10 @@ impl Prophet {
             return;
         }
         self.leader.begin(Leader::new(self.now, self.now + self.save_interval()));
-        if planted(Bug::GiveIdTwice) {
+        planted!(GiveIdTwice, {
             let next = self.meta().map(MetaMachine::next_id);
             self.leader.get_mut().receive_ids(next.map(|next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next));
-        }
+        });
         self.refill_ids();
     }
 

@@ -3,8 +3,7 @@
 use super::{Command, Prophet, Send, Ticket, Waiting, meta::too_old, recovery::given_up};
 use crate::{
     config::ClusterSettings,
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
@@ -140,9 +139,7 @@ impl Prophet {
         match self.knows(node, &heartbeat.info) {
             Some(known) => Some(self.hear(known, heartbeat)),
             None => {
-                if planted(Bug::RefuseUnconfirmed) {
-                    return Some(self.judge_unknown(node, heartbeat));
-                }
+                planted!(RefuseUnconfirmed, return Some(self.judge_unknown(node, heartbeat)));
                 let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat));
                 (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
             }
@@ -295,7 +292,7 @@ impl Prophet {
                 return None;
             }
             let dropped = self.meta()?.dropped(shard);
-            let dropped = if planted(Bug::ForgetDropped) { None } else { dropped };
+            planted!(ForgetDropped, let dropped = None);
             if let Some(start) = dropped {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica =
@@ -306,9 +303,9 @@ impl Prophet {
                 return self.removed_all(node, heard?);
             }
             let Some(known) = heard.or_else(|| self.meta()?.shards().get(&shard)) else {
-                if planted(Bug::ObeyUnknown) {
+                planted!(ObeyUnknown, {
                     return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
-                }
+                });
                 return None;
             };
             let is_removed =

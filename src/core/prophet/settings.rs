@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
 use crate::{
     config::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME},
-    planted::{Bug, planted},
+    planted,
     types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
 };
@@ -62,7 +62,7 @@ impl Prophet {
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
         let promised =
             self.leader.view().stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
-        let promised = if planted(Bug::IgnorePromise) { self.store_heartbeat_interval() } else { promised };
+        planted!(IgnorePromise, let promised = self.store_heartbeat_interval());
         meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Prophet, cluster::Handicap, conditions::Placement};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     wire::{Condition, ProphetReply, StoreState},
 };
@@ -17,7 +17,7 @@ impl Prophet {
     /// Takes the condition of a store, and answers with all verdicts.
     pub(super) fn hear_condition(&mut self, condition: Option<Condition>) -> ProphetReply {
         let is_known = |own: &Condition| self.meta().is_some_and(|meta| meta.stores().contains_key(&own.store));
-        let condition = if planted(Bug::IgnoreSlowStores) { None } else { condition };
+        planted!(IgnoreSlowStores, let condition = None);
         if let Some(condition) = condition.filter(is_known) {
             self.leader.view_mut().conditions.hear(condition, self.now);
         }
@@ -64,7 +64,7 @@ impl Prophet {
         let own = handicap(self.group.replica()).filter(|(own, ..)| matches!(own, Handicap::Slow | Handicap::Avoided));
         // The last leader may have handed over in order to be removed, and must not get the leadership back before.
         let due = self.leader.view().conditions.next_hand_over.max(self.leader.view().since + HAND_OVER_EVERY / 2);
-        let due = if planted(Bug::HandBackAtOnce) { self.leader.view().conditions.next_hand_over } else { due };
+        planted!(HandBackAtOnce, let due = self.leader.view().conditions.next_hand_over);
         let Some((own, ..)) = own.filter(|_| self.now >= due) else { return };
         let (voters, fit) = (self.group.voters(), self.group.status().caught_up);
         let best = fit.into_iter().filter(|replica| voters.contains(replica)).filter_map(handicap).min();

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::{Command, HeardStore, Prophet, Waiting};
 use crate::{
     health::Contact,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::StoreId,
     wire::{StoreInfo, StoreState},
@@ -51,7 +51,7 @@ impl Prophet {
             return None;
         }
         let is_drained = old.state == StoreState::Draining;
-        let is_drained = if planted(Bug::RefillEndsDrain) { false } else { is_drained };
+        planted!(RefillEndsDrain, let is_drained = false);
         Some(if is_drained { StoreState::Draining } else { StoreState::Up })
     }
 

@@ -10,8 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Ended, Prophet, Send, Ticket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::Group,
     types::{Instant, NodeToken, ShardId, StoreId},
@@ -153,7 +152,7 @@ impl Prophet {
             Survivor::Applies(ticket, knowledge) => {
                 // Its own log may have removed it.
                 let Some(own) = self.own_info() else { return Ok(()) };
-                let knowledge = if planted(Bug::RecoverAlone) { None } else { knowledge };
+                planted!(RecoverAlone, let knowledge = None);
                 if let Some(knowledge) = knowledge {
                     machine.catch_up(*knowledge, batch)?;
                 }

@@ -13,7 +13,7 @@ use super::{
     partners::Partners,
 };
 use crate::{
-    planted::{Bug, planted},
+    planted,
     types::{Instant, Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{Leaderless, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
@@ -138,11 +138,12 @@ impl ClusterView {
             }
         }
         self.weigh(&heartbeat, u64::wrapping_add);
-        if let Some(mut before) = self.shards.insert(id, heartbeat) {
-            if planted(Bug::WeighTheGone) {
-                let current = &self.shards[&id].route.shard;
-                before.route.shard.peers.retain(|peer| current.peer(peer.replica).is_some());
-            }
+        if let Some(before) = self.shards.insert(id, heartbeat) {
+            planted!(WeighTheGone, let before = {
+                let mut before = before;
+                before.route.shard.peers.retain(|peer| self.shards[&id].route.shard.peer(peer.replica).is_some());
+                before
+            });
             self.weigh(&before, u64::wrapping_sub);
         }
         true

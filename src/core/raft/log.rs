@@ -20,7 +20,7 @@ use raft::{
 use super::GroupRow;
 use crate::{
     engine::{Batch, EngineError, Table, View, entry_key, format6, group_key, log_key, shard_key},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{ReplicaId, ShardId},
 };
@@ -121,7 +121,7 @@ impl Log {
     /// its term and vote stay.
     pub fn write_first(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let stored = batch.get(Table::Hard, &group_key(shard))?;
-        let stored = if planted(Bug::LoseVoteOnSplit) { None } else { stored };
+        planted!(LoseVoteOnSplit, let stored = None);
         let before = match stored {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
             None => HardState::default(),
@@ -144,9 +144,7 @@ impl Log {
         for index in self.truncated + 1..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
-        if planted(Bug::LeaveHardState) {
-            return;
-        }
+        planted!(LeaveHardState, return);
         batch.delete(Table::Hard, group_key(self.shard));
     }
 
@@ -276,10 +274,10 @@ impl Log {
     }
 
     pub fn write_hard(&self, batch: &mut Batch) {
-        if planted(Bug::ForgetVote) {
+        planted!(ForgetVote, {
             let first = HardState { term: super::FIRST_INDEX, vote: 0, ..self.hard.clone() };
             return write_hard(self.shard, if self.hard.term > first.term { &first } else { &self.hard }, batch);
-        }
+        });
         write_hard(self.shard, &self.hard, batch);
     }
 

@@ -6,17 +6,14 @@ use bytes::Bytes;
 use super::{Content, Head, KvMachine, Row, Sums, kv::Stored};
 use crate::{
     engine::{Batch, DamagedValue, EngineError, Table},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     types::{Cause, KeyRange, brief},
 };
 
 impl KvMachine {
     /// Becomes the `earlier` machine again. The changes up to that one may not be taken out yet.
     pub(super) fn return_to(&mut self, earlier: KvMachine) {
-        if planted(Bug::KeepHalfAnEntry) {
-            return;
-        }
+        planted!(KeepHalfAnEntry, return);
         let mut news = std::mem::take(&mut self.news);
         news.retain(|changed| changed.revision <= earlier.revision);
         *self = KvMachine { news, ..earlier.opened() };

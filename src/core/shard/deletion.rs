@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Head, KvMachine, Reply, Row, kv::Stored, tail::Deleted};
 use crate::{
     engine::{Batch, EngineError, Glimpse, Table},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{Cause, KeyRange},
@@ -30,9 +30,7 @@ impl KvMachine {
     #[inline]
     fn deleted_up_to(&self, key: &[u8]) -> Option<u64> {
         let deleted = self.tail.as_ref()?.deleted.iter().rev().find(|deleted| deleted.range.contains(key))?;
-        if planted(Bug::SweepNewer) {
-            return Some(u64::MAX);
-        }
+        planted!(SweepNewer, return Some(u64::MAX));
         Some(deleted.revision)
     }
 
@@ -51,9 +49,7 @@ impl KvMachine {
     /// Before a command reads the row of `key`.
     #[inline]
     pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
-        if planted(Bug::WriteOverDeleted) {
-            return Ok(());
-        }
+        planted!(WriteOverDeleted, return Ok(()));
         if self.deleted_up_to(key).is_none() {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::{Content, Head, Hold, KvMachine, Row};
 use crate::{
     engine::{EngineError, Table, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, ShardId},
@@ -35,9 +35,7 @@ impl KvMachine {
     /// in its left neighbour.
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
-        if planted(Bug::FrozenReads) {
-            return true;
-        }
+        planted!(FrozenReads, return true);
         !self.is_frozen()
     }
 }
@@ -64,15 +62,11 @@ impl<'a> ShardView<'a> {
         ShardView { view, shard, machine: OnceCell::new(), known: None }
     }
 
-    /// `None` if the view has no replica with data, or a frozen one.
+    /// The machine, if the shard serves `key` in this view. A frozen shard serves none.
     #[inline]
-    fn serving(&self) -> Result<Option<&KvMachine>, EngineError> {
-        Ok(self.machine()?.map(|(_, machine)| machine).filter(|machine| machine.is_serving()))
-    }
-
-    /// The machine, if the shard serves `key` in this view.
     pub(super) fn owner_of(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
-        Ok(self.serving()?.filter(|machine| machine.shard().range.contains(key)))
+        let machine = self.machine()?.map(|(_, machine)| machine);
+        Ok(machine.filter(|machine| machine.is_serving() && machine.shard().range.contains(key)))
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
@@ -103,14 +97,17 @@ impl<'a> ShardView<'a> {
     /// The row of `key`.
     #[inline]
     pub(crate) fn row(&self, key: &[u8]) -> Result<Result<Guarded, NotOwned>, EngineError> {
-        let machine = self.serving()?;
-        let owned = machine.is_some_and(|machine| machine.shard().range.contains(key));
-        let owned = if planted(Bug::DropRangeCheck) { true } else { owned };
-        let owned = if planted(Bug::ReadAcrossSplit) { true } else { owned };
-        if !owned {
+        planted!(DropRangeCheck | ReadAcrossSplit, {
+            let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
+            return Ok(Ok(match self.machine()? {
+                Some((_, machine)) if machine.is_serving() => Guarded::new(machine, key, row),
+                _ => Guarded { row, deleted_at: 0, logged_time: 0 },
+            }));
+        });
+        let Some(machine) = self.owner_of(key)? else {
             probe!(Ttls, "a split takes a key away while its read waits");
             return Ok(Err(NotOwned));
-        }
+        };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
         Ok(Ok(Guarded::new(machine, key, row.unwrap_or_default())))
     }
@@ -174,9 +171,7 @@ impl<'a> ShardView<'a> {
         rows_before: impl FnOnce(&[u8]) -> Result<I, EngineError>,
         mut take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
-        if planted(Bug::PanicOverScan) {
-            panic!("a scan panics on purpose");
-        }
+        planted!(PanicOverScan, panic!("a scan panics on purpose"));
         let Some(machine) = self.owner_of(&range.start)? else { return Ok(Err(NotOwned)) };
         let own = &machine.shard().range;
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
@@ -192,7 +187,7 @@ impl<'a> ShardView<'a> {
             let key = Bytes::from(key);
             let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
-            let guarded = Guarded::new(Some(machine), &key, row);
+            let guarded = Guarded::new(machine, &key, row);
             let row = &guarded.row;
             // Rows of missing keys count, so that a page ends among many of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
@@ -256,13 +251,13 @@ pub(crate) struct Guarded {
 
 impl Guarded {
     #[inline]
-    fn new(machine: Option<&KvMachine>, key: &[u8], mut row: Row) -> Guarded {
-        let deleted_at = machine.and_then(|machine| machine.deleted_at(key, &row));
-        let deleted_at = if planted(Bug::ReadDeleted) { None } else { deleted_at };
+    fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> Guarded {
+        let deleted_at = machine.deleted_at(key, &row);
+        planted!(ReadDeleted, let deleted_at = None);
         if deleted_at.is_some() {
             row.content = None;
         }
-        Guarded { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.map_or(0, KvMachine::time) }
+        Guarded { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.time() }
     }
 
     /// The lock on the key.
@@ -291,7 +286,7 @@ impl Guarded {
             };
         };
         let may_write = hold.reserved.is_some();
-        let may_write = if planted(Bug::ReadPastHold) { false } else { may_write };
+        planted!(ReadPastHold, let may_write = false);
         // The write of a lock that was there when the read began may be acknowledged already.
         let is_later = since.waited.is_some_and(|id| id != hold.holder.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
@@ -319,7 +314,7 @@ impl Guarded {
     pub(super) fn seen(&self, needs_value: bool, (time, overdue): (u64, u64), revision: u64, removed: u64) -> Seen {
         let is_over = self.expiry_before(overdue).is_some();
         let is_in_doubt = is_over || self.row.writer().is_some();
-        let is_in_doubt = if planted(Bug::LookPastHold) { is_over } else { is_in_doubt };
+        planted!(LookPastHold, let is_in_doubt = is_over);
         Seen {
             found: self.row.content.as_ref().map(|content| content.found(time, needs_value)),
             unix_end: self.row.unix_end(),

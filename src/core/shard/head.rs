@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Row, Sums};
 use crate::{
     engine::{EngineError, Glimpse, Outline, Table, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
 };
 
@@ -33,7 +33,7 @@ impl Head {
             Glimpse::Whole(row) => row,
             Glimpse::Long(Outline { start, bytes, hash }) => match Row::decode_head(&start[..start.len().min(bytes)]) {
                 Ok((row, head_bytes)) => {
-                    let head_bytes = if planted(Bug::CountHeadOfLong) { 0 } else { head_bytes };
+                    planted!(CountHeadOfLong, let head_bytes = 0);
                     let sums = Sums { bytes: (key.len() + bytes - head_bytes) as u64, content: hash };
                     return Ok(Head { row, sums, bytes });
                 }

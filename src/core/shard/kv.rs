@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, Table, View},
-    planted::{Bug, planted},
+    planted,
     probe::{self, probe},
     threshold::{Threshold, threshold},
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
@@ -188,9 +188,7 @@ impl KvMachine {
 
     /// `key` was not removed after this revision.
     pub(super) fn last_removal(&self, key: &[u8]) -> u64 {
-        if planted(Bug::IgnoreRemovals) {
-            return 0;
-        }
+        planted!(IgnoreRemovals, return 0);
         self.removals.latest(key)
     }
 
@@ -266,10 +264,8 @@ impl KvMachine {
     /// Whether the proposer knew the present range, the key is in it, and the shard still takes writes.
     pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
-        let is_current = if planted(Bug::DropEpochCheck) { true } else { is_current };
-        if planted(Bug::FrozenWrites) {
-            return is_current;
-        }
+        planted!(DropEpochCheck, let is_current = true);
+        planted!(FrozenWrites, return is_current);
         is_current && !self.is_frozen()
     }
 
@@ -345,16 +341,14 @@ impl KvMachine {
             None => Happened::Delete,
         };
         self.news.push(Changed { revision: self.revision, key: Bytes::copy_from_slice(key), happened });
-        if planted(Bug::SilentExpiry) {
-            self.news.pop_if(|changed| matches!(changed.happened, Happened::Expire));
-        }
+        planted!(SilentExpiry, self.news.pop_if(|changed| matches!(changed.happened, Happened::Expire)));
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {
         self.sums = change(self.sums);
         let Some(preparation) = &mut self.preparation else { return };
         let is_left = key < &preparation.key[..];
-        let is_left = if planted(Bug::CountSplitKey) { key <= &preparation.key[..] } else { is_left };
+        planted!(CountSplitKey, let is_left = key <= &preparation.key[..]);
         probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
         probe!(SplitsAndMerges, key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {

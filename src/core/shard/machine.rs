@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Command, Event, KvMachine, Reply, Sums, legacy};
 use crate::{
     engine::{Batch, EngineError, Table, View, format6},
-    planted::{Bug, planted},
+    planted,
     raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
     wire::{Edit, When, Write, WriteDetail, decode, encode},
@@ -63,9 +63,7 @@ impl Machine for KvMachine {
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
         let right = decode::<KvMachine>(&right.machine).ok()?.shard;
-        if planted(Bug::VoidAbsorbEvicts) {
-            return Some(right);
-        }
+        planted!(VoidAbsorbEvicts, return Some(right));
         self.may_absorb(&right).then_some(right)
     }
 

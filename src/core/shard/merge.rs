@@ -10,7 +10,7 @@
 use super::{Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
 use crate::{
     engine::{Batch, EngineError},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{Cause, Epoch, Shard},
     wire::{Frozen, RangeAnswer, decode},
@@ -30,7 +30,7 @@ impl KvMachine {
     /// Void unless the rows are those that the proposer has measured: they must fit into one entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, sums: Sums) -> Reply {
         let is_same = sums == self.sums;
-        let is_same = if planted(Bug::FreezeAnyRows) { true } else { is_same };
+        planted!(FreezeAnyRows, let is_same = true);
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
@@ -45,7 +45,7 @@ impl KvMachine {
         // A shard that begins there and has a later id was split off after the merge.
         let is_split_again =
             self.shard.range.end == right.range.start && self.tail.as_ref().is_some_and(|tail| tail.next > right.id);
-        let is_split_again = if planted(Bug::IgnoreNext) { false } else { is_split_again };
+        planted!(IgnoreNext, let is_split_again = false);
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
@@ -58,7 +58,7 @@ impl KvMachine {
     /// Whether `Absorb` would take effect now.
     pub(super) fn may_absorb(&self, right: &Shard) -> bool {
         let is_frozen = self.is_frozen();
-        let is_frozen = if planted(Bug::FrozenAbsorbs) { false } else { is_frozen };
+        planted!(FrozenAbsorbs, let is_frozen = false);
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
         is_next && !is_frozen && !self.has_absorbed(right)
     }
@@ -73,35 +73,34 @@ impl KvMachine {
             return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
         }
         probe!(SplitsAndMerges, right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
-        let time = if planted(Bug::AbsorbWithoutTime) { 0 } else { time };
+        planted!(AbsorbWithoutTime, let time = 0);
         self.learn_time(time);
         let (own, other) = (self.shard.epoch, right.shard.epoch);
-        let version = own.version.max(other.version);
-        let version = if planted(Bug::MergeLowVersion) { own.version } else { version };
-        self.shard.epoch = Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: version + 1 };
+        self.shard.epoch =
+            Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: own.version.max(other.version) + 1 };
+        planted!(MergeLowVersion, self.shard.epoch.version = own.version + 1);
         self.shard.range.end.clone_from(&right.shard.range.end);
-        let revision = self.revision.max(right.revision);
-        let revision = if planted(Bug::MergeLosesRevision) { self.revision } else { revision };
-        let fence = self.fence.max(right.fence);
-        let fence = if planted(Bug::MergeLosesFence) { self.fence } else { fence };
-        (self.revision, self.fence) = (revision, fence);
+        planted!(MergeLosesRevision | MergeLosesFence, keep before = (self.revision, self.fence));
+        self.revision = self.revision.max(right.revision);
+        self.fence = self.fence.max(right.fence);
+        planted!(MergeLosesRevision, self.revision = before.0);
+        planted!(MergeLosesFence, self.fence = before.1);
         (self.removals, self.preparation) = (Removals::since(self.revision), None);
         self.commits.miss_up_to(right.revision);
         let tail = self.tail_mut();
         tail.is_grown = true;
-        let next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
-        let next = if planted(Bug::MergeKeepsNext) { tail.next } else { next };
-        tail.next = next;
+        planted!(MergeKeepsNext, keep next = tail.next);
+        tail.next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
+        planted!(MergeKeepsNext, tail.next = next);
         self.sums = self.sums.plus(right.sums);
         self.sessions.absorb(self.shard.id, right.sessions, right.packed_sessions, self.time, batch)?;
         self.replays.absorb(self.shard.id, right.packed_replays, (right.time, self.time), batch)?;
-        let to = self.time;
-        let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { to };
         for (key, bytes) in frozen.rows {
             let row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.hold.is_some(), "a merge carries a hold");
             let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
-            let row = row.with_times(|time| time.saturating_add(to).saturating_sub(right.time));
+            let row = row.with_times(|time| time.saturating_add(self.time).saturating_sub(right.time));
+            planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace(key, before, &row, Cause::Merge, batch);
         }
         self.events.push(Event::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
@@ -110,7 +109,7 @@ impl KvMachine {
 
     /// All members have applied the merge that made this version.
     pub(super) fn confirm(&mut self, epoch_version: u64) -> Reply {
-        let epoch_version = if planted(Bug::ConfirmAnyVersion) { self.shard.epoch.version } else { epoch_version };
+        planted!(ConfirmAnyVersion, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
             self.tail_mut().is_grown = false;
         }

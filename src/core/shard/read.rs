@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     engine::EngineError,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
@@ -102,8 +102,7 @@ pub(crate) fn scan(
     }
     let page = current_page(shard, range, limits, since, detail, |content| content.value)?;
     Ok(page.map(|Page { rows, next, end }| {
-        let next =
-            if planted(Bug::EndAtEmptyPage) { next.filter(|next| !rows.is_empty() || *next != end) } else { next };
+        planted!(EndAtEmptyPage, let next = next.filter(|next| !rows.is_empty() || *next != end));
         match detail {
             ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
             ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
@@ -122,7 +121,7 @@ pub(crate) fn list(
 ) -> Result<Result<RangeAnswer, Unread>, EngineError> {
     let Some(machine) = shard.owner_of(&range.start)? else { return Ok(Err(Unread::NotOwned)) };
     let revision = machine.revision;
-    let revision = if planted(Bug::ListAhead) { revision + 1 } else { revision };
+    planted!(ListAhead, let revision = revision + 1);
     let listed = |rows, next: Option<Bytes>| RangeAnswer::Listed {
         rows,
         next: next.filter(|next| range.contains(next)),

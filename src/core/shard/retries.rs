@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::{KvMachine, Reply, replays, sessions, writes::RecentWrites};
 use crate::{
     engine::{Batch, EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::ShardId,
     wire::{Judged, Replay, WriteId},
@@ -55,7 +55,7 @@ impl KvMachine {
         if let Some(sequence) = id.sequence() {
             acknowledged = self.sessions.record(shard, sequence, (id.bytes(), judged), self.time, batch)?;
         }
-        let replay = if planted(Bug::ForgetResults) { None } else { replay };
+        planted!(ForgetResults, let replay = None);
         if let Some(hash) = acknowledged {
             self.replays.forget(shard, hash, id, batch)?;
         }

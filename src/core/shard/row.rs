@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::writes::RecentWrites;
 use crate::{
     engine::EngineError,
-    planted::{Bug, planted},
+    planted,
     wire::{Found, Holder, Settlements, Value, encoded_bytes},
 };
 
@@ -101,9 +101,8 @@ impl Row {
         if self.hold.is_some() || self.unix_end().is_some() {
             return Some(self.encode_with(HAS_MORE, &(&self.hold, self.unix_end())));
         }
-        let is_needed = !self.writes.is_empty();
-        let is_needed = if planted(Bug::ForgetIdsOfDeleted) { false } else { is_needed };
-        if self.content.is_none() && !is_needed {
+        planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
+        if self.content.is_none() && self.writes.is_empty() {
             return None;
         }
         let Some(Content { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty()) else {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{Event, KvMachine, Preparation, Reply, Sums, replays::ReplayTable, sessions::SessionTable, tail::Tail};
 use crate::{
     engine::EngineError,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
 };
@@ -38,10 +38,10 @@ impl KvMachine {
         (packed_sessions, packed_replays): (SessionTable, ReplayTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
-        let is_stale = if planted(Bug::DropEpochCheck) { false } else { is_stale };
+        planted!(DropEpochCheck, let is_stale = false);
         let is_prepared = self.preparation.as_ref().is_some_and(|preparation| preparation.shard == shard);
         let is_merging = self.is_frozen() || self.is_grown();
-        let is_merging = if planted(Bug::SplitWhileGrown) { self.is_frozen() } else { is_merging };
+        planted!(SplitWhileGrown, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
@@ -52,14 +52,10 @@ impl KvMachine {
             return Err(EngineError::Damaged(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
         probe!(SplitsAndMerges, self.time > 0, "a shard with lifetimes is split");
-        let revision = self.revision;
-        let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
-        let fence = self.fence;
-        let fence = if planted(Bug::SplitLosesFence) { 0 } else { fence };
         let mut right = KvMachine {
-            revision,
+            revision: self.revision,
             time: self.time,
-            fence,
+            fence: self.fence,
             // A session does not know the key of its last write, so both halves keep all of them.
             sessions: self.sessions,
             packed_sessions,
@@ -68,15 +64,17 @@ impl KvMachine {
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
         }
         .opened();
+        planted!(LoseRevision, right = KvMachine { revision: 0, ..right }.opened());
+        planted!(SplitLosesFence, right.fence = 0);
         self.sums = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
         if let Some(tail) = self.tail.take() {
-            let next = shard;
-            let next = if planted(Bug::SplitKeepsNext) { tail.next } else { next };
-            self.tail = Some(Box::new(Tail { is_pinned: tail.is_pinned, next, ..tail.for_part(&self.shard.range) }));
+            self.tail =
+                Some(Box::new(Tail { is_pinned: tail.is_pinned, next: shard, ..tail.for_part(&self.shard.range) }));
+            planted!(SplitKeepsNext, self.tail_mut().next = tail.next);
             let deleted = tail.for_part(&right.shard.range);
-            let deleted = if planted(Bug::SplitLosesDeleted) { Tail::default() } else { deleted };
+            planted!(SplitLosesDeleted, let deleted = Tail::default());
             right.tail = Some(Box::new(Tail { next: tail.next, ..deleted }));
         }
         let right = if is_pinned { right.pinned() } else { right };

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::{Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted, kv::Stored};
 use crate::{
     engine::{Batch, EngineError},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::Cause,
@@ -152,7 +152,7 @@ impl Applying<'_> {
             let open =
                 self.open(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
             let held = open.held();
-            let held = if planted(Bug::RunOverHold) { None } else { held };
+            planted!(RunOverHold, let held = None);
             if let Some(held) = held {
                 return Ok(Err(held));
             }
@@ -237,7 +237,7 @@ impl Applying<'_> {
     /// Whether a resolver may have aborted the transaction, so that it gets no anchor.
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fence;
-        let is_fenced = if planted(Bug::IgnoreFence) { false } else { is_fenced };
+        planted!(IgnoreFence, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
     }
@@ -278,11 +278,7 @@ impl Applying<'_> {
         let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
         for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
             let must_lock = open.row.hold.is_none();
-            let must_lock = if planted(Bug::SkipReadHolds) {
-                must_lock && (key_use.may_write || *open.key == holder.anchor)
-            } else {
-                must_lock
-            };
+            planted!(SkipReadHolds if !key_use.may_write && *open.key != holder.anchor, let must_lock = false);
             if must_lock {
                 let hold =
                     Hold { holder: holder.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
@@ -302,7 +298,7 @@ impl Applying<'_> {
     fn decide(&mut self, holder: Holder, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
         let mut anchor = self.open(&holder.anchor, true)?;
         let is_held = anchor.is_held_by(holder.id);
-        let is_held = if planted(Bug::DecideWithoutAnchor) { true } else { is_held };
+        planted!(DecideWithoutAnchor, let is_held = true);
         if !is_held {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnAnswer::NoAnchor);
@@ -354,7 +350,7 @@ impl Applying<'_> {
             let ((id, effect), open) = (settlement(rest), self.open(key, true)?);
             let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
             let reserved = effect.filter(|effect| hold.reserved == Some(effect.version));
-            let reserved = if planted(Bug::SettleAnyVersion) { effect } else { reserved };
+            planted!(SettleAnyVersion, let reserved = effect);
             if let Some(Effect { remember, .. }) = reserved
                 && let Some((id, is_done)) = remember.branch()
             {

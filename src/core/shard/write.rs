@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Content, KvMachine, Proposal, Reply, Row, Sums, kv::Stored};
 use crate::{
     engine::{Batch, EngineError},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::Cause,
     wire::{Edit, Judged, Lifetime, When, Write, WriteDetail, WriteId, Written},
@@ -23,12 +23,13 @@ impl KvMachine {
         }
         self.learn_time(time);
         let (Row { content: old, mut writes, hold, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
-        let conflict = hold.as_ref();
-        let conflict = if planted(Bug::WriteOverHold) { None } else { conflict };
-        if let Some(hold) = conflict {
+        planted!(WriteOverHold, keep ignored = hold.clone());
+        planted!(WriteOverHold, let hold = None);
+        if let Some(hold) = &hold {
             probe!(Writes, "a write is applied to a held key");
             return Ok(Reply::Held(key, hold.holder.clone()));
         }
+        planted!(WriteOverHold, let hold = ignored);
         writes.forget(self.time);
         match self.earlier_try(id, &writes, batch)? {
             Ok(None) => {}
@@ -108,7 +109,7 @@ impl KvMachine {
                 before = self.old_row(&key, true, batch)?.0;
             }
             let is_held = before.hold.is_some();
-            let is_held = if planted(Bug::ExpireHeld) { false } else { is_held };
+            planted!(ExpireHeld, let is_held = false);
             // The release of the key tells the leader again when it is due.
             if is_held {
                 probe!(Writes, "the removal of an expired key meets a hold");
@@ -119,7 +120,7 @@ impl KvMachine {
             // The time counts whole milliseconds, so an equal one may be too early.
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
-            let is_over = if planted(Bug::ExpireNewer) { true } else { is_over };
+            planted!(ExpireNewer, let is_over = true);
             probe!(Writes, is_over, "a key expires");
             probe!(
                 Writes,

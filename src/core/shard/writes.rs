@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    planted::{Bug, planted},
+    planted,
     wire::{Judged, WriteId},
 };
 
@@ -48,7 +48,7 @@ impl RecentWrites {
     /// The result of the write with this id, if it is remembered at `time`. The error says that no other fits.
     pub fn find(&self, id: WriteId, time: u64) -> Result<Option<Judged>, String> {
         let found = self.earlier_try(id, time);
-        let found = if planted(Bug::ForgetWriteIds) { None } else { found };
+        planted!(ForgetWriteIds, let found = None);
         if found.is_none() && self.remembered(time).count() >= WRITES_MAX {
             let why = "in ten minutes a key takes no more writes with an Idempotency-Key; others are possible";
             return Err(format!("this would be number {}: {why}", WRITES_MAX + 1));

@@ -11,7 +11,7 @@ use super::{
     feature::{Context, Feature},
 };
 use crate::{
-    planted::{Bug, planted},
+    planted,
     shard::Sums,
     types::{ClusterVersion, Instant, Rng, ShardId},
     wire::{Activity, Frozen, Op, RangeOp, TxnOp},
@@ -135,7 +135,7 @@ impl Meter {
                 *since = cx.now;
             }
             let is_pinned = machine.is_pinned();
-            let is_pinned = if planted(Bug::MergePinned) { false } else { is_pinned };
+            planted!(MergePinned, let is_pinned = false);
             let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if group.leads() && !stays && !machine.is_unsettled() && cx.now.since(*since) >= merge_after {
                 idle.push((shard, machine.shard().epoch.version));

@@ -2,7 +2,7 @@
 
 use crate::{
     engine::{Batch, EngineError, Table},
-    planted::{Bug, planted},
+    planted,
     threshold::{Threshold, threshold},
 };
 
@@ -62,9 +62,7 @@ pub(super) fn clear(
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    if planted(Bug::SweepNeedsValue) {
-        batch.scan_glimpses(table, start, end)?.try_for_each(|row| row.map(drop))?;
-    }
+    planted!(SweepNeedsValue, batch.scan_glimpses(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_glimpses(table, start, end)?.map(|row| match row {
         // The glimpse of a locked row reads its value.
         Err(EngineError::DamagedValue(key)) => Ok((key.into(), 0)),

@@ -23,8 +23,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::{Send, Store};
 use crate::{
     engine::Live,
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::Group,
     shard::KvMachine,
@@ -237,11 +236,11 @@ impl Store {
         let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
         // Without holes their space may not return. So only a tiny one takes the space that an empty one would need.
         let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
-        let is_tiny = if planted(Bug::SnapshotTakesLastSpace) { true } else { is_tiny };
+        planted!(SnapshotTakesLastSpace, let is_tiny = true);
         // A flush may need a quarter. With no more than that left, the next few writes would forbid it for good.
         let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
-        let kept = if planted(Bug::SnapshotLeavesOneFlush) { kept.min(reserve / 4) } else { kept };
-        let kept = if planted(Bug::OverrateFlush) { reserve / 4 } else { kept };
+        planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
+        planted!(OverrateFlush, let kept = reserve / 4);
         let frees = new < own && self.disk_space.available >= kept + needed;
         probe!(DiskSpace, frees, "a follower on a full disk takes a snapshot that frees space");
         frees

@@ -11,7 +11,7 @@ use super::{
     feature::{Context, Feature},
 };
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
@@ -70,9 +70,7 @@ impl History {
 
     fn forget_up_to(&mut self, revision: u64) {
         while let Some(changed) = self.changes.pop_front_if(|changed| changed.revision <= revision) {
-            if planted(Bug::TrimKeepsFloor) {
-                continue;
-            }
+            planted!(TrimKeepsFloor, continue);
             let raise = |floor: &mut u64| *floor = changed.revision.max(*floor);
             raise(self.floor_at(&changed.key));
             if let Happened::DeleteRange(_) = changed.happened {
@@ -101,7 +99,7 @@ impl Histories {
 
     /// A replica was opened at this revision. After a split it has a history already.
     pub fn open(&mut self, shard: ShardId, revision: u64) {
-        let revision = if planted(Bug::OpenWithoutFloor) { 0 } else { revision };
+        planted!(OpenWithoutFloor, let revision = 0);
         if self.by_shard.get(shard).is_none() {
             self.by_shard.insert(shard, History::since(revision));
         }
@@ -109,9 +107,7 @@ impl Histories {
 
     /// A snapshot has taken the replica to this revision.
     pub fn restart(&mut self, shard: ShardId, revision: u64) {
-        if planted(Bug::SnapshotKeepsFloor) {
-            return self.open(shard, revision);
-        }
+        planted!(SnapshotKeepsFloor, return self.open(shard, revision));
         self.forget(shard);
         self.open(shard, revision);
     }
@@ -152,7 +148,7 @@ impl Histories {
         let changes = std::mem::take(&mut old.changes);
         old.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
         let Some((right, range)) = right else { return };
-        let changes = if planted(Bug::SplitLosesHistory) { VecDeque::new() } else { changes };
+        planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes: VecDeque<_> = changes.iter().filter_map(|changed| changed.within(range)).collect();
         // These bytes count twice until the old shard's turn comes.
         if let Some(last) = changes.back() {
@@ -166,13 +162,11 @@ impl Histories {
     /// `shard` has got the keys from `start` on. Their changes up to `revision` have stayed behind.
     pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
         let Some(history) = self.by_shard.get_mut(shard) else { return };
-        if planted(Bug::MergeRaisesFloors) {
-            history.floor = history.floor.max(revision);
-        }
+        planted!(MergeRaisesFloors, history.floor = history.floor.max(revision));
         if history.floors.len() == FLOORS_MAX.get() {
             history.floor = history.floor.max(history.floors.remove(0).1);
         }
-        let revision = if planted(Bug::MergeWithoutFloor) { 0 } else { revision };
+        planted!(MergeWithoutFloor, let revision = 0);
         history.floors.push((start.to_vec(), revision));
     }
 }

@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Send, Store};
 use crate::{
-    log,
-    planted::{Bug, planted},
+    log, planted,
     raft::Group,
     shard::KvMachine,
     types::{ShardId, StoreId},
@@ -40,9 +39,9 @@ pub(super) struct PeerStores {
 impl PeerStores {
     /// Each of the stores, with whether it is heard. A new neighbour is left out until that is known.
     pub fn heard(&self) -> Vec<(StoreId, bool)> {
-        if planted(Bug::TrustUntriedLink) {
+        planted!(TrustUntriedLink, {
             return self.neighbours().map(|store| (store, !self.lost.contains(&store))).collect();
-        }
+        });
         let known = self.neighbours.iter().filter(|store| !self.unheard.contains(store) || self.lost.contains(store));
         known.map(|store| (*store, !self.lost.contains(store))).collect()
     }

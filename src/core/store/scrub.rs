@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
-    planted::{Bug, planted},
+    planted,
     raft::GroupRow,
     shard::{KvMachine, Sums},
     types::{Shard, ShardId},
@@ -146,11 +146,7 @@ impl Scrub {
             replica = ahead.next();
             self.listed = ahead.map(|replica| replica.shard).collect();
         }
-        let replica = if planted(Bug::ScrubSkipsLastShard) {
-            replica.filter(|replica| !replica.shard.range.end.is_empty())
-        } else {
-            replica
-        };
+        planted!(ScrubSkipsLastShard, let replica = replica.filter(|replica| !replica.shard.range.end.is_empty()));
         let Some(replica) = replica else {
             self.from = None;
             return Ok(None);

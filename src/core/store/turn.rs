@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{Group, GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
@@ -104,9 +104,7 @@ impl Store {
                 });
             }
             Input::KeepHandingOver => {
-                if planted(Bug::KeepLeaderships) {
-                    return;
-                }
+                planted!(KeepLeaderships, return);
                 self.with_each_active_group(|group| group.keep_handing_over());
             }
         }
@@ -228,7 +226,7 @@ impl Store {
         while self.may_answer_more()
             && let Some((export, pinned)) = self.features.exports.next_asked()
         {
-            let pinned = if planted(Bug::ExportFromNewest) { view.clone() } else { pinned };
+            planted!(ExportFromNewest, let pinned = view.clone());
             let page = self.features.exports.serve(export, &pinned, &self.damage, &context!(self))?;
             self.send_page(page);
         }

@@ -22,14 +22,13 @@ use crate::{
     api::export::Page,
     env::Disk,
     http::rows::{escape, unescape},
-    planted::{Bug, planted},
+    planted,
 };
 
 /// The rows of a page, each with the rest of its TTL in milliseconds.
 fn rows_of(page: &Page) -> impl Iterator<Item = (&str, Option<u64>)> {
-    let ttls = page.ttls.as_ref();
-    let ttls = if planted(Bug::BackUpNoLifetimes) { None } else { ttls };
-    let mut ttls = ttls.into_iter().flatten().peekable();
+    let mut ttls = page.ttls.iter().flatten().peekable();
+    planted!(BackUpNoLifetimes, ttls.by_ref().for_each(drop));
     let lines = page.rows.split_terminator('\n').enumerate();
     lines.map(move |(place, line)| (line, ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| *millis)))
 }
@@ -105,9 +104,7 @@ impl<'a, D: Disk> Changes<'a, D> {
     /// The cluster has none of the earlier backup's next keys before `end`, which is empty for the end of all keys.
     fn add_deletions(&mut self, text: &mut String, end: &[u8]) -> Result<(), String> {
         while let Some((key, _)) = self.rows.next_if(|key| end.is_empty() || key < end)? {
-            if planted(Bug::OmitDeletions) {
-                continue;
-            }
+            planted!(OmitDeletions, continue);
             writeln!(text, "{DELETED}{}", escape(&key)).expect("a string takes all text");
         }
         Ok(())

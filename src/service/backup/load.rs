@@ -24,7 +24,7 @@ use crate::{
     },
     env::Env,
     http::kv,
-    planted::{Bug, planted},
+    planted,
 };
 
 /// How hard a load tries.
@@ -184,13 +184,13 @@ async fn write<E: Env>(tool: &Tool<E>, key: &[u8], entry: &Entry, present: Prese
         Present::Keep => &[("if-none-match", "*")],
     };
     let put = Request { method: "PUT", path: &path, headers, body: &entry.value, key: Some(key) };
-    if planted(Bug::RestoreAsJson) {
+    planted!(RestoreAsJson, {
         let texts = (str::from_utf8(key), str::from_utf8(&entry.value));
         if let ((Ok(text), Ok(value)), None) = (texts, entry.millis) {
             let body = serde_json::json!(crate::api::keys::Pair { key: text, value }).to_string();
             return tool.write(Request { method: "POST", path: "/set", body: body.as_bytes(), ..put }).await;
         }
-    }
+    });
     if path.len() > PATH_BYTES_MAX {
         let path = format!("/import?key-bytes={}{}", key.len(), ttl('&'));
         let body = [key, &entry.value].concat();

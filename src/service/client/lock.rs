@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_name};
 use crate::{
     env::{Env, Raise, Signal, within},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::Instant,
 };
@@ -263,9 +263,9 @@ impl<E: Env> Claim<E> {
     }
 
     fn count_from(&self, sent: Instant) {
-        let sent = if planted(Bug::LockFromAnswer) { self.now() } else { sent };
+        planted!(LockFromAnswer, let sent = self.now());
         let until = sent + (self.ttl - self.ttl / MARGIN_PART);
-        let until = if planted(Bug::OverstayLock) { until + self.ttl } else { until };
+        planted!(OverstayLock, let until = until + self.ttl);
         *self.until.lock().expect("no holder panics") = until;
     }
 

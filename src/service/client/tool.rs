@@ -20,7 +20,7 @@ use super::{
 use crate::{
     env::Env,
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     types::{Attempts, ClusterVersion},
 };
 
@@ -102,18 +102,16 @@ impl<E: Env> Tool<E> {
                 result
             }
         };
-        if planted(Bug::RestoreWithoutSession) {
+        planted!(RestoreWithoutSession, {
             return self.retries.run(self.env(), || async { judge(self.nodes.ask(request).await) }).await;
-        }
+        });
         self.retries.write(&self.nodes, request, judge).await
     }
 
     /// Sends a command that cannot carry a session. It is repeated only while it has certainly not happened.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
         let request = Request { method: "POST", body, ..Request::get(path) };
-        if planted(Bug::RestoreWithoutSession) {
-            return self.read(request).await;
-        }
+        planted!(RestoreWithoutSession, return self.read(request).await);
         let try_once = || async {
             match final_answer(self.nodes.ask(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),

@@ -13,11 +13,7 @@ use std::{
 };
 
 use super::{Env, Raise, Signal, within};
-use crate::{
-    planted::{Bug, planted},
-    probe::probe,
-    types::Instant,
-};
+use crate::{planted, probe::probe, types::Instant};
 
 /// With an earlier answer at hand, a caller waits this long for the new one.
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -49,9 +45,7 @@ impl<T: Clone + Send + 'static> Names<T> {
         host: &str,
         look_up: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        if planted(Bug::WaitForSlowName) {
-            return look_up.await;
-        }
+        planted!(WaitForSlowName, return look_up.await);
         let looked_up = self.begin(env, host, look_up);
         if self.answer(host).is_some() {
             let is_late = within(env, PATIENCE, looked_up.raised()).await.is_none();

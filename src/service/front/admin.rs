@@ -12,7 +12,7 @@ use crate::{
     env::{Env, within},
     error::{Cause, Error},
     etcd_layer::rows,
-    planted::{Bug, planted},
+    planted,
     types::{ClusterVersion, Role, StoreId, User},
     wire::{AdminRequest, CutId, DiskReport, DiskRequest, Exported, HeldView, Op, ProphetRequest, StoreInfo},
 };
@@ -65,7 +65,7 @@ impl<E: Env> Admin<E> {
     pub async fn operate(&self, request: AdminRequest) -> Result<(), Error> {
         // A new cluster waits for its members before it takes writes, and would wait for a removed one for ever.
         let waits = matches!(request, AdminRequest::RemoveMember(_));
-        let waits = if planted(Bug::RemoveMemberEarly) { false } else { waits };
+        planted!(RemoveMemberEarly, let waits = false);
         if waits {
             self.router.demand_writable()?;
         }

@@ -27,7 +27,7 @@ use crate::{
     etcd_layer::{Layer, rows::is_reserved_key},
     log,
     metrics::{Metrics, RedisEvent, Scrape},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::{self, Answer, Router, Scanned},
     status::NodeStatus,
@@ -369,9 +369,7 @@ impl<E: Env> Front<E> {
             [_, own] if own >= requests_per_client_max => Overloaded::Client(requests_per_client_max),
             _ => return Ok(in_flight),
         };
-        if planted(Bug::CountRefused) {
-            std::mem::forget(in_flight);
-        }
+        planted!(CountRefused, std::mem::forget(in_flight));
         probe!(Protocols, "a node has too many requests in flight");
         Err(overloaded)
     }

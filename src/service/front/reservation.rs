@@ -13,9 +13,9 @@ use crate::{
     env::{Env, within},
     error::{Cause, Error},
     etcd_layer::rows::{RESERVATION, RESERVED},
-    planted::{Bug, planted},
+    planted,
     types::{ClusterVersion, KeyRange},
-    wire::{Change, Lifetime, Op},
+    wire::{Change, Lifetime},
 };
 
 impl<E: Env> Front<E> {
@@ -47,9 +47,7 @@ impl<E: Env> Front<E> {
             return Ok(());
         }
         let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION));
-        if planted(Bug::ReserveWithoutLock) {
-            return self.router.send(Op::set(key, value)).await.map(drop);
-        }
+        planted!(ReserveWithoutLock, return self.router.send(crate::wire::Op::set(key, value)).await.map(drop));
         let holding = self.hold_for_layer(key.clone()).await?;
         // A scan of the locked row would wait for this very lock.
         if holding.seen()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {

@@ -33,7 +33,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     front::Front,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::ClusterVersion,
     wire::{Answer, Found, Judged, Op, ReadDetail},
@@ -95,16 +95,14 @@ async fn run<E: Env>(
     mut lines: Lines,
     chunks: mpsc::UnboundedSender<Chunk>,
 ) {
-    let count = parts.len();
+    planted!(NumberPartsByEnd, keep count = parts.len());
     let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&front, part, op)).collect();
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
         // Parts that have ended together share a chunk, and so one write to the socket.
-        while let Some(mut ended) = next.take() {
-            if planted(Bug::NumberPartsByEnd) {
-                ended.part = count - running.len() - 1;
-            }
+        while let Some(ended) = next.take() {
+            planted!(NumberPartsByEnd, let ended = Ended { part: count - running.len() - 1, ..ended });
             lines.add(&front, ended);
             if lines.json.len() < CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();

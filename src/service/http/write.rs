@@ -16,7 +16,7 @@ use crate::{
     env::{Env, within},
     error::{Cause, Error},
     front::Front,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     wire::{self, Edit, Judged, Lifetime, When, WriteDetail},
 };
@@ -69,14 +69,12 @@ impl Write {
             None => write,
         };
         let _in_flight = front.admit(write.name()).map_err(|full| ApiError::of(name, full))?;
-        let write = if planted(Bug::JudgeTooSoon) {
+        planted!(JudgeTooSoon, let write = {
             let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
             let found = if write.needs_time() { None } else { front.read(read).await.ok() };
             let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
             wire::Write { when: if holds { When::Always } else { write.when }, ..write }
-        } else {
-            write
-        };
+        });
         let deadline = front.env.now() + front.limits.request_deadline;
         let mut result = front.write(write).await;
         for tries in 1.. {

@@ -46,7 +46,7 @@ use crate::{
     front::{Front, Services},
     http, log,
     metrics::Metrics,
-    planted::{Bug, planted},
+    planted,
     port::{self, Port, PortOwner, Protocol},
     probe::probe,
     prophet, redis,
@@ -335,9 +335,7 @@ impl<E: Env> Node<E> {
         within(&self.context.env, HAND_OVER, handed_over).await;
         // The sequencers of etcd's keyspaces follow the leaderships, so those move first.
         within(&self.context.env, DRAIN, join(self.served.recv(), self.layer.hand_over())).await;
-        if planted(Bug::LeaveWithoutGoodbye) {
-            return;
-        }
+        planted!(LeaveWithoutGoodbye, return);
         // Other nodes may not know yet that the leaderships have moved.
         within(&self.context.env, GOODBYE, self.context.network.leave()).await;
     }

@@ -29,7 +29,7 @@ use crate::{
     error::Error,
     front::Front,
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     types::Role,
     wire::number,
 };
@@ -101,12 +101,9 @@ impl<E: Env> Session<E> {
 
     /// The node, for the user of this connection.
     pub fn front(&self) -> Front<E> {
-        if planted(Bug::KeepLogin) {
-            let is_logged_in = self.has_token() && matches!(self.front.caller(), Caller::User(_));
-            if is_logged_in {
-                return self.front.clone();
-            }
-        }
+        planted!(KeepLogin if self.has_token() && matches!(self.front.caller(), Caller::User(_)), {
+            return self.front.clone();
+        });
         self.front.for_token(self.token.as_ref())
     }
 
@@ -432,9 +429,7 @@ impl<E: Env> Session<E> {
         if !matches!(caller, Caller::Stranger(_)) {
             // The first user may be added while this connection is open.
             self.token = Some(token);
-            if planted(Bug::KeepLogin) {
-                self.front = self.front.for_token(self.token.as_ref());
-            }
+            planted!(KeepLogin, self.front = self.front.for_token(self.token.as_ref()));
         }
         match caller {
             Caller::User(_) => {}

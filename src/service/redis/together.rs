@@ -25,7 +25,7 @@ use super::{
 use crate::{
     budget::Share,
     env::Env,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
 };
@@ -190,7 +190,7 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
         let latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
         let follows_write = latest.is_some_and(|(before, _)| !is_read(&commands[before].1));
         probe!(Transactions, follows_write, "a pipeline has two commands on one key, and the second waits");
-        let latest = if planted(Bug::OvertakeInPipeline) { latest.filter(|_| !follows_write) } else { latest };
+        planted!(OvertakeInPipeline, let latest = latest.filter(|_| !follows_write));
         let start = match latest {
             Some((before, _)) if !follows_write && commands[before].1 == *command => Start::Like(before),
             latest => Start::Wave(latest.map_or(0, |(_, wave)| wave + 1)),

@@ -14,7 +14,7 @@ use super::Router;
 use crate::{
     env::{Env, within},
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::StoreId,
@@ -143,7 +143,7 @@ impl<E: Env> Router<E> {
     pub(super) async fn admit(&self, lane: Lane, origin: Origin, cost: u64, left: Duration) -> Result<Pass, String> {
         let steps = self.round_trip(lane.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_STEP) as u64;
         let budget = ADMITTED_BYTES.get() * (1 + steps);
-        let budget = if planted(Bug::AdmitAll) { u64::MAX } else { budget };
+        planted!(AdmitAll, let budget = u64::MAX);
         let mut pass = self.admission.enter(lane, origin, cost, budget);
         if let Ok(pass) = pass.try_recv() {
             return Ok(pass);

@@ -9,7 +9,7 @@ use super::{Router, State};
 use crate::{
     env::{Channel, Env, within},
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{Inventory, Knowledge, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
@@ -97,9 +97,7 @@ impl<E: Env> Router<E> {
                 }
             }
         }
-        if planted(Bug::RefreshForEver) {
-            std::future::pending::<()>().await;
-        }
+        planted!(RefreshForEver, std::future::pending::<()>().await);
     }
 
     fn may_refresh(&self) -> bool {

@@ -21,8 +21,7 @@ use futures_util::future::{Either, select, select_ok};
 use super::{AddressBook, CallError, Rpc};
 use crate::{
     env::{Channel, Env},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::{ClusterVersion, Instant},
     wire::{Forward, Forwarded, Request, Response},
@@ -132,9 +131,7 @@ impl<E: Env> Detours<E> {
         if !may_forward || self.0.rpc.is_own(address) {
             return;
         }
-        if planted(Bug::NeverForward) {
-            return;
-        }
+        planted!(NeverForward, return);
         let mut searches = self.searches();
         let is_new = !searches.contains_key(address);
         searches.entry(address.to_owned()).or_default().last_failure = self.0.env.now();

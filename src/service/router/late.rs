@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     env::Env,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{Instant, ShardRoute, StoreId},
     wire::Op,
@@ -38,9 +38,7 @@ pub(super) struct Try<'a> {
 impl Tries {
     /// Whether the next tries of `op` may run beside this one.
     pub(super) fn may_run_beside(&self, op: &Op) -> bool {
-        if planted(Bug::EndLateReads) {
-            return false;
-        }
+        planted!(EndLateReads, return false);
         op.is_read() && self.beside < BESIDE_MAX
     }
 }
@@ -68,7 +66,7 @@ impl<E: Env> Router<E> {
                 };
                 // No other replica can name a newer route, and the tries beside this one would wait for the same store.
                 let is_lone = route.shard.peers.len() == 1;
-                let is_lone = if planted(Bug::KeepLoneRoute) { false } else { is_lone };
+                planted!(KeepLoneRoute, let is_lone = false);
                 if is_lone {
                     self.refresh();
                 }

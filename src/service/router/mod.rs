@@ -44,7 +44,7 @@ use crate::{
     env::{Backoff, Channel, Env},
     error::{Cause, Error},
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     status::NodeStatus,
     types::{
@@ -293,9 +293,7 @@ impl<E: Env> Router<E> {
         if known >= version {
             return Ok(());
         }
-        if planted(Bug::UseVersionEarly) {
-            return Ok(());
-        }
+        planted!(UseVersionEarly, return Ok(()));
         let why = format!("this request needs {version}, and the cluster has {}", known.0);
         let why = format!("{why}; it rises when all nodes run a newer build, and none holds the upgrade open");
         Err(Error::new(Cause::NeedsVersion { needed: version }, why))
@@ -378,9 +376,7 @@ impl<E: Env> Router<E> {
                 tries.attempts.may_have_happened() && matches!(next, Next::Again(_) | Next::Later(_)),
                 "a retry is refused after a try that may have happened"
             );
-            if planted(Bug::ForgetUnsureTry) {
-                tries.attempts = Attempts::default();
-            }
+            planted!(ForgetUnsureTry, tries.attempts = Attempts::default());
             tries.attempts.note(matches!(next, Next::Unsure(_)));
             match next {
                 Next::Done(value) => return Ok(value),
@@ -391,9 +387,7 @@ impl<E: Env> Router<E> {
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) | Next::Full(reason) => {
                     tries.why = Some(reason);
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
-                    let pause = if planted(Bug::LeakHashOrder) { pause + crate::planted::leak() } else { pause };
-                    let pause = if planted(Bug::LeakCounter) { pause + crate::planted::leak() } else { pause };
-                    let pause = if planted(Bug::LeakClock) { pause + crate::planted::leak() } else { pause };
+                    planted!(LeakHashOrder | LeakCounter | LeakClock, let pause = pause + planted::leak());
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
             }
@@ -418,7 +412,7 @@ impl<E: Env> Router<E> {
             lock(&self.state).answers.note(peer.store, now);
         }
         let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
-        let has_listed = if planted(Bug::ForgetListingLeader) { false } else { has_listed };
+        planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
             // Only a leader lists, and watches rely on that to find it. If their lists and polls both took replicas in
             // rotation, each list could reach the leader and each poll miss it.
@@ -603,8 +597,6 @@ fn unavailable(why: impl Into<Box<str>>) -> Error {
 
 /// The step after a write that may have happened.
 fn unsure(op: &Op, why: Error) -> Next {
-    if planted(Bug::RetryUnknown) {
-        return Next::Later(why);
-    }
+    planted!(RetryUnknown, return Next::Later(why));
     if op.may_repeat() { Next::Unsure(why) } else { Next::Failed(why.may_have_happened()) }
 }

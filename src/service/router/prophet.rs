@@ -12,8 +12,7 @@ use super::{
 };
 use crate::{
     env::{Backoff, Channel, Env, SharedIdentity},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     types::Instant,
     wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
@@ -75,9 +74,7 @@ impl<E: Env> ProphetClient<E> {
 
     /// A question has ended. If it has taken all of its `timeout`, the next one gets more.
     fn note_time(&self, began: Instant, timeout: Duration) {
-        if planted(Bug::FixedRegistrationTimeout) {
-            return;
-        }
+        planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(began) >= timeout {
             self.first_timeout.lock().expect("no holder panics").grow_past(timeout);
         }
@@ -127,7 +124,7 @@ impl<E: Env> ProphetClient<E> {
                     };
                     why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
                     let is_unknown = request.changes_cluster() && matches!(error, CallError::Lost);
-                    let is_unknown = if planted(Bug::RepeatUnknownCommand) { false } else { is_unknown };
+                    planted!(RepeatUnknownCommand, let is_unknown = false);
                     if is_unknown {
                         probe!(Prophet, "an administrator's command gets no answer from Prophet");
                         return Ok(ProphetReply::Unknown(why));
@@ -204,9 +201,7 @@ impl<E: Env> ProphetClient<E> {
 
     /// Members that were given up can elect a leader among themselves, and would hide the true ones.
     fn is_led_by_gone_store(&self, found: &Discovery) -> bool {
-        if planted(Bug::ListenToGivenUp) {
-            return false;
-        }
+        planted!(ListenToGivenUp, return false);
         let address_book = self.address_book.lock().expect("no holder panics");
         found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
     }

@@ -8,7 +8,7 @@ use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
     error::Error,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
@@ -156,11 +156,7 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
                 return Ok(Scanned::of_rows(rows, Some(start)));
             }
             let part = KeyRange { start: start.into(), end: end.clone() };
-            let part = if planted(Bug::ScanPastEnd) {
-                KeyRange { end: if rows.is_empty() { part.end } else { Vec::new() }, ..part }
-            } else {
-                part
-            };
+            planted!(ScanPastEnd if !rows.is_empty(), let part = KeyRange { end: Vec::new(), ..part });
             // With a few bytes left a page would hardly get past the rows of deleted keys.
             let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
             let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;

@@ -6,14 +6,7 @@
 
 use std::sync::Mutex;
 
-use crate::{
-    log,
-    mutex::lock,
-    planted::{Bug, planted},
-    probe::probe,
-    types::ClusterVersion,
-    wire::StoreInfo,
-};
+use crate::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
 
 /// This node's part in an upgrade. A restart begins with the configuration again.
 #[derive(Default)]
@@ -38,7 +31,7 @@ enum Phase {
 impl Upgrade {
     /// The node starts with this build.
     pub fn begin(&self, build: ClusterVersion, holds: bool) {
-        let holds = if planted(Bug::IgnoreHold) { false } else { holds };
+        planted!(IgnoreHold, let holds = false);
         *lock(&self.0) = State { build, phase: if holds { Phase::Holding } else { Phase::Open } };
     }
 

@@ -15,7 +15,7 @@ use crate::{
     env::{Env, within},
     error::Error,
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{ClusterVersion, Instant},
     wire::{Holder, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
@@ -47,9 +47,7 @@ impl Drop for Try {
             return;
         }
         let keys = self.keys.drain(..).filter_map(|(key, may_be_held)| may_be_held.then_some(key)).collect();
-        if planted(Bug::ReleaseUndecided) {
-            self.may_be_decided = false;
-        }
+        planted!(ReleaseUndecided, self.may_be_decided = false);
         self.end(if self.may_be_decided { End::Resolve(keys) } else { End::Release(keys) });
     }
 }
@@ -98,9 +96,7 @@ impl<E: Env> Transactions<E> {
             }
             (TxnAnswer::NoAnchor, earlier) => {
                 probe!(Transactions, earlier.may_have_happened(), "a decision that is sent again finds no anchor");
-                if planted(Bug::ResentDecisionAborts) {
-                    return Ok(Decision::Aborted);
-                }
+                planted!(ResentDecisionAborts, return Ok(Decision::Aborted));
                 if !earlier.may_have_happened() {
                     return Ok(Decision::Aborted);
                 }

@@ -19,7 +19,7 @@ use crate::{
     budget::Share,
     env::Env,
     error::Error,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{Attempts, Instant},
     wire::{KeyUse, Program, Replay, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
@@ -97,9 +97,7 @@ impl<E: Env> Transactions<E> {
         let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
         let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
-        if planted(Bug::ReadOnce) {
-            return Ok(is_moment.then_some(first));
-        }
+        planted!(ReadOnce, return Ok(is_moment.then_some(first)));
         if is_moment && reading.requests > 1 {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second = self
@@ -153,9 +151,7 @@ impl<E: Env> Transactions<E> {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
                     waits = true;
-                    if planted(Bug::SecondTryNoWait) {
-                        waits = false;
-                    }
+                    planted!(SecondTryNoWait, waits = false);
                 }
                 Err(Stop::Stalled(key)) => {
                     drop((own, memory));
@@ -215,12 +211,7 @@ impl<E: Env> Transactions<E> {
         let mut holding =
             self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE.get() }, self.end_of_waiting(deadline));
         holding.yields = yields;
-        if planted(Bug::HoldOutOfOrder) {
-            let is_reversed = waits && holder.id.number % 2 == 1;
-            if is_reversed {
-                holding.parts.make_contiguous().reverse();
-            }
-        }
+        planted!(HoldOutOfOrder if waits && holder.id.number % 2 == 1, holding.parts.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // Any shard that may be written can know a higher number of a session, so each of them looks it up.
             let write_id = id.and_then(|(place, id)| match id.is_kept_in_row() {

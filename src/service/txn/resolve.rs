@@ -8,7 +8,7 @@ use super::{Transactions, overdue::Target};
 use crate::{
     env::{Channel, Env},
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     wire::{Holder, LongHold, Request, Response, TxnId},
 };
@@ -42,7 +42,7 @@ impl<E: Env> Transactions<E> {
     /// leaves thousands.
     async fn is_worked_on(&self, id: TxnId) -> bool {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
-        let address = if planted(Bug::ResolveWorking) { None } else { address };
+        planted!(ResolveWorking, let address = None);
         let Some(address) = address else { return false };
         let queued = self.router.env().now();
         let queue = lock(&self.overdue).queue(Target::Coordinator(id.store));

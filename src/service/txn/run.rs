@@ -12,7 +12,7 @@ use super::{
 use crate::{
     env::Env,
     error::{Cause, Error},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{Attempts, ClusterVersion, Instant},
     wire::{
@@ -96,9 +96,7 @@ impl<E: Env> Transactions<E> {
             probe!(Transactions, "a transaction that the shard of its first key cannot commit holds all its keys");
             // Its own holds may be in the way, too.
             wanted.waits = true;
-            if planted(Bug::SecondTryNoWait) {
-                wanted.waits = false;
-            }
+            planted!(SecondTryNoWait, wanted.waits = false);
         }
         let result = Box::pin(self.coordinate(program, wanted, &mut attempts)).await;
         result.map_err(|error| error.after(attempts))

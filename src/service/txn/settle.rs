@@ -23,7 +23,7 @@ use crate::{
     env::Env,
     error::Error,
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::Router,
     threshold::{Threshold, threshold},
@@ -195,9 +195,7 @@ impl<E: Env> Settler<E> {
         writes: impl Future<Output = Result<(), Error>>,
         anchors: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        if planted(Bug::AnchorFirst) {
-            self.forget(anchors.clone()).await?;
-        }
+        planted!(AnchorFirst, self.forget(anchors.clone()).await?);
         writes.await?;
         let is_first = !anchors.is_empty() && {
             let mut waiting = lock(&self.anchors);

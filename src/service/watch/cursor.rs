@@ -16,7 +16,7 @@ use super::{
 use crate::{
     api::watch::{Event, Token},
     etcd_layer::rows::RESERVED,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     threshold::{Threshold, threshold},
     types::KeyRange,
@@ -185,9 +185,10 @@ impl Cursor {
     }
 
     fn take_change(&mut self, item: &Arc<Item>) {
-        let revision = item.revision;
-        let revision = if planted(Bug::TakeAnyAnswer) { UNWATCHED } else { revision };
-        let is_new = |own: Option<u64>| own.is_some_and(|own| own < revision);
+        let is_new = |own: Option<u64>| {
+            planted!(TakeAnyAnswer, return own.is_some_and(|own| own < UNWATCHED));
+            own.is_some_and(|own| own < item.revision)
+        };
         if !item.is_range {
             if is_new(self.token.spans.get(&item.keys.start)) {
                 self.advance_behind(item, (!item.is_last).then_some(&item.keys.end));
@@ -231,10 +232,10 @@ impl Cursor {
     /// Gives up the changes up to `revision`, for the keys of `range` whose position `is_lost`.
     pub fn read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in joined(self.own_parts(range, |own| own.is_some_and(&is_lost))) {
-            if planted(Bug::SkipForgotten) {
+            planted!(SkipForgotten, {
                 self.set(lost, Some(revision));
                 continue;
-            }
+            });
             probe!(Watches, "a watcher is told to read again");
             self.token.is_listing = self.token.lists;
             self.set(lost.clone(), (!self.token.lists).then_some(revision));
@@ -246,9 +247,7 @@ impl Cursor {
     /// Notes that the changes of `range` up to `revision` are delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
         let is_behind = |own| {
-            if planted(Bug::SpanGoesBack) {
-                return own != UNWATCHED;
-            }
+            planted!(SpanGoesBack, return own != UNWATCHED);
             own < revision
         };
         for behind in self.own_parts(range, |own| own.is_some_and(is_behind)) {

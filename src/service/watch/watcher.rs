@@ -19,7 +19,7 @@ use crate::{
     env::{Env, within},
     error::{Cause, Error},
     etcd_layer::rows::{RESERVED, is_reserved_key},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::{Listed, reaches_reserved},
     threshold::{Threshold, threshold},
@@ -204,9 +204,7 @@ impl<E: Env> Watcher<E> {
             (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
             (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
         };
-        if planted(Bug::KeepStreamWithoutRights) {
-            return Ok(());
-        }
+        planted!(KeepStreamWithoutRights, return Ok(()));
         if !is_same {
             demand_readable(&caller, &self.subscription.ranges)?;
             if !self.watches.gained(&caller, &self.cursor.token).is_empty() {

@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 
 use super::{OperatorDraft, Verdict};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     prophet::{cluster::Cluster, guard::Liveness, operator::Kind},
     types::{Peer, PeerRole},
@@ -59,7 +59,7 @@ enum Urgency {
 
 fn urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Urgency {
     let is_dead = cluster.liveness(heartbeat, peer) == Liveness::Dead;
-    let is_dead = if planted(Bug::RemoveNeededVoter) { false } else { is_dead };
+    planted!(RemoveNeededVoter, let is_dead = false);
     match (is_dead, cluster.trouble(heartbeat, peer)) {
         (true, Some(_)) => Urgency::Lost,
         (true, None) => Urgency::Silent,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::search::Search;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     prophet::{HeardStore, Prophet},
     types::{ClusterVersion, Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
@@ -157,9 +157,7 @@ impl Prophet {
         let sources = drafts.iter().map(|draft| draft.source.replica);
         let sources: BTreeSet<_> = sources.chain(self.open_recoveries().map(|recovery| recovery.replica)).collect();
         for (_, replica) in reports.iter().filter(|(_, replica)| meta.is_fenced(replica.replica)) {
-            if planted(Bug::RestoreAbsorberFirst) {
-                break;
-            }
+            planted!(RestoreAbsorberFirst, break);
             let Shard { id, range, .. } = &replica.shard;
             if !outvoted.contains(id) && (has_open_rows(replica) || sources.contains(&replica.replica)) {
                 let has_first_key = |shard: &Shard| shard.range.contains(&range.start);

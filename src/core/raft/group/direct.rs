@@ -32,7 +32,7 @@ impl<M: Machine> Group<M> {
     fn read_index(&self) -> Option<u64> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
-        let is_steady = if planted(Bug::ConfirmTooSoon) { true } else { is_steady };
+        planted!(ConfirmTooSoon, let is_steady = true);
         let is_fenced = self.fence.is_due || self.fence.index > raft.raft_log.committed;
         (self.leads() && is_steady && !self.has_successor() && !is_fenced).then_some(raft.raft_log.committed)
     }
@@ -41,9 +41,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn may_ask_directly(&self) -> bool {
         let raft = &self.raft;
         let is_enough = || {
-            if planted(Bug::AskerIsMajority) {
-                return true;
-            }
+            planted!(AskerIsMajority, return true);
             self.is_majority_with(&[ReplicaId(raft.leader_id)])
         };
         let may_ask = match raft.state {
@@ -51,8 +49,8 @@ impl<M: Machine> Group<M> {
             StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_enough(),
             _ => false,
         };
-        let may_ask = if planted(Bug::ReadWithoutQuorum) { may_ask && !self.leads() } else { may_ask };
-        let may_ask = if planted(Bug::ReadWithoutLeader) { may_ask && self.leads() } else { may_ask };
+        planted!(ReadWithoutQuorum if self.leads(), return false);
+        planted!(ReadWithoutLeader if !self.leads(), return false);
         self.reads.is_direct() && may_ask
     }
 
@@ -80,9 +78,9 @@ impl<M: Machine> Group<M> {
     /// The answer to a question. On a leader, `time` gives the time of the shard.
     pub(crate) fn answer(&self, question: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
         let has_term = question.term == self.raft.term;
-        let has_term = if planted(Bug::AgreeInAnyTerm) { has_term || !self.leads() } else { has_term };
+        planted!(AgreeInAnyTerm, let has_term = has_term || !self.leads());
         let is_enough = self.is_majority_with(&[question.from]);
-        let is_enough = if planted(Bug::AskerIsMajority) { true } else { is_enough };
+        planted!(AskerIsMajority, let is_enough = true);
         let step = match self.read_index() {
             _ if !has_term || self.has_left => ConfirmStep::Refuse,
             Some(index) if is_enough => ConfirmStep::ReadIndex { index, time: time() },
@@ -96,7 +94,7 @@ impl<M: Machine> Group<M> {
     /// Takes an answer. `on_time` gets each read that it confirms, with the time of the leader if there is one.
     pub(crate) fn take_answer(&mut self, answer: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
         let number = answer.round.1;
-        let number = if planted(Bug::ConfirmLaterReads) { self.reads.counter } else { number };
+        planted!(ConfirmLaterReads, let number = self.reads.counter);
         let is_own = answer.round.0 == self.incarnation && answer.term == self.raft.term;
         let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
         match answer.step {

@@ -49,9 +49,7 @@ impl<M: Machine> Group<M> {
 
     /// The bytes to read from the disk for the followers that need the entry `from` next; `None` if they must wait.
     pub(super) fn credit_from(&self, from: u64) -> Option<u64> {
-        if planted(Bug::SendAllAppends) {
-            return Some(u64::MAX);
-        }
+        planted!(SendAllAppends, return Some(u64::MAX));
         let credit = |(id, progress): (&u64, &Progress)| match progress.state {
             ProgressState::Replicate => self.credit(*id, progress, from - 1),
             _ => Some(0),
@@ -63,9 +61,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether this append goes over the bulk channel; `None` if it does not leave. It may lose its entries.
     pub(super) fn pass_append(&mut self, append: &mut Message) -> Option<bool> {
-        if planted(Bug::SendAllAppends) {
-            return Some(append.compute_size() as usize > BULK_BYTES.get());
-        }
+        planted!(SendAllAppends, return Some(append.compute_size() as usize > BULK_BYTES.get()));
         let is_current = self.leads() && append.term == self.raft.term;
         let Some(progress) = self.raft.prs().get(append.to).filter(|_| is_current) else { return Some(false) };
         let (bytes, matched) = (append.entries.iter().map(entry_bytes).sum::<u64>(), progress.matched);

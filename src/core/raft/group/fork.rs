@@ -37,9 +37,7 @@ impl<M: Machine> Group<M> {
     /// Compares a message with the committed entries, before raft-rs sees it. Leaves the group if it shows a fork.
     #[inline]
     pub(super) fn look_for_fork(&mut self, message: &Message) {
-        if planted(Bug::IgnoreForkedLog) {
-            return;
-        }
+        planted!(IgnoreForkedLog, return);
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
@@ -76,9 +74,7 @@ impl<M: Machine> Group<M> {
     /// has that leader's history. Each read index follows such an entry, so only a forked log waits longer for this.
     #[inline]
     pub(super) fn readable_index(&self) -> u64 {
-        if planted(Bug::IgnoreForkedLog) {
-            return self.row.applied;
-        }
+        planted!(IgnoreForkedLog, return self.row.applied);
         if self.row.applied_term == self.raft.term || self.leads() { self.row.applied } else { 0 }
     }
 }

@@ -9,9 +9,7 @@ pub(crate) fn keeps_live_majority(
     leaving: ReplicaId,
     is_live: impl Fn(ReplicaId) -> bool,
 ) -> bool {
-    if planted(Bug::RemoveNeededVoter) {
-        return true;
-    }
+    planted!(RemoveNeededVoter, return true);
     let live = voters.iter().filter(|voter| **voter != leaving && is_live(**voter)).count();
     !voters.contains(&leaving) || 2 * live > voters.len() - 1
 }

@@ -58,7 +58,7 @@ impl<M: Machine> Group<M> {
             }
         }
         let needs_own_round = kind == MessageType::MsgReadIndex;
-        let needs_own_round = if planted(Bug::ReuseReadContext) { false } else { needs_own_round };
+        planted!(ReuseReadContext, let needs_own_round = false);
         if needs_own_round {
             probe!(
                 Raft,
@@ -167,10 +167,10 @@ impl<M: Machine> Group<M> {
                     continue;
                 }
                 MessageType::MsgReadIndexResp => {
-                    if planted(Bug::ReuseReadContext) {
+                    planted!(ReuseReadContext, {
                         to.extend(self.to_outgoing(&message));
                         continue;
-                    }
+                    });
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
                     let Some(answer) = self.pass_fence(message) else { continue };
                     message = answer;

@@ -57,7 +57,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, Table, View, entry_key, format6, group_key},
-    planted::{Bug, planted},
+    planted,
     threshold::{Threshold, threshold},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{RaftMessage, decode, encode},
@@ -284,11 +284,7 @@ impl<M: Machine> Group<M> {
         let row =
             GroupRow::read(view, shard)?.ok_or_else(|| EngineError::Damaged(format!("{shard}: its row is missing")))?;
         let machine = if row.is_initialised() { Some(M::open(&row.machine, view)?) } else { None };
-        let row = if planted(Bug::ApplyTwice) {
-            GroupRow { applied: row.applied - u64::from(row.applied > row.truncated), ..row }
-        } else {
-            row
-        };
+        planted!(ApplyTwice if row.applied > row.truncated, let row = GroupRow { applied: row.applied - 1, ..row });
         let log = Log::open(shard, &row, view)?;
         // A folder in its first run is no copy.
         let may_be_restored = incarnation.number() > 1;

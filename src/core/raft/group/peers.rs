@@ -128,10 +128,6 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.is_absent)
     }
 
-    pub fn absent(&self) -> BTreeSet<u64> {
-        self.0.iter().filter(|(_, peer)| peer.is_absent).map(|(id, _)| *id).collect()
-    }
-
     /// The group wakes at the tick `now`. A replica that was there when it went quiet has not been silent since.
     pub fn wake(&mut self, now: u64) {
         for peer in self.all().filter(|peer| !peer.is_absent && peer.heard_at.is_some()) {

@@ -88,7 +88,10 @@ impl<M: Machine> Group<M> {
             return;
         }
         let absent = self.replicas_on(lost);
-        let absent = if planted(Bug::StayAbsent) { &absent | &self.peers.absent() } else { absent };
+        planted!(StayAbsent, let absent = {
+            let members = self.raft.prs().iter().map(|(id, _)| *id);
+            members.filter(|id| self.peers.is_absent(*id)).chain(absent).collect()
+        });
         self.peers.go_quiet(&absent);
         probe!(Raft, !absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);

@@ -75,14 +75,13 @@ impl<M: Machine> Group<M> {
     /// Takes a read. A later turn returns `token` once the read may be answered. A follower takes it if it
     /// `may_ask_leader` for a read index, unless it is a witness, which would never reach that index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
-        let is_witness = self.is_witness;
-        let is_witness = if planted(Bug::WitnessServesReads) { false } else { is_witness };
-        let may_ask_leader = may_ask_leader && !is_witness;
-        if !self.may_ask_directly() || !self.leads() && !may_ask_leader {
+        let asks_leader = may_ask_leader && !self.is_witness;
+        planted!(WitnessServesReads, let asks_leader = may_ask_leader);
+        if !self.may_ask_directly() || !self.leads() && !asks_leader {
             probe!(Raft, self.is_quiet(), "a read wakes a quiet group");
             self.wake_for_request();
         }
-        let may_read = self.leads() || may_ask_leader && self.raft.has_leader();
+        let may_read = self.leads() || asks_leader && self.raft.has_leader();
         if !may_read {
             return Err(Refused::NotLeader);
         }
@@ -101,12 +100,9 @@ impl<M: Machine> Group<M> {
         );
         probe!(Raft, self.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
-        if planted(Bug::JoinReadIndex) {
-            let follows = !self.leads();
-            if follows && let Some((_, tokens)) = self.reads.asked.values_mut().next_back() {
-                tokens.append(&mut self.reads.queued);
-            }
-        }
+        planted!(JoinReadIndex if !self.leads(), if let Some((_, tokens)) = self.reads.asked.values_mut().next_back() {
+            tokens.append(&mut self.reads.queued);
+        });
         Ok(())
     }
 
@@ -123,23 +119,13 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let has_committed = self.raft.commit_to_current_term();
-        let has_committed = if planted(Bug::AskTooSoon) { true } else { has_committed };
+        planted!(AskTooSoon, let has_committed = true);
         if self.leads() { has_committed } else { self.reads.oldest().is_none() }
     }
 
     pub(super) fn flush_reads(&mut self) {
-        if planted(Bug::ReadWithoutQuorum) {
-            // A leader skips the round.
-            if self.leads() {
-                self.next_ready.reads.extend(std::mem::take(&mut self.reads.queued));
-            }
-        }
-        if planted(Bug::ReadWithoutLeader) {
-            // A follower skips the round.
-            if !self.leads() {
-                self.next_ready.reads.extend(std::mem::take(&mut self.reads.queued));
-            }
-        }
+        planted!(ReadWithoutQuorum if self.leads(), self.next_ready.reads.append(&mut self.reads.queued));
+        planted!(ReadWithoutLeader if !self.leads(), self.next_ready.reads.append(&mut self.reads.queued));
         if self.may_ask() {
             self.ask_round();
         }

@@ -137,9 +137,9 @@ impl<M: Machine> Group<M> {
         self.row.applied_term = metadata.term;
         self.row.rolling = rolling;
         self.row.truncated = metadata.index;
-        let term = metadata.term;
-        let term = if planted(Bug::ForgetSnapshotTerm) { self.row.truncated_term } else { term };
-        self.row.truncated_term = term;
+        planted!(ForgetSnapshotTerm, keep old_term = self.row.truncated_term);
+        self.row.truncated_term = metadata.term;
+        planted!(ForgetSnapshotTerm, self.row.truncated_term = old_term);
         self.row.set_conf_state(&conf);
         self.row.machine = machine.row().into();
         self.row.write(self.shard, batch);
@@ -159,14 +159,13 @@ impl<M: Machine> Group<M> {
 
 /// The snapshot that `row` and its machine's `data` make.
 fn snapshot(row: &GroupRow, data: Vec<u8>) -> Snapshot {
-    let index = row.applied;
-    let index = if planted(Bug::SnapshotIndex) { index - 1 } else { index };
     let metadata = SnapshotMetadata {
-        index,
+        index: row.applied,
         term: row.applied_term,
         conf_state: protobuf::SingularPtrField::some(row.conf_state()),
         ..Default::default()
     };
+    planted!(SnapshotIndex, let metadata = SnapshotMetadata { index: row.applied - 1, ..metadata });
     let mut snapshot = Snapshot { data: data.into(), ..Default::default() };
     snapshot.set_metadata(metadata);
     snapshot

@@ -49,11 +49,9 @@ impl<M: Machine> Group<M> {
             MemberChange::Remove(replica) if !self.may_remove(replica) => return Err(Refused::NeededVoter),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
         };
-        let change_type = if planted(Bug::PhantomVoter) {
+        planted!(PhantomVoter, let change_type = {
             if change_type == ConfChangeType::AddLearnerNode { ConfChangeType::AddNode } else { change_type }
-        } else {
-            change_type
-        };
+        });
         let change = ConfChange { change_type, node_id: replica.0, ..Default::default() };
         let context = encode(&vec![Bytes::from(encoded)]);
         self.flush_proposals();
@@ -128,7 +126,7 @@ impl<M: Machine> Group<M> {
         );
         // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
         let is_view_consistent = ready.snapshot().is_empty();
-        let is_view_consistent = if planted(Bug::ReadDuringInstall) { true } else { is_view_consistent };
+        planted!(ReadDuringInstall, let is_view_consistent = true);
         if is_view_consistent {
             out.reads.extend(self.reads.due(self.readable_index()));
         }
@@ -148,7 +146,7 @@ impl<M: Machine> Group<M> {
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
             let covered = self.unapplied.len();
-            let covered = if planted(Bug::ApplyBehindSnapshot) { 0 } else { covered };
+            planted!(ApplyBehindSnapshot, let covered = 0);
             self.unapplied.skip(covered);
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
@@ -188,23 +186,21 @@ impl<M: Machine> Group<M> {
         if self.has_left {
             self.raft.store().write_hard_up_to(self.row.applied, batch);
         }
-        if planted(Bug::AppliedAhead) {
+        planted!(AppliedAhead, {
             let log = &self.raft.raft_log;
             if self.machine.is_some() && log.committed > self.row.applied {
                 let term = log.term(log.committed).expect("what is committed is in the log");
                 GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() }.write(self.shard, batch);
             }
-        }
+        });
         // Applied data may be lost with the power: they are applied again from the log, which a majority has on disk. A
         // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
         // either, since the store handles each once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
-        let must_sync = if planted(Bug::VoteWithoutSync) {
+        planted!(VoteWithoutSync, let must_sync = {
             must_sync && !(self.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty())
-        } else {
-            must_sync
-        };
+        });
         if changes_only_rows && !batch_must_sync && !must_sync {
             batch.skip_sync();
         } else if changes_only_rows
@@ -281,7 +277,7 @@ impl<M: Machine> Group<M> {
     pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
         let (last, leads) = (self.log_end(), self.leads());
         let has_staged = self.outstanding.is_some() && self.raft.raft_log.persisted != last.1;
-        let has_staged = if planted(Bug::CountOwnBeforeSync) { has_staged && !leads } else { has_staged };
+        planted!(CountOwnBeforeSync, let has_staged = has_staged && !leads);
         if !has_staged {
             return None;
         }
@@ -326,9 +322,7 @@ impl<M: Machine> Group<M> {
     /// for the sync. Example: one of two replicas is removed, hears of it, and is destroyed. If the leader then
     /// restarted without the change, it would need the vote of the destroyed replica, and never lead again.
     fn has_unapplied_conf_change(&self) -> bool {
-        if planted(Bug::AnnounceUnsavedChange) {
-            return false;
-        }
+        planted!(AnnounceUnsavedChange, return false);
         let raft = &self.raft;
         self.leads() && (self.row.applied + 1..=raft.raft_log.committed).contains(&raft.pending_conf_index)
     }

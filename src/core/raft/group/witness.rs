@@ -14,9 +14,7 @@ const PATIENCE: u64 = 4;
 impl<M: Machine> Group<M> {
     /// Makes this replica a witness, for as long as it is open.
     pub(crate) fn become_witness(&mut self) {
-        if planted(Bug::WitnessApplies) {
-            return;
-        }
+        planted!(WitnessApplies, return);
         self.is_witness = true;
     }
 
@@ -24,11 +22,9 @@ impl<M: Machine> Group<M> {
     /// So has a leader, once a majority has its log: then another replica can be elected if this node ends.
     #[inline]
     pub(super) fn withholds_entries(&self) -> bool {
-        let is_witness = self.is_witness;
-        let is_witness =
-            if planted(Bug::WitnessServesReads) { is_witness && self.reads.len() == 0 } else { is_witness };
+        planted!(WitnessServesReads if self.reads.len() > 0, return false);
         let must_try = || self.has_left || self.leads() && self.raft.commit_to_current_term();
-        is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
+        self.is_witness && !must_try() && self.raft.store().bytes() <= UNAPPLIED_BYTES_MAX
     }
 
     /// Whether a witness leaves this tick out. It counts up to the time after which it votes, and slowly from there.

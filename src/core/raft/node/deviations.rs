@@ -35,10 +35,7 @@ use raft::{
 };
 
 use super::Node;
-use crate::{
-    planted::{Bug, planted},
-    raft::FIRST_INDEX,
-};
+use crate::{planted, raft::FIRST_INDEX};
 
 /// More elections than a group has between the snapshots of two volumes.
 const TERMS_SKIPPED: u64 = 1024;
@@ -209,9 +206,7 @@ impl Node {
         let shown = append.index + append.entries.len() as u64;
         let sent = self.msgs.len();
         self.step(append);
-        if planted(Bug::IgnoreForkedLog) {
-            return;
-        }
+        planted!(IgnoreForkedLog, return);
         if !self.commit_to_current_term()
             && let Some(answer) = self.raw.raft.msgs.get_mut(sent)
         {

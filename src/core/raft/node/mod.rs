@@ -14,7 +14,7 @@ use raft::{
 
 use super::{GroupConfig, GroupRow, log::Log};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     threshold::{Threshold, threshold},
 };
 
@@ -58,7 +58,7 @@ impl Node {
             ..Default::default()
         };
         let raw = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
-        let may_be_restored = if planted(Bug::IgnoreForkedLog) { false } else { may_be_restored };
+        planted!(IgnoreForkedLog, let may_be_restored = false);
         Ok(Node { raw, must_skip_terms: may_be_restored })
     }
 

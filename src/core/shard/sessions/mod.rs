@@ -23,7 +23,7 @@ pub(super) use self::{
 };
 use crate::{
     engine::{Batch, EngineError},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::ShardId,
     wire::{Judged, Sequence, StaleNumber},
@@ -62,7 +62,7 @@ impl Sessions {
         batch: &Batch,
     ) -> Result<Result<Option<Judged>, StaleNumber>, EngineError> {
         let entries = self.binding_entries(shard, sequence, batch)?;
-        let entries = if planted(Bug::ForgetWriteIds) { Vec::new() } else { entries };
+        planted!(ForgetWriteIds, let entries = Vec::new());
         if let Some((_, judged)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
@@ -83,12 +83,12 @@ impl Sessions {
     fn binding_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
         let own = Owner::of(sequence);
         let anonymous = Owner::of(sequence.anonymous());
-        if planted(Bug::RetryAsOtherUser) {
+        planted!(RetryAsOtherUser, {
             return Ok(rows::get(shard, own, batch)?
                 .into_iter()
                 .chain(rows::get(shard, own.floor(), batch)?)
                 .collect());
-        }
+        });
         let mut entries = Vec::new();
         for (own, anonymous) in [(own, anonymous), (own.floor(), anonymous.floor())] {
             if own != anonymous {

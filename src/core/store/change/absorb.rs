@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use super::recover::Recoveries;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     raft::Refused,
     shard::KvMachine,
     store::{
@@ -19,7 +19,7 @@ use crate::{
         keyspace::KeySpace,
         lifecycle::replica::{Replica, Replicas},
     },
-    types::{Fact, ReplicaId, Shard, ShardId, StoreId},
+    types::{Fact, Peer, ReplicaId, Shard, ShardId, StoreId},
     wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal, decode},
 };
 
@@ -72,12 +72,10 @@ impl Absorptions {
     pub fn check_members(&mut self, grown: &Shard, leader: StoreId) -> bool {
         let Shard { id, epoch, peers, .. } = grown;
         let shown = self.shown.entry(*id).or_default();
-        let has_applied = |replica| shown.get(replica).is_some_and(|version| *version >= epoch.version);
-        let lagging = peers.iter().filter(|peer| peer.store != leader && !has_applied(&peer.replica)).count();
-        if planted(Bug::ConfirmByMajority) {
-            return lagging == 0 || 2 * lagging < peers.len();
-        }
-        lagging == 0
+        let has_applied = |replica: &ReplicaId| shown.get(replica).is_some_and(|version| *version >= epoch.version);
+        let lags = |peer: &Peer| peer.store != leader && !has_applied(&peer.replica);
+        planted!(ConfirmByMajority if 2 * peers.iter().filter(|peer| lags(peer)).count() < peers.len(), return true);
+        !peers.iter().any(lags)
     }
 }
 
@@ -123,21 +121,18 @@ impl Claims<'_> {
             Replica::Quarantined(bad) if !bad.is_removed && !bad.replica.is_none() => Some(bad.version),
             _ => None,
         };
-        if planted(Bug::LeaveOldOwners) {
-            return Vec::new();
-        }
-        let newest = right.epoch.version;
-        let newest = if planted(Bug::EvictNewer) { u64::MAX } else { newest };
-        let is_old = |version: u64| version <= newest;
+        planted!(LeaveOldOwners, return Vec::new());
+        let is_old = |version: u64| {
+            planted!(EvictNewer, return true);
+            version <= right.epoch.version
+        };
         let mut owners = self.keys.shards_in(&right.range);
         owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.recoveries.has(*owner));
         owners
     }
 
     pub fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
-        if planted(Bug::AbsorbOverOwners) {
-            return true;
-        }
+        planted!(AbsorbOverOwners, return true);
         self.keys.is_free(shard, &right.range)
     }
 }

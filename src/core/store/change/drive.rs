@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, Table, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
@@ -71,9 +71,9 @@ impl Store {
             "a follower applies a split while reads wait"
         );
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
-        let outdated = left.id;
-        let outdated = if planted(Bug::KeepSnapshotOverSplit) { shard.id } else { outdated };
-        self.features.receiving.stop(outdated, &mut self.keys);
+        planted!(KeepSnapshotOverSplit, let left_id = shard.id);
+        self.features.receiving.stop(left_id, &mut self.keys);
+        planted!(KeepSnapshotOverSplit, let left_id = left.id);
         self.keys.hold(left.id, &left.range);
         self.features.activity.forget(left.id);
         let kept = left.range.clone();
@@ -96,8 +96,7 @@ impl Store {
             leads && !was_proposed_here,
             "a leader applies a split that an earlier leader proposed"
         );
-        let was_proposed_here =
-            if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
+        planted!(ManyFirstLeaders, let was_proposed_here = was_proposed_here || leads);
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
         self.features.lifetimes.split_clock(left_id, shard.id);

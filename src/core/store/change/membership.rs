@@ -18,7 +18,7 @@ use raft::eraftpb::MessageType;
 
 use super::early;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     store::{
         Send, Store,
@@ -27,7 +27,7 @@ use crate::{
             replica::{Replica, State},
         },
     },
-    types::{Instant, Peer, PeerRole, Shard, ShardId, Stale},
+    types::{Instant, Peer, Shard, ShardId, Stale},
     wire::{MembershipAsk, RaftMessage, Removal},
 };
 
@@ -96,9 +96,8 @@ impl Store {
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
                 if self.recoveries.sought().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
-                // For the planted bug: the replica is there before the split, which can then lose its vote.
-                let is_range_free = if planted(Bug::LoseVoteOnSplit) { true } else { is_range_free };
-                let is_range_free = if planted(Bug::CandidateCreatesNoVoter) { false } else { is_range_free };
+                planted!(LoseVoteOnSplit, let is_range_free = true);
+                planted!(CandidateCreatesNoVoter, let is_range_free = false);
                 if is_range_free {
                     self.creations.push(creation);
                 }
@@ -119,8 +118,8 @@ impl Store {
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_meant = group.replica() == replica && epoch.conf_ver > group.conf_ver();
-            let is_meant = if planted(Bug::HonourAnyDestroy) { true } else { is_meant };
-            let is_meant = if planted(Bug::ReadAfterRemoval) { is_meant && !was_destroyed } else { is_meant };
+            planted!(HonourAnyDestroy, let is_meant = true);
+            planted!(ReadAfterRemoval if was_destroyed, return);
             if is_meant {
                 self.mark_removed(shard);
             }
@@ -160,12 +159,7 @@ impl Store {
                 self.mark_removed(shard);
             }
         } else if group.leads() {
-            if planted(Bug::LingeringLearner) {
-                let is_learner = removed.role == PeerRole::Learner;
-                if is_learner {
-                    return;
-                }
-            }
+            planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
             self.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
@@ -187,10 +181,8 @@ impl Store {
         let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.features.merges.has(*shard));
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
-        let mut asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
-        if planted(Bug::LingeringLearner) {
-            asks.clear();
-        }
+        let asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
+        planted!(LingeringLearner, return);
         if !asks.is_empty() {
             self.out.send_before_commit.push(Send::AskMembership(asks));
         }

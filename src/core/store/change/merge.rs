@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{EngineError, Table, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{Machine, Outcome},
     shard::{KvMachine, Reply, Sums},
@@ -178,7 +178,7 @@ impl Merges {
         };
         let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
-        let stays = if planted(Bug::MergePinned) { false } else { stays };
+        planted!(MergePinned, let stays = false);
         if stays {
             self.end(shard, "has the boundary of an administrator", cx.out);
             return Ok(Advanced::Done);

@@ -2,7 +2,7 @@
 
 use crate::{
     health::REDUNDANT,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
@@ -29,7 +29,7 @@ impl Store {
         let ShardOrder { shard, conf_ver, step } = order;
         let Some(group) = self.replicas.group(shard) else { return };
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
-        let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };
+        planted!(ObeyStale, let conf_ver = current.unwrap_or(conf_ver));
         let Some(current) = current.filter(|current| *current == conf_ver) else {
             probe!(Membership, "an order of Prophet arrives for an older membership");
             return self.note_stale(shard, Stale::Order);

@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::{Batch, EngineError},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
@@ -114,7 +113,7 @@ impl Store {
     /// Prophet's order. Repeating it changes nothing.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
         let living = self.recoveries.living_shard(&recovery, self.now);
-        let living = if planted(Bug::TakeLivingKeys) { None } else { living };
+        planted!(TakeLivingKeys, let living = None);
         if let Some(living) = living {
             log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
             return;
@@ -230,13 +229,11 @@ impl Store {
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
             let successor = successor.with_tail_of(machine).after_sessions_of(machine);
-            let successor = if planted(Bug::ReuseVersions) {
+            planted!(ReuseVersions, let successor = {
                 let mut reusing = successor;
                 reusing.revision = machine.revision;
                 reusing
-            } else {
-                successor
-            };
+            });
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);
             ranges.push(shared);
@@ -255,8 +252,6 @@ impl Store {
 
 /// Whether the replica is no voter. It does not notice that its leader has stepped down, since no candidate asks it.
 fn is_learner(group: &Group<KvMachine>) -> bool {
-    if planted(Bug::HideLearnerData) {
-        return false;
-    }
+    planted!(HideLearnerData, return false);
     group.machine().is_some_and(|machine| machine.shard().voters().all(|peer| peer.replica != group.replica()))
 }

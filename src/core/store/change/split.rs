@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{Group, GroupRow, Outcome},
     shard::{Command, Head, KvMachine, Reply, Sums},
@@ -206,7 +206,7 @@ impl Splits {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
         let is_grown = machine.is_grown();
-        let is_grown = if planted(Bug::SplitWhileGrown) { false } else { is_grown };
+        planted!(SplitWhileGrown, let is_grown = false);
         if is_grown {
             return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
@@ -360,7 +360,7 @@ impl Splits {
             return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
-        let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
+        planted!(CountChangesTwice, let left = scan.sums);
         (job.stage, job.since) = (Stage::Splitting(new), cx.now);
         let is_pinned = job.pins && can_pin;
         cx.out.facts.push(Fact::SplitProposed { shard });

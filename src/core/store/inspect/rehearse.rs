@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{Batch, EngineError, Table, View, format6, row_hash},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{self, GroupRow, Machine as _},
     shard::{Command, KvMachine},
@@ -31,9 +31,7 @@ pub enum Rehearsed {
 /// shifts the versions, so each row is tried with the `start` of the right one.
 pub fn rehearse(view: &View, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<Rehearsed, EngineError> {
     let mut blocked_by = BTreeSet::new();
-    if planted(Bug::MissCopyInLog) {
-        return Ok(Rehearsed::Missing { blocked_by });
-    }
+    planted!(MissCopyInLog, return Ok(Rehearsed::Missing { blocked_by }));
     let Some(row) = GroupRow::read(view, shard)?.filter(GroupRow::is_initialised) else {
         return Ok(Rehearsed::Missing { blocked_by });
     };

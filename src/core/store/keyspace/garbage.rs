@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{Batch, EngineError, Table, View},
-    planted::{Bug, planted},
+    planted,
     store::budget::{Budget, clear},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
@@ -73,9 +73,7 @@ impl Garbage {
     /// A snapshot of `shard` begins to write its rows into `range`. They are garbage only on the disk, so that the next
     /// start removes them, in any release.
     pub fn mark_unfinished(shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        if planted(Bug::KeepUnfinishedRows) {
-            return;
-        }
+        planted!(KeepUnfinishedRows, return);
         batch.put(Table::Garbage, key((shard, UNFINISHED)), encode(range).into());
     }
 
@@ -170,9 +168,7 @@ impl Garbage {
             }
         }
         self.ranges.remove(&owner);
-        if planted(Bug::OverlappedDestroy) {
-            return Ok(());
-        }
+        planted!(OverlappedDestroy, return Ok(()));
         batch.delete(Table::Garbage, key(owner));
         Ok(())
     }

@@ -31,8 +31,7 @@ use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replic
 use super::{Store, contained::contained_rows, feature::context};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
@@ -235,7 +234,7 @@ impl Store {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // A recovery still needs its rows, even if its own log removed it.
             let stays = self.recoveries.has(shard);
-            let stays = if planted(Bug::ReadAfterRemoval) {
+            planted!(ReadAfterRemoval, let stays = {
                 // The replica stays until a later one replaces it, and answers reads.
                 stays
                     || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
@@ -243,9 +242,7 @@ impl Store {
                         self.tombstones.insert(shard, ReplicaId(replica.0 + 1));
                         is_new
                     })
-            } else {
-                stays
-            };
+            });
             let is_quarantined = self.replicas.is(shard, State::Quarantined);
             if stays && !is_quarantined {
                 let open = self.replicas.take_active(shard);
@@ -311,9 +308,7 @@ impl Store {
 
     /// Whether this replica was destroyed here, or came before one that was.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        if planted(Bug::ComeBack) {
-            return false;
-        }
+        planted!(ComeBack, return false);
         self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     engine::{EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{Group, Outcome},
     shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
@@ -149,9 +149,7 @@ impl Expiries {
             budget.take(key.len() + bytes);
             if let Some(hold) = row.hold {
                 probe!(Ttls, "a leader finds a hold on its walk");
-                if planted(Bug::MissOldHolds) {
-                    continue;
-                }
+                planted!(MissOldHolds, continue);
                 holds.push((key.into(), hold.holder));
             } else if let Some(due) = row.due() {
                 probe!(Ttls, "a leader finds a key with a lifetime on its walk");
@@ -203,9 +201,7 @@ impl Lifetimes {
             *expiries = Expiries::new(group, machine);
         }
         let clock = self.clocks.entry(shard).or_insert(Clock { since: cx.now, time: 1 });
-        if planted(Bug::OwnTime) {
-            *clock = Clock { since: Instant(1), time: 1 };
-        }
+        planted!(OwnTime, *clock = Clock { since: Instant(1), time: 1 });
         expiries.time = clock.at(cx.now).max(machine.time());
         expiries.known_max = keys.max(KNOWN_MIN).min(KNOWN_MAX.get());
         Some((expiries, machine))
@@ -217,7 +213,7 @@ impl Lifetimes {
             return;
         }
         let has_all = cx.replicas.group(shard).is_some_and(Group::has_applied_own_term);
-        let has_all = if planted(Bug::WalkTooSoon) { true } else { has_all };
+        planted!(WalkTooSoon, let has_all = true);
         if has_all
             && let Some((expiries, machine)) = self.expiries(shard, cx)
             && std::mem::take(&mut expiries.must_walk)

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     engine::{EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     shard::{Pinned, ShardView},
     store::{
@@ -243,10 +243,10 @@ impl Cuts {
         let cut = self.held.get_mut(&id).expect("its candidates were taken just now");
         assert!(cut.candidates.is_none() && cut.pieces.is_empty(), "cut {id} has pieces before it is resumed");
         cut.confirming = confirming;
-        if planted(Bug::CutUnconfirmed) {
+        planted!(CutUnconfirmed, {
             let unconfirmed = std::mem::take(&mut cut.confirming).into_values();
             cut.pieces.extend(unconfirmed.map(|piece| (piece.range.start.clone(), piece)));
-        }
+        });
         if cut.confirming.is_empty() {
             return Some(cut.ranges());
         }

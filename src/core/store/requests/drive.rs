@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::{read::Served, waiting::Waiting};
 use crate::{
     engine::{EngineError, View},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     store::{Send, Store, Ticket, feature::context},
     wire::{CutId, CutReply, CutStep, Op, TxnOp},
@@ -106,14 +106,14 @@ impl Store {
             let (shard, token) = (piece.shard(), self.tokens.issue());
             let is_same = piece.has_same_log(&self.replicas);
             probe!(Cuts, !is_same, "the log of a shard changes during the pause of a cut");
-            let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
+            planted!(CutChangedLog, let is_same = true);
             if !is_same {
                 continue;
             }
-            if planted(Bug::CutUnconfirmed) {
+            planted!(CutUnconfirmed, {
                 confirming.insert(token, piece);
                 continue;
-            }
+            });
             let asked = self.with_group(shard, |group| {
                 group.allow_direct_reads();
                 group.read(token, false)
@@ -141,7 +141,7 @@ impl Store {
         while self.may_answer_more()
             && let Some((asked, pinned)) = self.features.cuts.next_asked()
         {
-            let pinned = if planted(Bug::CutFromNewest) { Some(view.clone()) } else { pinned };
+            planted!(CutFromNewest, let pinned = Some(view.clone()));
             let page = self.features.cuts.serve(asked, pinned, &self.damage, &mut self.out)?;
             self.send_page(page);
         }

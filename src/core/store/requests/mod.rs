@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     engine::EngineError,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread},
@@ -68,16 +68,14 @@ impl Store {
             return Err(Refusal::too_late());
         }
         check_limits(&op, &self.config)?;
-        let op = if planted(Bug::ResumeLostExport) {
+        planted!(ResumeLostExport, let op = {
             // A later page whose view is lost becomes the first page of another export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
                 *view = view.filter(|held| self.features.exports.has(*held, &context!(self)));
             }
             op
-        } else {
-            op
-        };
+        });
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.features.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
         }
@@ -90,27 +88,22 @@ impl Store {
             return Err(if routes.is_empty() { Refusal::NoSuchShard(shard) } else { Refusal::StaleEpoch(routes) });
         };
         let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
-        let is_stale = if planted(Bug::DropRangeCheck) { is_stale && !op.is_read() } else { is_stale };
-        let is_stale = if planted(Bug::ReadAcrossSplit) {
-            is_stale && !(op.is_read() && epoch_version + 1 == here.epoch.version)
-        } else {
-            is_stale
-        };
+        planted!(DropRangeCheck if op.is_read(), let is_stale = false);
+        planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == here.epoch.version, let is_stale = false);
         if is_stale {
             let routes = self.routes_between(Some(here), op.key());
             self.note_stale(shard, Stale::Route);
             return Err(Refusal::StaleEpoch(routes));
         }
         let is_removed = here.peer(group.replica()).is_none();
-        let is_removed = if planted(Bug::ReadAfterRemoval) { false } else { is_removed };
+        planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
             let (_, term) = group.leadership();
             return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
         let is_merging = self.is_merging(shard);
-        let is_merging = if planted(Bug::FrozenReads) { is_merging && !op.is_read() } else { is_merging };
-        let is_merging = if planted(Bug::FrozenWrites) { is_merging && op.is_read() } else { is_merging };
-        let is_merging = if planted(Bug::FrozenAbsorbs) { is_merging && op.is_read() } else { is_merging };
+        planted!(FrozenReads if op.is_read(), let is_merging = false);
+        planted!(FrozenWrites | FrozenAbsorbs if !op.is_read(), let is_merging = false);
         if is_merging {
             probe!(Routing, "a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
@@ -208,14 +201,14 @@ impl Store {
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
-        if planted(Bug::AcknowledgeBeforeCommit) {
+        planted!(AcknowledgeBeforeCommit, {
             let is_plain =
                 matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_kept_in_row()));
             if is_plain {
                 self.out.reply(ticket, DataReply::Done(Answer::Written(Written::DONE)));
                 return Ok(());
             }
-        }
+        });
         // The group has encoded the command, so the request waits without a copy.
         let op = match command {
             Command::Write(write, _) => Op::Write(write),
@@ -233,10 +226,10 @@ impl Store {
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
-        let is_active = if planted(Bug::ReadDuringInstall) { true } else { is_active };
+        planted!(ReadDuringInstall, let is_active = true);
         let may_ask_leader = may_ask_leader && is_active;
         let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
-        if planted(Bug::ReadAfterRemoval) {
+        planted!(ReadAfterRemoval, {
             let is_ghost = self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()));
             if is_ghost && let Some(group) = self.replicas.group_mut(shard) {
                 if may_be_direct {
@@ -246,7 +239,7 @@ impl Store {
                 self.await_read(token, request);
                 return Ok(());
             }
-        }
+        });
         let taken = self.with_group(shard, |group| {
             if may_be_direct {
                 group.allow_direct_reads();

@@ -13,7 +13,7 @@ use std::{
 
 use super::read::SCAN_BYTES_MAX;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     shard::KvMachine,
     store::{
@@ -86,7 +86,7 @@ impl Polls {
             for shard in cx.keys.shards_in(&asked.range) {
                 let source = sources.source(shard, asks_followers);
                 let own = cx.keys.held_by(shard).and_then(|own| own.shared_with(&asked.range));
-                let own = if planted(Bug::PollBeyondRange) { own.filter(|_| source.is_none()) } else { own };
+                planted!(PollBeyondRange, let own = own.filter(|_| source.is_none()));
                 let range = own.unwrap_or_else(|| asked.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {

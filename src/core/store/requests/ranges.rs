@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::waiting::Waiting;
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::Refused,
     shard::{Command, KvMachine},
@@ -74,9 +74,8 @@ impl Store {
             let TxnOp::Hold(take) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != take.holder.anchor)
         });
-        let held = proposed.chain(self.features.holds.first_held(shard, range)).map(|key| &key[..]);
-        let held = held.min();
-        let held = if planted(Bug::DeleteHeld) { None } else { held };
+        let held = proposed.chain(self.features.holds.first_held(shard, range)).map(|key| &key[..]).min();
+        planted!(DeleteHeld, let held = None);
         let end = held.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::EngineError,
-    planted::{Bug, planted},
+    planted,
     raft::Group,
     shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
     store::{Send, lifecycle::replica::Replicas},
@@ -89,14 +89,11 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
 fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(Unread::NotOwned)) };
     let times = reader.times;
-    let waited = reader.waited;
-    let waited = if planted(Bug::FollowerReadsPastHold) {
-        let leads = reader.replicas.group(reader.shard).is_none_or(Group::leads);
-        if leads { waited } else { row.hold().map(|hold| TxnId { number: u64::MAX, ..hold.holder.id }) }
-    } else {
-        waited
-    };
-    let found = match row.current(Since { overdue: times.overdue, waited }) {
+    let since = Since { overdue: times.overdue, waited: reader.waited };
+    planted!(FollowerReadsPastHold if !reader.replicas.group(reader.shard).is_none_or(Group::leads), let since = {
+        Since { waited: row.hold().map(|hold| TxnId { number: u64::MAX, ..hold.holder.id }), ..since }
+    });
+    let found = match row.current(since) {
         Current::Free(found) | Current::BeforeLock(found) => found,
         Current::Locked(holder) => return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), holder))))),
         Current::Expired(due) => return Ok(Err(Unread::Expired(vec![(Bytes::copy_from_slice(&read.key), due)]))),

@@ -7,7 +7,7 @@
 
 use super::{limits::check_load, waiting::Waiting};
 use crate::{
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     raft::Group,
     store::Store,
@@ -53,9 +53,7 @@ impl Store {
     /// Turns the throttle on or off. Gives the number of writes that have waited, and go on `now`.
     pub fn throttle_writes(&mut self, now: Instant, is_on: bool) -> usize {
         self.throttle.is_on = is_on;
-        if planted(Bug::OutrunFlush) {
-            self.throttle.is_on = false;
-        }
+        planted!(OutrunFlush, self.throttle.is_on = false);
         let is_due = |write: &Waiting| {
             !is_on
                 || now.since(write.since) >= write.until.since(write.since) / PATIENCE

@@ -9,8 +9,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     raft::{Group, SnapshotUse},
     shard::KvMachine,
@@ -70,9 +69,7 @@ impl Store {
         if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
             // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
             if (*id, head.from) == (chunk.id, chunk.head.from) {
-                if planted(Bug::InstallSilently) {
-                    return;
-                }
+                planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
                 answer(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)), &mut self.out);
             }

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use super::receive::Receiving;
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, stage_key},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     raft::Group,
     shard::KvMachine,
     store::{
@@ -41,9 +40,7 @@ impl Installing {
 
     /// Works until the budget is used up. True when all rows are in place.
     pub(super) fn work(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
-        if planted(Bug::KeepOldRows) {
-            self.to_clear.clear();
-        }
+        planted!(KeepOldRows, self.to_clear.clear());
         while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_over()) {
             match clear(Table::Data, &range.start, &range.end, batch, budget)? {
                 Some(next) => range.start = next,
@@ -53,9 +50,7 @@ impl Installing {
         if !self.to_clear.is_empty() {
             return Ok(false);
         }
-        if planted(Bug::ClearAgain) {
-            self.is_cleared = true;
-        }
+        planted!(ClearAgain, self.is_cleared = true);
         if !self.is_cleared {
             self.is_cleared = true;
             self.write(batch);

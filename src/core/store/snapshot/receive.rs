@@ -14,8 +14,7 @@ use raft::eraftpb::Message;
 
 use crate::{
     engine::{Batch, EngineError, Table, View, stage_key},
-    log,
-    planted::{Bug, planted},
+    log, planted,
     probe::probe,
     shard::Sums,
     store::{
@@ -219,9 +218,7 @@ impl Receivings {
             }
             None => self.discard(receiving.stage),
         }
-        if planted(Bug::KeepReservation) {
-            return;
-        }
+        planted!(KeepReservation, return);
         keys.end_reservation(shard);
     }
 

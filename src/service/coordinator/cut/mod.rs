@@ -21,7 +21,7 @@ use crate::{
     env::{Backoff, Channel, Env},
     error::{Cause, Error},
     mutex::lock,
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::Router,
     types::{ClusterVersion, KeyRange},
@@ -222,7 +222,7 @@ impl<E: Env> CutCoordinator<E> {
             };
             let (mut committed, mut bytes) = (BTreeMap::new(), 0);
             for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
-                let writer = if planted(Bug::CutIgnoresAnchor) { None } else { writer };
+                planted!(CutIgnoresAnchor, let writer = None);
                 if let Some((holder, version)) = writer {
                     let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(holder.id) {
                         Entry::Occupied(known) => known.into_mut(),
@@ -258,7 +258,7 @@ fn paused_and_late(all: Vec<String>, replies: Vec<Option<CutReply>>) -> (Vec<Str
     let (mut paused, mut late) = (Vec::new(), Vec::new());
     for (address, reply) in all.into_iter().zip(replies) {
         let counts = reply == Some(CutReply::Paused);
-        let counts = if planted(Bug::CountLatePause) { true } else { counts };
+        planted!(CountLatePause, let counts = true);
         if counts { &mut paused } else { &mut late }.push(address);
     }
     probe!(Cuts, !late.is_empty(), "a store answers the pause of a cut too late");

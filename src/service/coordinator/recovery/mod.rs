@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, join_all, join3};
 use crate::{
     env::{Channel, Env},
     error::{Cause, Error},
-    planted::{Bug, planted},
+    planted,
     router::Router,
     types::StoreId,
     wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response},
@@ -37,13 +37,13 @@ impl<E: Env> RecoveryCoordinator<E> {
     /// cluster with older builds.
     pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Option<Preview>, Error>> {
         Box::pin(async move {
-            if planted(Bug::PreviewAlone) {
+            planted!(PreviewAlone, {
                 let own = self.router.known().0;
                 let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
                 let led = poll::ask_stores(&self.router, &mut census).await;
                 census.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
                 return Ok(Some(Preview::new(&census, led, lost)));
-            }
+            });
             let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
             let led = poll::ask_stores(&self.router, &mut census).await;
             Ok(Some(Preview::new(&census, led, lost)))

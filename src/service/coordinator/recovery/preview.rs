@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::census::Census;
 use crate::{
     api::recovery::Fate,
-    planted::{Bug, planted},
+    planted,
     types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
     wire::{MemberInfo, StoreInfo},
 };
@@ -57,7 +57,7 @@ impl Preview {
             is_current: keeps_prophet,
             led,
         };
-        let held = if planted(Bug::PreviewAlone) { Held { is_current: true, ..held } } else { held };
+        planted!(PreviewAlone, let held = Held { is_current: true, ..held });
         let shards = held.fates(Layout::new(&census.knowledge.shards));
         let unsettled = shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();

@@ -13,7 +13,7 @@ use crate::{
         data::damaged_files::DamagedFiles,
         driver::mailbox::{ReplyTo, StoreMailbox},
     },
-    planted::{Bug, planted},
+    planted,
     store::{self, Rehearsed, StoredReplica},
     types::ShardId,
     wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
@@ -77,7 +77,7 @@ impl<E: Env> DiskRequests<E> {
             let (engine, id) = (self.context.engine.clone(), (key.clone(), hash));
             // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
             let has_damage = self.disk_state.has_damaged_file();
-            let has_damage = if planted(Bug::MissCopyBehindDamage) { false } else { has_damage };
+            planted!(MissCopyBehindDamage, let has_damage = false);
             if has_damage {
                 match self.disk_state.own_values.look_up_own(&self.context.env, &self.context.config, id.clone()).await
                 {

@@ -21,8 +21,7 @@ use crate::{
             folder::{self, Folder},
         },
     },
-    planted::{Bug, planted},
-    released,
+    planted, released,
     router::Router,
     types::{ClusterId, ClusterVersion, StoreId},
 };
@@ -207,11 +206,11 @@ impl<E: Env> FolderKeeper<E> {
             }
             action => {
                 let Identity { cluster, store, .. } = context.identity.get();
+                let asker = Asker { router: context.router.clone(), cluster, store };
+                planted!(RefillNeedsStore, let store = context.router.store());
                 // The damage may have kept the store from opening, and a router without a store does not ask Prophet.
-                let routing = store;
-                let routing = if planted(Bug::RefillNeedsStore) { context.router.store() } else { routing };
-                context.router.set_store(routing, cluster);
-                return Asker { router: context.router.clone(), cluster, store }.perform(action).await;
+                context.router.set_store(store, cluster);
+                return asker.perform(action).await;
             }
         }
         Event::Done

@@ -20,7 +20,7 @@ use crate::{
     env::{Channel, Disk, Env, within},
     log,
     node::{NodeError, context::Context, data::folder::put, driver::mailbox::StoreMailbox},
-    planted::{Bug, planted},
+    planted,
     shard::readable_version,
     store::{self, Damaged, StoredReplica, stored_replicas},
     types::{ClusterVersion, DiskFact, Fact, Instant, StoreId, brief},
@@ -239,9 +239,7 @@ impl<E: Env> Repairer<E> {
     }
 
     async fn repair(&self, value: &DamagedValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
-        if planted(Bug::NeverRepair) {
-            return Ok(false);
-        }
+        planted!(NeverRepair, return Ok(false));
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
         let is_repaired = self.context.env.disk().offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
@@ -286,7 +284,7 @@ fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     let is_ahead = |reply: &DiskReply| matches!(*reply, DiskReply::NoCopy { applied, has_other } if applied > own || applied == own && has_other);
     let has_none = |reply: &Option<DiskReply>| matches!(reply, Some(DiskReply::AlsoDamaged | DiskReply::NoCopy { .. }));
     let is_lost = replies.iter().all(has_none);
-    let is_lost = if planted(Bug::LoseValueOnSilence) { is_lost || replies.contains(&None) } else { is_lost };
+    planted!(LoseValueOnSilence, let is_lost = is_lost || replies.contains(&None));
     if replies.iter().flatten().any(is_ahead) {
         Fate::Superseded
     } else if is_lost {

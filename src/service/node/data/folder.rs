@@ -19,7 +19,7 @@ use crate::{
     env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     log,
     node::NodeError,
-    planted::{Bug, planted},
+    planted,
     restore::RestoreRecord,
     router::AddressBook,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
@@ -155,9 +155,7 @@ impl Folder {
 
     /// The users of the cluster, as Prophet sent them last. A cluster of an older version has none.
     pub fn known_users(&self) -> Option<Vec<User>> {
-        if planted(Bug::ForgetUsers) {
-            return Some(Vec::new());
-        }
+        planted!(ForgetUsers, return Some(Vec::new()));
         let had_none = !self.record.store.is_none() && self.address_book.version < ClusterVersion::USERS;
         self.users.clone().or(had_none.then(Vec::new))
     }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use crate::{
     engine::{Engine, EngineError},
     env::{Disk, Env, Space},
-    planted::{Bug, planted},
+    planted,
     types::{Fact, Instant},
 };
 
@@ -77,9 +77,8 @@ impl<S> Syncs<S> {
         match &mut self.under_way {
             Some(UnderWay { work, began, covers }) => {
                 self.ended = Some((work.await, *began));
-                let covers = *covers;
-                let covers = if planted(Bug::SyncCoversLater) { self.needed } else { covers };
-                self.durable = self.durable.max(covers);
+                planted!(SyncCoversLater, *covers = self.needed);
+                self.durable = self.durable.max(*covers);
                 self.under_way = None;
             }
             None if self.ended.is_some() => {}
@@ -104,9 +103,7 @@ impl<S> Syncs<S> {
 
     /// The next output that may leave.
     pub fn release(&mut self) -> Option<Held<S>> {
-        if planted(Bug::AcknowledgeBeforeSync) {
-            return self.held.pop_front();
-        }
+        planted!(AcknowledgeBeforeSync, return self.held.pop_front());
         self.held.pop_front_if(|held| held.batch <= self.durable)
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     health::COMPARE_FOLDERS,
     log,
     node::{context::Context, data::refusal},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::AddressBook,
     types::{ClusterVersion, Instant},
@@ -133,9 +133,7 @@ fn standing(book: &AddressBook, own: &Identity, from: &Identity, has_moved: bool
 }
 
 fn is_gone(book: &AddressBook, from: &Identity) -> bool {
-    if planted(Bug::ListenToGivenUp) {
-        return false;
-    }
+    planted!(ListenToGivenUp, return false);
     match book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_gone(),
         // A folder that was copied before its registration names no store.

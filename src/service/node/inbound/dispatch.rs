@@ -21,7 +21,7 @@ use crate::{
         monitor::{checkup::Checkups, sampler},
         store_tasks::{addresses, cold::Cold, ranges, transactions, users::Users},
     },
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     prophet,
     redis::Cursors,
@@ -98,9 +98,7 @@ impl<E: Env> Dispatcher<E> {
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
-                if planted(Bug::IgnoreGone) {
-                    return;
-                }
+                planted!(IgnoreGone, return);
                 self.report_to_store(channel, &address, store::Input::Gone);
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.context.router.rpc().dropped(call),
@@ -380,19 +378,18 @@ impl<E: Env> Dispatcher<E> {
     /// Whether the envelope of `sender` came for the first time.
     fn is_new(&mut self, sender: &Sender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
-        let is_new = self.dedup.is_new(Origin { node, incarnation, seq: sender.seq });
-        if planted(Bug::ProposeDuplicate) {
+        let origin = Origin { node, incarnation, seq: sender.seq };
+        planted!(ProposeDuplicate, {
+            self.dedup.is_new(origin);
             return true;
-        }
-        is_new
+        });
+        self.dedup.is_new(origin)
     }
 
     /// Whether the network has delivered an administrator's command again. The copy would be refused, and that answer
     /// could arrive first. Nodes without a store are not remembered, since there may be any number of them.
     fn is_repeated_command(&mut self, sender: &Sender, request: &ProphetRequest) -> bool {
-        if planted(Bug::ProposeCommandTwice) {
-            return false;
-        }
+        planted!(ProposeCommandTwice, return false);
         request.changes_cluster() && !sender.identity.store.is_none() && !self.is_new(sender)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     health::REDUNDANT,
     log,
     node::{NodeError, context::Context, data::folder::end_forming},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::ClusterStatus,
     types::KeyRange,
@@ -43,9 +43,7 @@ async fn is_replicated<E: Env>(context: &Context<E>) {
         if let Some(settings) = context.router.known_settings().filter(|_| !context.router.store().is_none()) {
             let status = context.router.status().await;
             let Some(lack) = lack(&status, context.config.peers.len(), settings.max_replicas) else { return };
-            if planted(Bug::WriteUnreplicated) {
-                return;
-            }
+            planted!(WriteUnreplicated, return);
             context.status().refuse_writes(&lack);
         }
         context.env.sleep(PAUSE).await;

@@ -21,7 +21,7 @@ use crate::{
         data::{damaged_files::DamagedFiles, folder::Membership},
         driver::inboxes::Inbox,
     },
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     prophet::{Input, Prophet},
     router::{CallError, Rpc},
@@ -149,7 +149,7 @@ impl<E: Env> ProphetTask<E> {
                 return Ok(Some(member));
             }
             let contact = *self.contact.borrow();
-            let contact = if planted(Bug::FoundTwice) { None } else { contact };
+            planted!(FoundTwice, let contact = None);
             match contact {
                 _ if !may_found => {}
                 None => return Ok(None),
@@ -179,9 +179,7 @@ impl<E: Env> ProphetTask<E> {
     fn caller(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
-                if planted(Bug::FoundTwice) {
-                    return None;
-                }
+                planted!(FoundTwice, return None);
                 return from.map(|member| member.peer_address);
             }
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),

@@ -34,7 +34,7 @@ use crate::{
             folder::{Membership, SharedFolder, put},
         },
     },
-    planted::{Bug, planted},
+    planted,
     prophet::{Prophet, ProphetConfig},
     router::{AddressBook, Discovery, fetch_members, fetch_standing},
     types::{ClusterVersion, NodeToken},
@@ -102,9 +102,7 @@ pub(in crate::node) async fn begin<E: Env>(
     context: &Context<E>,
     folder: &SharedFolder,
 ) -> Result<Option<Move>, EngineError> {
-    if planted(Bug::TalkToCopies) {
-        return Ok(None);
-    }
+    planted!(TalkToCopies, return Ok(None));
     let row: Option<Row> = context.engine.view().get(Table::Meta, ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, before) = row.map(|row| (row.own, row.allowed)).unzip();
     let old = old.or_else(|| saved_addresses(&context.address_book(), context.identity.get()));

@@ -12,7 +12,7 @@ use crate::{
     config::Config,
     env::Env,
     node::context::Context,
-    planted::{Bug, planted},
+    planted,
     router::{Standing, fetch_standing},
 };
 
@@ -100,9 +100,7 @@ pub(super) fn judge(host: &str, peers: &[String], answers: &[Answer]) -> Verdict
     }
     let wait =
         |why: String| Verdict::Wait(format!("a cluster is founded once all peers say that they have none; {why}"));
-    if planted(Bug::FoundOnSilence) {
-        return if peers[0] == host { Verdict::Found } else { Verdict::Join };
-    }
+    planted!(FoundOnSilence, return if peers[0] == host { Verdict::Found } else { Verdict::Join });
     let silent: Vec<_> = answers.iter().filter_map(|answer| answer.clone().err()).collect();
     if !silent.is_empty() {
         return wait(silent.join(", and "));

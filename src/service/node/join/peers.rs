@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     env::{Channel, Env, Network, PeerVerdict},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     router::AddressBook,
     types::{Instant, NodeToken},
@@ -51,9 +51,7 @@ impl Peers {
     /// Gives the network a verdict on each connection, again and again.
     pub async fn watch<E: Env>(self, env: E, network: impl Network, address_book: Arc<Mutex<AddressBook>>) {
         loop {
-            if planted(Bug::KeepWrongPeer) {
-                return;
-            }
+            planted!(KeepWrongPeer, return);
             env.sleep(JUDGE_EVERY).await;
             let peers = self.lock().clone();
             for ((channel, address), Peer { node, since }) in peers {

@@ -6,7 +6,7 @@
 use crate::{
     env::{Env, Identity, Network, Via},
     node::{NodeError, context::Context},
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::ClusterVersion,
     wire::{Body, ProphetReply, ProphetRequest, ShardOrder, ShardStep, StoreInfo},
@@ -32,9 +32,7 @@ pub(super) async fn prepare_for<E: Env>(
     context: &Context<E>,
     mut orders: Vec<ShardOrder>,
 ) -> Result<Vec<ShardOrder>, NodeError> {
-    if planted(Bug::SaveAddressesLate) {
-        return Ok(orders);
-    }
+    planted!(SaveAddressesLate, return Ok(orders));
     let is_ready = |order: &ShardOrder| match order.step {
         ShardStep::Put(peer) => context.saved.address_book().stores.contains_key(&peer.store),
         _ => true,
@@ -47,9 +45,7 @@ pub(super) async fn prepare_for<E: Env>(
     if E::OBSERVES {
         context.saved.assert_in_row(&context.engine);
     }
-    if planted(Bug::AddWithoutAddress) {
-        return Ok(orders);
-    }
+    planted!(AddWithoutAddress, return Ok(orders));
     orders.retain(is_ready);
     Ok(orders)
 }
@@ -62,7 +58,7 @@ pub(in crate::node) fn ask_if_unknown<E: Env>(context: &Context<E>, sender: Iden
         known.incarnation >= sender.incarnation && context.network.allowed().allows(&known.raft_address)
     });
     let may_ask = address_book.version >= ClusterVersion::SESSIONS;
-    let may_ask = if planted(Bug::AskNoAddresses) { false } else { may_ask };
+    planted!(AskNoAddresses, let may_ask = false);
     drop(address_book);
     if may_ask && !is_known {
         context.network.reply(via, Body::AskAddresses);

@@ -19,7 +19,7 @@ use crate::{
         driver::mailbox::StoreMailbox,
         join::{moves, peer_list, prophet::check_cluster},
     },
-    planted::{Bug, planted},
+    planted,
     router::AddressBook,
     store::{self, StoreStats},
     types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
@@ -325,9 +325,7 @@ impl<E: Env> HeartbeatClient<E> {
             if let Ok(Space { capacity, available }) = space {
                 self.store.send(store::Input::Space { capacity, available });
             }
-            if planted(Bug::CheckSpaceOnce) {
-                return Ok(());
-            }
+            planted!(CheckSpaceOnce, return Ok(()));
             self.context.env.sleep(DISK_SPACE_INTERVAL).await;
         }
     }

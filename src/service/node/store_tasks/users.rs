@@ -20,7 +20,7 @@ use crate::{
         context::Context,
         data::folder::{save_policy, save_users},
     },
-    planted::{Bug, planted},
+    planted,
     probe::probe,
     types::{ClusterVersion, Fact, User},
     wire::{Policy, ProphetReply, ProphetRequest, StoreOrders},
@@ -95,13 +95,14 @@ impl<E: Env> Users<E> {
             true => ProphetRequest::Users { known },
             false => ProphetRequest::Policy { known: stamp },
         };
+        planted!(ListenToGivenUp, let stamp = 0);
         let users = match self.context.router.prophet().ask(request).await {
             Ok(ProphetReply::Users(Some(users))) => {
                 save_users(&self.context.env, &self.context.engine, &users).await?;
                 users
             }
             // Members that were given up have a majority of their own, and a node that does not know it may forward to them.
-            Ok(ProphetReply::Policy(Some(policy))) if is_older(&policy, stamp) => {
+            Ok(ProphetReply::Policy(Some(policy))) if policy.stamp < stamp => {
                 log::warn!(
                     sent = policy.stamp,
                     known = stamp,
@@ -130,11 +131,4 @@ impl<E: Env> Users<E> {
         self.context.env.observe(&Fact::PolicyKnown { stamp: policy.stamp });
         Ok(policy.users)
     }
-}
-
-fn is_older(policy: &Policy, stamp: u64) -> bool {
-    if planted(Bug::ListenToGivenUp) {
-        return false;
-    }
-    policy.stamp < stamp
 }

@@ -1,19 +1,4 @@
-//! Planted bugs. A simulator that finds nothing proves nothing, so each [`Bug`] can be planted alone, and `matrixkv-sim
-//! mutants` reports which seed finds it. Only builds with the feature `planted` can do so, such as the simulator's
-//! tests. In all others [`planted`] is a constant `false`, and the compiler removes the code behind it.
-//!
-//! A bug is planted for one thread, since the simulator runs each seed on a thread of its own. In a real node it is
-//! planted for the process.
-//!
-//! A bug is a whole statement that can be deleted, which leaves the correct rule. It has one of two forms, and needs no
-//! function of its own:
-//!
-//! ```text
-//! if planted(Bug::SweepNewer) { return Some(u64::MAX); }
-//! let fence = if planted(Bug::MergeLosesFence) { self.fence } else { fence };
-//! ```
-//!
-//! Plant one to show that a new check can fail, not for each condition, and give it a row in `sim/story/src/bugs.rs`.
+//! The list of planted bugs. Their names are released, since plans and command lines have them.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -97,7 +82,7 @@ bugs! {
     ReadAfterRemoval = "read-after-removal",
     /// A snapshot is installed with the index before its own.
     SnapshotIndex = "snapshot-without-applied-index",
-    /// The vote of a replica that waited for its split is forgotten.
+    /// The vote of a replica that waited for its split is forgotten. A candidate creates that replica early.
     LoseVoteOnSplit = "lose-vote-on-split",
     /// Prophet's leader gives ids that an earlier leader may have given.
     GiveIdTwice = "give-id-twice",
@@ -495,7 +480,8 @@ bugs! {
     FixedRegistrationTimeout = "fixed-registration-timeout",
     /// A node learns the addresses of a later store only from Prophet.
     AskNoAddresses = "ask-no-addresses",
-    /// A leader adds a replica on a store whose address is not on its own disk yet.
+    /// A leader adds a replica on a store whose address is not on its own disk yet. Admission would stop a copy
+    /// that lacks the address, so it is off too.
     SaveAddressesLate = "save-addresses-late",
     /// The rows that an unfinished snapshot has written in place are not marked as garbage on the disk.
     KeepUnfinishedRows = "keep-unfinished-rows",
@@ -541,113 +527,3 @@ bugs! {
     /// A store adds a replica although it could not save the address of that replica's store.
     AddWithoutAddress = "add-without-address",
 }
-
-/// Whether this build can plant bugs.
-pub const CAN_PLANT: bool = cfg!(feature = "planted");
-
-#[cfg(feature = "planted")]
-mod switch {
-    use std::{
-        cell::Cell,
-        hash::RandomState,
-        sync::{
-            OnceLock,
-            atomic::{AtomicBool, AtomicU64, Ordering},
-        },
-        time::{Duration, SystemTime},
-    };
-
-    use super::Bug;
-
-    thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
-
-    thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZERO) });
-
-    /// Whether any thread has planted a bug. A request passes dozens of bugs, and most processes plant none.
-    static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
-
-    /// The bug of the whole process.
-    static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
-
-    /// Plants `bug` on this thread, in place of an earlier one. Call it before a run, since some bugs read the host's
-    /// state.
-    #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
-    pub fn plant(bug: Option<Bug>) {
-        PLANTED.set(bug);
-        IS_ANY_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
-        match bug {
-            // The standard library draws its keys once for each thread.
-            Some(Bug::LeakHashOrder) => drop(RandomState::new()),
-            Some(Bug::LeakClock) => PLANTED_AT.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
-            _ => {}
-        }
-    }
-
-    /// Plants the bug in `MATRIXKV_PLANT` on all threads, for a real node.
-    #[allow(clippy::disallowed_methods, reason = "the edge of the process, before a node runs")]
-    pub fn plant_from_environment() -> Result<(), String> {
-        let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
-        let found = Bug::ALL.iter().find(|bug| bug.name() == name);
-        let bug = found.ok_or_else(|| format!("MATRIXKV_PLANT: there is no bug {name:?}"))?;
-        EVERYWHERE.get_or_init(|| *bug);
-        IS_ANY_PLANTED.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Whether `bug` is planted on this thread or in this process.
-    #[inline]
-    pub fn planted(bug: Bug) -> bool {
-        IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_here(bug)
-    }
-
-    fn is_planted_here(bug: Bug) -> bool {
-        PLANTED.get() == Some(bug) || EVERYWHERE.get() == Some(&bug)
-    }
-
-    /// A short time that depends on the host, if such a bug is planted.
-    #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
-    pub fn leak() -> Duration {
-        static COUNTER: AtomicU64 = AtomicU64::new(0);
-        let nanos = if planted(Bug::LeakHashOrder) {
-            (0..64).collect::<std::collections::HashSet<u64>>().into_iter().next().unwrap_or_default()
-        } else if planted(Bug::LeakCounter) {
-            COUNTER.fetch_add(1, Ordering::Relaxed)
-        } else if planted(Bug::LeakClock) {
-            u64::from(PLANTED_AT.get().subsec_nanos()) % 1_000_000
-        } else {
-            0
-        };
-        Duration::from_nanos(nanos)
-    }
-}
-
-#[cfg(not(feature = "planted"))]
-mod switch {
-    use std::time::Duration;
-
-    use super::Bug;
-
-    /// Zero in this build.
-    #[inline(always)]
-    pub fn leak() -> Duration {
-        Duration::ZERO
-    }
-
-    /// This build cannot plant bugs.
-    pub fn plant(bug: Option<super::Bug>) {
-        assert!(bug.is_none(), "bugs are planted only in a build with --features planted");
-    }
-
-    /// This build cannot plant bugs.
-    pub fn plant_from_environment() -> Result<(), String> {
-        Ok(())
-    }
-
-    /// False in this build.
-    #[inline(always)]
-    pub fn planted(_bug: Bug) -> bool {
-        false
-    }
-}
-
-pub use switch::*;
