@@ -378,6 +378,19 @@ fn the_calls_that_only_linux_has_are_in_one_file() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// Code that listens by itself would have a port without the limits of all others.
+#[test]
+fn clippy_guards_each_way_to_listen() {
+    let rules = fs::read_to_string(Path::new(ROOT).join("clippy.toml")).unwrap();
+    let env = code(&Path::new(ROOT).join("src/service/env/mod.rs"));
+    let functions = env.split("fn ").filter_map(|rest| words(rest).next());
+    let ways: Vec<_> = functions.filter(|name| name.starts_with("listen")).collect();
+    assert!(!ways.is_empty(), "`Env` has moved");
+    for name in ways {
+        assert!(rules.contains(&format!("::Env::{name}\"")), "clippy.toml lacks Env::{name}");
+    }
+}
+
 /// A reader follows a write by that table.
 #[test]
 fn the_functions_that_the_architecture_names_exist() {

@@ -95,6 +95,7 @@ struct Shared<E: Env> {
 
 impl<E: Env> StreamNetwork<E> {
     /// Listens at every address of `setup`; fails if one cannot be bound.
+    #[allow(clippy::disallowed_methods, reason = "it is the one place that opens the ports for other nodes")]
     pub async fn start(env: E, setup: NetworkSetup) -> io::Result<(Self, mpsc::Receiver<NetworkEvent>)> {
         let Identity { node, incarnation, .. } = setup.identity.get();
         assert!(!node.is_none() && !incarnation.is_none(), "a node without a name: no peer would take its hello");
