@@ -3,7 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::TcpListener,
-    process::Command,
+    process::{Command, Output},
     thread,
 };
 
@@ -85,20 +85,46 @@ fn a_dead_store_is_not_shown_as_the_leader() {
     within("it is shown no more", || leader(&shard_at(&nodes[0], "")).is_none());
 }
 
-/// The exit status and the standard output of `ctl`, at a server that answers every request with `body`.
-fn ctl_against(body: &str, arguments: &str) -> (i32, String) {
+/// Runs `ctl` at a server whose `answer` gives a status and a body for the first line of a request.
+fn ctl_at_mock(answer: impl Fn(&str) -> (u16, String) + Send + 'static, arguments: &str) -> Output {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let answer = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-            stream.write_all(answer.as_bytes()).unwrap();
+            let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let (status, body) = answer(&lines.next().unwrap_or_default());
+            lines.find(String::is_empty);
+            let head = format!("HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
+            stream.write_all((head + &body).as_bytes()).unwrap();
         }
     });
     let mut matrixkv = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
-    let output = matrixkv.args(["ctl", "--node", &address]).args(arguments.split(' ')).output().unwrap();
+    matrixkv.args(["ctl", "--node", &address]).args(arguments.split(' ')).output().unwrap()
+}
+
+/// The exit status and the standard output of `ctl`, at a server that answers every request with `body`.
+fn ctl_against(body: &str, arguments: &str) -> (i32, String) {
+    let body = body.to_owned();
+    let output = ctl_at_mock(move |_| (200, body.clone()), arguments);
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn a_node_without_keys_only_is_recognized_whatever_it_says() {
+    for (refused, why, printed) in [
+        ("-only=true", "in other words", "a release without --keys-only"),
+        ("consistent=true", "unknown parameter consistent", "unknown parameter consistent"),
+    ] {
+        let answer = move |request: &str| match request.contains(refused) {
+            true => (400, format!(r#"{{"error":"{why}"}}"#)),
+            false => (200, r#"{"rows":[],"error":""}"#.to_owned()),
+        };
+        for flag in ["--keys-only", "--count-only"] {
+            let output = ctl_at_mock(answer, &format!("scan --consistent {flag}"));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.code() == Some(1) && stderr.contains(printed), "{flag}: {output:?}");
+        }
+    }
 }
 
 #[test]

@@ -12,11 +12,7 @@ use crate::{
     api::keys::Scanned,
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
     cli::out,
-    client::{
-        Client, Page,
-        http::{Answer, reason},
-        page,
-    },
+    client::{Client, Page, page},
     env::Env,
     http::{export::cut_parameter, rows::FIRST_LINE},
     text::MARK,
@@ -105,8 +101,10 @@ impl Pages {
         };
         let path = format!("/scan?{start}&end={}&{parameters}{moment}", encoded(self.end.as_bytes()));
         let answer = client.request("GET", &path, None, &[]).await;
-        let is_unknown = |answer: &Answer| reason(answer.status, &answer.body).starts_with("unknown parameter");
-        if self.is_keys_only && answer.as_ref().is_ok_and(|answer| answer.status == 400 && is_unknown(answer)) {
+        if self.is_keys_only
+            && answer.as_ref().is_ok_and(|answer| answer.status == 400)
+            && lacks_keys_only(client).await
+        {
             return Err(refused("this node runs a release without --keys-only and --count-only; ask a newer one"));
         }
         let body = accepted(answer)?.body;
@@ -158,6 +156,12 @@ impl Pages {
             let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
         }
     }
+}
+
+/// Whether the node is older than `keys-only` and `count-only`. Such a node has no code for an unknown parameter, so it
+/// gets a request in which nothing else can be wrong.
+async fn lacks_keys_only<E: Env>(client: &Client<E>) -> bool {
+    client.request("GET", "/scan?limit=1&keys-only=true", None, &[]).await.is_ok_and(|answer| answer.status == 400)
 }
 
 fn parse_page(body: &[u8]) -> Result<Page, End> {
