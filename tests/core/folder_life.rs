@@ -10,9 +10,11 @@ use std::{
 
 use matrixkv::{
     env::ReadFault,
-    folder_life::{Action, BACKOFF_MAX, Cause, Event, FileFault, FolderLife, Local, Mark, State, Survey},
+    folder_life::{
+        Action, BACKOFF_MAX, Cause, Event, FileFault, FolderLife, Inquiry, Local, Mark, State, Survey, Testimony,
+    },
     planted::{Bug, CAN_PLANT, plant},
-    types::{Instant, StoreId},
+    types::{FolderVersion, Incarnation, Instant, StoreId},
     wire::DiskReport,
 };
 
@@ -338,6 +340,34 @@ fn a_node_without_peers_keeps_files_that_do_not_open() {
     assert!(matches!(life.step(now, Event::Done, &alone), Action::Open));
     let action = life.step(now, Event::NotOpened { fault: ReadFault::WrongBytes, why: String::new() }, &alone);
     assert!(matches!(action, Action::Exit(_)), "{action:?}");
+}
+
+#[test]
+fn files_are_taken_back_only_on_evidence() {
+    crate::planted::fails_only_with(Bug::TakeBackUnchecked, || {
+        let mut life = FolderLife::default();
+        life.step(Instant::default(), Event::Done, &Local::default());
+        let version = |run, batch| FolderVersion { incarnation: Incarnation(run), batch };
+        let with = |testimony| Inquiry {
+            versions: vec![version(1, 0), version(2, 10)],
+            others: vec![("node2".into(), Testimony::Heard(None)), ("node3".into(), testimony)],
+            ..Inquiry::default()
+        };
+        for testimony in [Testimony::Stopped, Testimony::Heard(Some(version(1, 10)))] {
+            assert_eq!(life.take_back(7, &with(testimony)).unwrap().number, 7);
+        }
+        for (inquiry, why) in [
+            (Inquiry::default(), "none can be asked"),
+            (Inquiry { is_gone: true, ..with(Testimony::Stopped) }, "was given up"),
+            (Inquiry { successor: Some("store-9".into()), ..with(Testimony::Stopped) }, "store-9 has taken the place"),
+            (with(Testimony::Silent), "--stopped node3"),
+            (with(Testimony::Pending), "node3 does not confirm"),
+            (with(Testimony::Heard(Some(version(1, 11)))), "node3 does not confirm"),
+        ] {
+            let refusal = life.take_back(7, &inquiry).unwrap_err();
+            assert!(refusal.contains(why), "{refusal}");
+        }
+    });
 }
 
 #[test]

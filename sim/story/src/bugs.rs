@@ -370,7 +370,14 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::RefillEndsDrain => (ANY, &[Prophet("a_drain_outlasts_a_refill")]),
         Bug::WitnessServesReads => (ANY, &[Story("a_witness_serves_no_read")]),
         Bug::TalkToCopies => (ANY, &[Processes("drills::copies_and_their_originals_are_two_clusters")]),
-        Bug::RemoveFilesAfterRecovery | Bug::TakeBackUnchecked => {
+        Bug::TakeBackUnchecked => (
+            ANY,
+            &[
+                Core("files_are_taken_back_only_on_evidence"),
+                Processes("aside::files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it"),
+            ],
+        ),
+        Bug::RemoveFilesAfterRecovery => {
             (ANY, &[Processes("aside::files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it")])
         }
         Bug::ReadErrorIsDamage => (

@@ -33,8 +33,8 @@
 //!   needs a verification too, and no shard may ever have gone on without its majority, since a recovery makes a cluster
 //!   healthy by losing writes. Only files that name this cluster are removed. Their rows are not compared with the
 //!   cluster's, so an administrator who starts a majority from old copies of its folders loses the later writes.
-//! - [`TakeBack`] needs an administrator, whole files, and no objection from another node. `node::damage::take_back`
-//!   checks the last two.
+//! - [`TakeBack`] needs an administrator, and an [`Inquiry`] in which the store has no successor, was not given up, and
+//!   has all writes that the other nodes have heard of. `node::damage::take_back` begins one only for whole files.
 //!
 //! Invariants, which `tests/core/folder_life.rs` checks for all orders of the steps and crashes of three nodes. There
 //! each survey is atomic and all damage exists from the start; seeds cover the rest.
@@ -42,6 +42,7 @@
 //! - no replica is given up that a majority needs, also if two nodes want to leave at once;
 //! - files that were set aside stay while no good copy is in use, and after a recovery.
 
+mod inquiry;
 mod io;
 mod mark;
 mod survey;
@@ -52,6 +53,7 @@ use matrixkv_base::backoff::Backoff;
 
 use self::mark::TRIES;
 pub use self::{
+    inquiry::{Inquiry, Testimony},
     io::{Action, Event, Exit, GiveUp, Local, Proof, Remove, Report, SetAside, TakeBack, Unmark},
     mark::{FileFault, Mark},
     survey::Survey,
@@ -245,12 +247,13 @@ impl FolderLife {
         }
     }
 
-    /// An administrator wants the files back that were set aside last, as the set with this `number`. `consent` says
-    /// whether they are whole and no other node has gone on without them.
-    pub fn take_back(&self, number: u32, consent: Result<(), String>) -> Result<Proof<TakeBack>, String> {
+    /// An administrator wants the files back that were set aside last, as the set with this `number`. Fails with
+    /// the reason if the cluster may have gone on without them.
+    pub fn take_back(&self, number: u32, inquiry: &Inquiry) -> Result<Proof<TakeBack>, String> {
         assert_eq!(self.state, State::Opening { failures: 0 }, "files are taken back only while no node has them open");
-        planted!(TakeBackUnchecked, let consent = Ok(()));
-        consent.map(|()| Proof(TakeBack { number }))
+        let objection = inquiry.objection_to_store().or_else(|| inquiry.objection_to_files());
+        planted!(TakeBackUnchecked, let objection = None);
+        objection.map_or(Ok(Proof(TakeBack { number })), Err)
     }
 
     fn not_opened(&mut self, failures: usize, fault: ReadFault, why: String, local: &Local) -> Action {

@@ -12,19 +12,18 @@ use std::{
 
 use super::outside::Outside;
 use crate::{
-    admission::holds,
     config::Config,
     engine::{Engine, EngineError},
     env::{Disk, Env, Identity},
-    folder_life::{Action, Event, FolderLife},
+    folder_life::{Action, Event, FolderLife, Inquiry, Testimony},
     node::data::{
         damaged_files::DamagedFiles,
-        folder::{self, Membership, PROPHET_FILE, Record, STORE_FILE},
+        folder::{self, Membership, PROPHET_FILE, STORE_FILE},
         refusal,
     },
     store::Scrub,
     types::{ClusterVersion, StoreId},
-    wire::{Knowledge, Request, Response, StoreInfo},
+    wire::{Request, Response, StoreInfo},
 };
 
 /// Bytes that a step of the check reads.
@@ -85,11 +84,14 @@ pub async fn take_back<E: Env>(
     for store in book.stores.into_values() {
         learn(&mut known, store, record.store);
     }
-    let consent = match check_present_files(reader, folder) {
-        Ok(()) => ask_others(env, config, &Record { incarnation: last, ..record.clone() }, known, stopped).await,
-        refused => refused,
-    };
-    let proof = life.take_back(number, consent)?;
+    let successor = present_successor(reader, folder)?;
+    let mut inquiry =
+        Inquiry { store: record.store, versions: record.versions.clone(), successor, ..Inquiry::default() };
+    if inquiry.successor.is_none() {
+        let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
+        ask_others(env, config, identity, known, stopped, &mut inquiry).await?;
+    }
+    let proof = life.take_back(number, &inquiry)?;
     Ok(TakenBack { store: record.store, displaced: files.take_back(proof).await.map_err(text)? })
 }
 
@@ -122,30 +124,27 @@ fn read_all(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result<(), St
     }
 }
 
-fn has_successor(successor: &str) -> String {
-    format!("{successor} has taken the place of the store in these files, so they must not run again")
-}
-
-/// The files that the node has made since must have no part in a cluster.
-fn check_present_files(reader: &impl Disk, folder: &Path) -> Result<(), String> {
+/// The part that the node has in a cluster with the files that it has made since.
+fn present_successor(reader: &impl Disk, folder: &Path) -> Result<Option<String>, String> {
     let unknown = |why: String| format!("the node may have joined the cluster again with its present files: {why}");
-    let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(()) };
+    let Some(engine) = open(reader, &folder.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match folder::read(&engine).map_err(|error| unknown(text(error)))?.0 {
-        Some(record) if !record.store.is_none() => Err(has_successor(&record.store.to_string())),
-        Some(record) if record.membership != Membership::None => Err(has_successor("a new member of Prophet")),
-        _ => Ok(()),
+        Some(record) if !record.store.is_none() => Ok(Some(record.store.to_string())),
+        Some(record) if record.membership != Membership::None => Ok(Some("a new member of Prophet".into())),
+        _ => Ok(None),
     }
 }
 
-/// Begins with the nodes that the files know.
+/// Adds to `inquiry` what the others know of the store `own`. Begins with the nodes that the files know.
 async fn ask_others<E: Env>(
     env: &E,
     config: &Config,
-    record: &Record,
+    own: Identity,
     mut known: Others,
     stopped: &[String],
+    inquiry: &mut Inquiry,
 ) -> Result<(), String> {
-    let outside = Outside::connect(env, config, record.cluster).await?;
+    let outside = Outside::connect(env, config, own.cluster).await?;
     let (mut asked, mut answered) = (BTreeSet::from([config.addr_advertise_client.clone()]), BTreeSet::new());
     // The files may lack stores that the other nodes know.
     loop {
@@ -154,50 +153,48 @@ async fn ask_others<E: Env>(
             break;
         }
         let (knowledge, more) = outside.ask_all(&new).await;
-        check_knowledge(&knowledge, config, record.store)?;
+        let is_successor =
+            |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
+        inquiry.successor = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        inquiry.is_gone = knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_gone());
+        if inquiry.is_gone || inquiry.successor.is_some() {
+            return Ok(());
+        }
         answered.extend(more);
         for store in knowledge.stores {
-            learn(&mut known, store, record.store);
+            learn(&mut known, store, own.store);
         }
     }
     known.remove(&config.addr_advertise_client);
     if known.is_empty() {
-        return Err("these files have no addresses of other nodes, so none can be asked".into());
+        return Ok(());
     }
     if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
         return Err(format!("--stopped: there is no other node {name:?}, only {:?}", Vec::from_iter(known.values())));
     }
-    if let Some((_, name)) =
-        known.iter().find(|(at, name)| !answered.contains(*at) && !stopped.contains(name) && !stopped.contains(at))
-    {
-        return Err(format!(
-            "{name} does not answer, and may know of a recovery. Start it; or if no `ctl recover --yes` has run since the \
-             files were set aside, add `--stopped {name}`"
-        ));
+    for (address, name) in &known {
+        let testimony = if answered.contains(address) {
+            Testimony::Pending
+        } else if stopped.contains(name) || stopped.contains(address) {
+            Testimony::Stopped
+        } else {
+            Testimony::Silent
+        };
+        inquiry.others.push((name.clone(), testimony));
     }
-    let Record { cluster, node, store, incarnation, .. } = *record;
-    let folder = Outside::connect_as(env, config, Identity { cluster, node, store, incarnation }).await?;
-    for (address, name) in known.iter().filter(|(address, _)| answered.contains(*address)) {
-        // An older build that has seen a later incarnation refuses the connection.
-        match folder.ask(address, Request::LastVersion).await {
-            Some(Response::LastVersion(heard)) if heard.is_none_or(|heard| holds(&record.versions, heard)) => {}
-            _ => {
-                return Err(format!(
-                    "{name} does not confirm that these files have all writes: they may be an old copy"
-                ));
-            }
+    // The last question is asked in the name of the store.
+    if inquiry.objection_to_store().is_some() {
+        return Ok(());
+    }
+    let folder = Outside::connect_as(env, config, own).await?;
+    for (address, (_, testimony)) in known.keys().zip(&mut inquiry.others) {
+        if *testimony == Testimony::Pending {
+            // An older build that has seen a later incarnation refuses the connection.
+            let Some(Response::LastVersion(heard)) = folder.ask(address, Request::LastVersion).await else { break };
+            *testimony = Testimony::Heard(heard);
         }
     }
     Ok(())
-}
-
-/// The other nodes must know of nothing that has happened to the store `own`.
-fn check_knowledge(knowledge: &Knowledge, config: &Config, own: StoreId) -> Result<(), String> {
-    if knowledge.stores.iter().any(|store| store.id == own && store.state.is_gone()) {
-        return Err(format!("{own} was given up or removed, and its shards have gone on without it"));
-    }
-    let is_successor = |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own;
-    knowledge.stores.iter().find(is_successor).map_or(Ok(()), |store| Err(has_successor(&store.id.to_string())))
 }
 
 fn learn(known: &mut Others, store: StoreInfo, own: StoreId) {
