@@ -3,6 +3,7 @@
 //! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
 
 pub mod backoff;
+pub mod buggify;
 pub mod config;
 pub mod disk;
 pub mod log;

@@ -16,6 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
     log,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -194,6 +195,7 @@ impl<'a> Applier<'a> {
     pub async fn run(mut self) -> Infallible {
         let host = self.keyspace.host();
         loop {
+            buggify!(AnyEnv, Etcd, "etcd-applier-late");
             match self.work().await {
                 Ok(true) => {}
                 Ok(false) if self.progress.lacks_space() => host.sleep(PAUSE).await,
@@ -345,6 +347,7 @@ impl<'a> Applier<'a> {
         let has_more = next.is_some() || first_shard.end < removals.len();
         removals.truncate(first_shard.end);
         probe!(Etcd, "an etcd applier removes history");
+        buggify!(AnyEnv, Etcd, "etcd-compaction-late");
         let (began, rows) = (host.now(), removals.len());
         let removed = self.keyspace.write_as(self.name, removals).await;
         let is_quick = removed.is_ok() && host.now().since(began) < self.keyspace.limits().deadline / 4;

@@ -10,7 +10,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{probe::probe, types::ClusterVersion};
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    probe::probe,
+    types::ClusterVersion,
+};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -118,6 +122,7 @@ impl Outbox {
 /// Sends the oldest parcel, and hands out its outcomes.
 async fn post(keyspace: Arc<Keyspace>) {
     keyspace.host().let_others_run().await;
+    buggify!(AnyEnv, Etcd, "etcd-forwarding-late");
     let Parcel { node, timeout, writes, replies, .. } = keyspace.outbox.0.lock().expect("no holder panics").remove(0);
     probe!(Etcd, writes.len() > 1, "several etcd writes go to the sequencer in one call");
     let mut outcomes = keyspace.call(node, Command::Writes(Writes { writes }), timeout).await;

@@ -18,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
     log, planted,
     probe::probe,
     types::{Attempts, Instant},
@@ -103,6 +104,7 @@ impl<'a> Sequencer<'a> {
     async fn take_over(keyspace: &'a Keyspace) -> Result<Sequencer<'a>, Status> {
         let before = keyspace.sync().await?;
         let remaining = handover::depose(keyspace, &before).await?;
+        buggify!(AnyEnv, Etcd, "etcd-takeover-late");
         let head_row = keyspace.host().get(keyspace.rows.head()).await?;
         let head = demand_open(Head::read(head_row.as_ref())?)?;
         // A third sequencer has come between, and may have confirmed keep-alives that `remaining` lacks.
@@ -136,6 +138,7 @@ impl<'a> Sequencer<'a> {
         let mut next_tick = host.now() + TICK;
         loop {
             host.let_others_run().await;
+            buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
             self.keyspace.inbox.move_to(jobs);
             if let Some(successor) = take_successor(jobs, self.head.sequencer) {
                 successor.answer(Ok(handover::resign(self.keyspace)));
@@ -438,6 +441,7 @@ async fn expire(proposal: &mut Proposal<'_>, time: Instant) -> Result<(), Status
         return Ok(());
     }
     probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
+    buggify!(AnyEnv, Etcd, "etcd-lease-expiry-late");
     for keys in Box::pin(proposal.draft.read_leases_ahead(&expired)).await? {
         if proposal.draft.is_full() {
             break;

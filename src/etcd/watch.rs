@@ -12,7 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use matrixkv_base::{planted, probe::probe};
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    planted,
+    probe::probe,
+};
 
 use crate::{
     Code, Status,
@@ -79,6 +83,7 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
         }
         // Watchers that keep up take turns with those that begin far back.
         serves_oldest = !serves_oldest;
+        buggify!(AnyEnv, Etcd, "etcd-watch-late");
         let is_stalled = !stream.advance(&head, serves_oldest).await;
         stream.report_progress(&head);
         if host.now() >= next_progress {

@@ -48,7 +48,10 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "judge",
         ],
     ),
-    ("src/base", &["log", "planted", "probe", "threshold", "backoff", "types", "text", "config", "wire", "disk"]),
+    (
+        "src/base",
+        &["log", "planted", "probe", "buggify", "threshold", "backoff", "types", "text", "config", "wire", "disk"],
+    ),
     (
         "src/core",
         &["health", "env", "admission", "restore", "folder_life", "engine", "raft", "shard", "store", "prophet"],
@@ -57,6 +60,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
     (
         "src/service",
         &[
+            "buggify",
             "threshold",
             "mutex",
             "api",

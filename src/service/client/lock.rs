@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_name};
 use crate::{
+    buggify::buggify,
     env::{Env, Raise, Signal, within},
     planted,
     probe::probe,
@@ -255,6 +256,7 @@ impl<E: Env> Claim<E> {
     /// Whether the key still had this holder.
     async fn renew(&self) -> Result<bool, Failure> {
         let sent = self.now();
+        buggify!(E, Client, "client-lock-renewal-late");
         let is_held = self.client.txn(&self.when_held().then(Step::expire(&self.key, Some(self.ttl)))).await?.is_then;
         if is_held {
             self.count_from(sent);

@@ -3,6 +3,7 @@
 mod batch;
 mod election;
 mod failure;
+mod faults;
 pub mod http;
 mod keys;
 mod leaders;

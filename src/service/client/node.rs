@@ -18,12 +18,14 @@ use hyper::{Response, body::Incoming};
 
 use super::{
     batch::{Batch, Outcome, Part, Queue},
+    faults::{lost, not_sent, postpone},
     http::{Answer, Connection, RequestError, complete, host_of},
     request::Request,
     route_hint::{NodeName, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
 };
 use crate::{
     api::batch::{MEDIA_TYPE, PATH},
+    buggify::buggify,
     env::{Env, within},
     probe::probe,
     types::Instant,
@@ -123,12 +125,18 @@ impl Node {
         let kept = self.begin(env.now());
         let mut is_connected = false;
         let asking = async {
+            buggify!(E, Client, "client-request-refused", return Err(not_sent()));
             let mut connection = match kept {
                 Some(connection) => connection,
                 None => Connection::open(env, &self.address).await?,
             };
             is_connected = true;
+            buggify!(E, Client, "client-request-postponed", |pause| return Err(postpone(
+                env, pause, connection, request
+            )));
             let answer = connection.exchange(request.method, request.path, request.headers, request.body).await?;
+            buggify!(E, Client, "client-answer-lost", return Err(lost()));
+            buggify!(E, Client, "client-answer-late", answer);
             let hint = hint_of(&answer);
             Ok((connection, Answer::from(answer), hint))
         };
@@ -223,6 +231,7 @@ impl Node {
             Ok(connection) => connection,
             Err(error) => return self.queue.refuse_all(&error),
         };
+        buggify!(E, Client, "client-batch-late");
         let (mut batch, has_more) = self.queue.take();
         if has_more {
             self.clone().start_sender(env, connect_timeout);
@@ -246,6 +255,7 @@ impl Node {
     ) -> Result<(), RequestError> {
         let headers = [("content-type", MEDIA_TYPE), (WANT_ROUTE_HINT, if batch.wants_hints { "1" } else { "0" })];
         let answer = connection.send_owned("POST", PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
+        buggify!(E, Client, "client-batch-answer-lost", return Err(lost()));
         match answer.status().as_u16() {
             200 => {
                 let own_hint = hint_of(&answer);

@@ -18,6 +18,7 @@ use super::{
     retries::Retries,
 };
 use crate::{
+    buggify::buggify,
     env::Env,
     mutex::lock,
     planted,
@@ -68,6 +69,7 @@ impl<E: Env> Tool<E> {
 
     /// Repeats a request that changes nothing, until it is done or refused for good.
     pub async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
+        buggify!(E, Backups, "tool-read-late");
         let try_once = || async {
             final_answer(self.nodes.ask(request).await).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
@@ -91,6 +93,7 @@ impl<E: Env> Tool<E> {
 
     /// Repeats a write of one key in a session, until it is done or refused for good. The answer covers all tries.
     pub async fn write(&self, request: Request<'_>) -> Result<Answer, Failure> {
+        buggify!(E, Backups, "tool-write-late");
         let attempts = Mutex::new(Attempts::default());
         let judge = |answer| match final_answer(answer) {
             // Only a shard's verdict is remembered in the session. Any other refusal leaves the earlier try open.
@@ -110,6 +113,7 @@ impl<E: Env> Tool<E> {
 
     /// Sends a command that cannot carry a session. It is repeated only while it has certainly not happened.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
+        buggify!(E, Backups, "tool-command-late");
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.read(request).await);
         let try_once = || async {

@@ -9,6 +9,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::{
+    buggify::buggify,
     env::{Channel, Env},
     router::Router,
     types::{ClusterVersion, ShardId, StoreId},
@@ -87,6 +88,7 @@ impl<E: Env> Verifier<E> {
         let mut polls_left = REPAIR_POLLS;
         loop {
             self.router.env().sleep(POLL_EVERY).await;
+            buggify!(E, Refills, "verification-poll-late");
             let reports = self.reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let (mut is_done, mut damaged) = (true, None);

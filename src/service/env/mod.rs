@@ -53,8 +53,11 @@ pub trait Env: Clone + Send + Sync + 'static {
     /// Whether [`Self::observe`] has a use for the facts of each request.
     const OBSERVES: bool = true;
 
-    /// Lets the other tasks run that are ready, so that the caller finds all their output at once. The simulator needs
-    /// nothing for that, since it picks tasks at random.
+    /// Whether the sites of faults at inner calls are compiled. Only the simulator has them.
+    #[doc(hidden)]
+    const BUGGIFY: bool = false;
+
+    /// Lets the other tasks run that are ready, so that the caller finds all their output at once.
     fn let_others_run(&self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

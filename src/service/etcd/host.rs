@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Space, Status, rows::RESERVED};
 
-use super::error::status_of;
+use super::{error::status_of, faults};
 use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
@@ -18,6 +18,7 @@ use crate::{
     wire::{Edit, EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail, StoreInfo},
 };
 
+#[derive(Clone)]
 pub(super) struct NodeHost<E: Env> {
     front: Front<E>,
     router: Router<E>,
@@ -105,12 +106,14 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        self.router.get(key).map(|value| value.map_err(status_of)).boxed()
+        faults::read::<E, _>(self.router.get(key).map(|value| value.map_err(status_of)).boxed())
     }
 
     fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
         let rows = |page: Result<Scanned, Error>| page.map(|page| (page.rows, page.next)).map_err(status_of);
-        self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed()
+        faults::read::<E, _>(
+            self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed(),
+        )
     }
 
     fn size(&self, range: KeyRange) -> Pending<'_, u64> {
@@ -124,7 +127,9 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
-        self.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
+        faults::write(self, move |host| {
+            host.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
+        })
     }
 
     fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
@@ -185,6 +190,8 @@ impl<E: Env> Host for NodeHost<E> {
             }
             _ => Err(Status::TIMED_OUT),
         };
-        self.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+        faults::call(self, move |host| {
+            host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
+        })
     }
 }

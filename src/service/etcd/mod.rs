@@ -2,6 +2,7 @@
 //! node's router, users and port.
 
 mod error;
+mod faults;
 mod host;
 mod peer;
 

@@ -7,6 +7,7 @@ use std::{
 
 use super::{Router, State};
 use crate::{
+    buggify::buggify,
     env::{Channel, Env, within},
     mutex::lock,
     planted,
@@ -62,6 +63,7 @@ impl<E: Env> Router<E> {
         if self.may_refresh() {
             let router = self.clone();
             self.env.spawn("routes", async move {
+                buggify!(E, Routing, "route-refresh-late");
                 router.ask_around().await;
                 lock(&router.state).refreshing = false;
             });

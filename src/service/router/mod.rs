@@ -13,6 +13,7 @@ mod calls;
 mod cluster;
 mod detours;
 mod discovery;
+mod faults;
 mod keys;
 mod late;
 mod leaders;
@@ -41,6 +42,7 @@ use std::{
 use futures_util::FutureExt;
 
 use crate::{
+    buggify::buggify,
     env::{Backoff, Channel, Env},
     error::{Cause, Error},
     mutex::lock,
@@ -338,12 +340,16 @@ impl<E: Env> Router<E> {
             self.demand_writable()?;
         }
         self.demand_version(op.since())?;
+        self.buggify_request(&op)?;
+        buggify!(E, Routing, "request-late");
         if self.piggyback.hurry() {
             self.env.let_others_run().await;
         }
         let began = self.env.now();
         let mut tries = Tries::new(origin, began);
         let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
+        buggify!(E, Routing, "request-answer-late", result);
+        Self::buggify_answer(&op)?;
         self.log_if_slow(&op, &tries);
         if result.is_ok() {
             self.node.note_success();
@@ -507,6 +513,7 @@ impl<E: Env> Router<E> {
     }
 
     fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {
+        buggify!(E, Retries, "try-answer-lost", !op.is_read(), return unsure(op, unavailable(faults::DROPPED)));
         match reply {
             DataReply::Done(answer) => Next::Done(answer),
             DataReply::Unknown(why) => unsure(op, unavailable(why)),

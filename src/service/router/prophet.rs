@@ -9,8 +9,10 @@ use super::{
     AddressBook, CallError, Rpc,
     detours::Detours,
     discovery::{Discovery, fetch_members},
+    faults::{DROPPED, REFUSED, undecided},
 };
 use crate::{
+    buggify::buggify,
     env::{Backoff, Channel, Env, SharedIdentity},
     log, planted,
     probe::probe,
@@ -84,6 +86,8 @@ impl<E: Env> ProphetClient<E> {
     /// only if that is harmless. An administrator's command is not: it may have been decided, and another administrator
     /// may have decided otherwise since.
     pub async fn ask(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
+        buggify!(E, Prophet, "prophet-call-refused", return Err(REFUSED.into()));
+        buggify!(E, Prophet, "prophet-call-late");
         let mut why = "no Prophet member is known".to_owned();
         let mut candidates = self.candidates();
         if candidates.is_empty() {
@@ -110,6 +114,9 @@ impl<E: Env> ProphetClient<E> {
                 }
                 Ok(Response::Prophet(reply)) => {
                     self.remember(Some(address));
+                    buggify!(E, Prophet, "prophet-answer-lost", !request.changes_cluster(), return Err(DROPPED.into()));
+                    buggify!(E, Users, "admin-answer-lost", request.changes_cluster(), return Ok(undecided()));
+                    buggify!(E, Prophet, "prophet-answer-late", reply);
                     return Ok(reply);
                 }
                 Ok(_) => why = format!("{address} answered something else"),

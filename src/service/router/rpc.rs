@@ -14,6 +14,7 @@ use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
+    buggify::buggify,
     env::{Channel, Env, LinkFailure, Network, Restricted, SentWrites, Via},
     probe::probe,
     types::CallId,
@@ -61,7 +62,7 @@ struct Pending {
 /// Makes calls. Cheap to clone.
 #[derive(Clone)]
 pub struct Rpc<E: Env> {
-    env: E,
+    pub(super) env: E,
     network: Restricted<E::Network>,
     own_address: String,
     local: mpsc::Sender<LocalCall>,
@@ -123,7 +124,12 @@ impl<E: Env> Rpc<E> {
         request: Request,
         patience: Duration,
     ) -> Result<Response, CallError> {
-        self.call_until(channel, address, request, async { self.env.sleep(patience).await }).await
+        buggify!(E, Routing, "call-refused", return Err(CallError::NotSent));
+        buggify!(E, Routing, "call-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
+        let answer = self.call_until(channel, address, request, async { self.env.sleep(patience).await }).await;
+        buggify!(E, Routing, "call-answer-lost", return Err(CallError::Lost));
+        buggify!(E, Routing, "call-answer-late", answer);
+        answer
     }
 
     /// As [`Self::call`], and waits until `end` resolves.
@@ -134,6 +140,8 @@ impl<E: Env> Rpc<E> {
         request: Request,
         end: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
+        buggify!(E, Detours, "rpc-refused", return Err(CallError::NotSent));
+        buggify!(E, Retries, "rpc-postponed", |pause| return Err(self.postpone(pause, channel, address, request)));
         let end = pin!(end);
         if channel == Channel::Client && address == self.own_address {
             let (reply, replied) = oneshot::channel();

@@ -12,6 +12,7 @@ use super::{
     unexpected,
 };
 use crate::{
+    buggify::buggify,
     env::{Env, within},
     error::Error,
     mutex::lock,
@@ -126,6 +127,7 @@ impl<E: Env> Transactions<E> {
         if !self.router.knows(ClusterVersion::SESSIONS) {
             return Decision::Lost;
         }
+        buggify!(E, Transactions, "txn-inquiry-late");
         match self.router.ask_shard(TxnOp::Inquire(holder.clone(), revision), deadline).await {
             Ok((TxnAnswer::Outcome(Some(true)), _)) => Decision::Committed,
             Ok((TxnAnswer::Outcome(Some(false)), _)) => Decision::Aborted,

@@ -17,6 +17,7 @@ use futures_util::{
 use super::{Transactions, commit::Try, settle::SHARDS_AT_ONCE, unexpected};
 use crate::{
     budget::Share,
+    buggify::buggify,
     env::Env,
     error::Error,
     planted,
@@ -96,6 +97,7 @@ impl<E: Env> Transactions<E> {
     ) -> Result<Option<Vec<Seen>>, Error> {
         let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
         let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
+        buggify!(E, Transactions, "txn-second-read-late");
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
         planted!(ReadOnce, return Ok(is_moment.then_some(first)));
         if is_moment && reading.requests > 1 {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Transactions, overdue::Target};
 use crate::{
+    buggify::buggify,
     env::{Channel, Env},
     mutex::lock,
     planted,
@@ -32,6 +33,7 @@ impl<E: Env> Transactions<E> {
             return None;
         }
         let works = self.is_worked_on(id).await;
+        buggify!(E, Transactions, "txn-resolution-late");
         probe!(Transactions, works, "a resolver spares a coordinator that works");
         let is_committed = if works { None } else { self.resolve(&holder).await };
         lock(&self.overdue).end_resolving(id);
@@ -44,6 +46,7 @@ impl<E: Env> Transactions<E> {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
         planted!(ResolveWorking, let address = None);
         let Some(address) = address else { return false };
+        buggify!(E, Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
         let queue = lock(&self.overdue).queue(Target::Coordinator(id.store));
         let _permit = queue.acquire().await;

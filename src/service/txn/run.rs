@@ -10,6 +10,7 @@ use super::{
     unexpected,
 };
 use crate::{
+    buggify::buggify,
     env::Env,
     error::{Cause, Error},
     planted,
@@ -121,6 +122,7 @@ impl<E: Env> Transactions<E> {
         if !is_short(program, wanted.uses, found_bytes, run.commit_bytes_max) {
             return Ok(Short::TooLong);
         }
+        buggify!(E, Transactions, "txn-commit-late");
         let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
         let ran = self.send_commit(taken.own, program.clone(), held, taken.deadline).await?;
         Ok(ran.map_or(Short::Conflict, Short::Done))
@@ -204,6 +206,7 @@ impl<E: Env> Transactions<E> {
             bytes += key.len() + effect.as_ref().map_or(0, Effect::bytes);
         }
         self.check_writes(bytes)?;
+        buggify!(E, Transactions, "txn-decision-late");
         self.send_decision(taken.own, settlements, taken.deadline).await
     }
 

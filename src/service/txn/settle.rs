@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{active::ActiveTries, unexpected};
 use crate::{
+    buggify::buggify,
     env::Env,
     error::Error,
     mutex::lock,
@@ -126,6 +127,7 @@ impl<E: Env> Settler<E> {
     /// Ends the short transactions that gather until the next request.
     async fn end_short(self: Arc<Self>) {
         self.router.piggyback().wait(self.router.env(), SETTLE_AFTER).await;
+        buggify!(E, Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.short));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         let (shards, mut all) = (self.router.by_shard(&all), all.into_iter().map(|(_, short)| short));
@@ -161,6 +163,7 @@ impl<E: Env> Settler<E> {
         let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
+                buggify!(E, Transactions, "txn-release-late");
                 let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
                 match self.router.ask_shard(op(some), deadline).await? {
                     (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
@@ -207,6 +210,7 @@ impl<E: Env> Settler<E> {
             return Ok(());
         }
         self.router.env().sleep(FORGET_AFTER).await;
+        buggify!(E, Transactions, "txn-primary-removal-late");
         let anchors = std::mem::take(&mut *lock(&self.anchors));
         self.forget(anchors).await
     }

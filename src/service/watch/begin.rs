@@ -15,6 +15,7 @@ use super::{
 use crate::{
     access::Caller,
     api::watch::{Event, RangeMap, Token},
+    buggify::buggify,
     env::Env,
     error::{Cause, Error},
     probe::probe,
@@ -47,6 +48,7 @@ impl<E: Env> Watches<E> {
         let mut place = Place::take(self, &subscriber)?;
         let (subscription, now, fed) = self.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
+        buggify!(E, Watches, "watch-start-late");
         // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
         if let Some(issuer) = issuer
             && !self.find_issuer(issuer).await

@@ -19,6 +19,7 @@ use super::{
     stores::{POLL_SPANS, Stores},
 };
 use crate::{
+    buggify::buggify,
     config::Limits,
     env::Env,
     error::Error,
@@ -100,6 +101,7 @@ impl<E: Env> Feeds<E> {
         for range in &ranges {
             now.extend(self.stores.present(&self.widened(range)).await?);
         }
+        buggify!(E, Watches, "watch-subscription-late");
         let number = self.numbers.fetch_add(1, Relaxed);
         let queue = Arc::new(Queue::new(self.memory.clone()));
         let mut hub = lock(&self.hub);
@@ -180,6 +182,7 @@ impl<E: Env> Task<E> {
         let feeds = self.feeds.clone();
         let mut done = None;
         loop {
+            buggify!(E, Watches, "watch-feed-late");
             let is_gathering = {
                 let hub = &mut *lock(&feeds.hub);
                 let busy = done.take().map(|done| self.take(hub, done)).unwrap_or_default();
@@ -232,6 +235,7 @@ impl<E: Env> Task<E> {
         self.short_polls += usize::from(spans.len() < POLL_SPANS.get());
         let poll = async move {
             let answer = feeds.stores.poll(store, spans.clone(), WAIT, false).await;
+            buggify!(E, Watches, "watch-poll-answer-late", answer);
             Done::Poll { number, store, spans, answer }
         };
         self.errands.push(poll.boxed());

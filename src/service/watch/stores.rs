@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{
+    buggify::buggify,
     env::Env,
     error::Error,
     probe::probe,
@@ -65,6 +66,8 @@ impl<E: Env> Stores<E> {
         if !self.router.address_book().stores.contains_key(&store) {
             return None;
         }
+        buggify!(E, Watches, "watch-poll-refused", return None);
+        buggify!(E, Watches, "watch-poll-late");
         let poll = Poll { spans: spans.clone(), wait, bytes_max: LIST_BYTES.get() as u32, asks_followers };
         let timeout = wait + self.router.tick() + self.router.rpc().patience(PATIENCE);
         match self.router.call_store(store, Forwarded::Poll(Box::new(poll)), timeout).await {

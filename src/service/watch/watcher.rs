@@ -16,6 +16,7 @@ use crate::{
     access::Caller,
     api::watch::{Code, Event},
     budget::Share,
+    buggify::buggify,
     env::{Env, within},
     error::{Cause, Error},
     etcd_layer::rows::{RESERVED, is_reserved_key},
@@ -194,6 +195,7 @@ impl<E: Env> Watcher<E> {
                 Box::pin(self.list(range)).await?;
             } else {
                 within(self.watches.router.env(), self.next_position.since(now), self.subscription.queue.news()).await;
+                buggify!(E, Watches, "watcher-late");
             }
         }
     }
@@ -309,6 +311,7 @@ impl<E: Env> Watcher<E> {
     async fn list(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page().await {
             let (page, _place) = self.fetched_by(self.watches.router.list(&range, PAGE_ROWS.get())).await;
+            buggify!(E, Watches, "watch-list-late", page);
             let Listed { rows, span } = page?;
             let has_reached =
                 borders_on_reserved(&span.range) || rows.last().is_some_and(|(key, _)| is_reserved_key(key));
@@ -335,6 +338,7 @@ impl<E: Env> Watcher<E> {
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
         loop {
             let (news, place) = self.fetched_by(self.watches.stores.catch_up(self.cursor.missing())).await;
+            buggify!(E, Watches, "watch-catch-up-late", news);
             let news = news?;
             if !news.is_empty() {
                 let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.news)).sum();

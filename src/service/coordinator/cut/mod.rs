@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::{
+    buggify::buggify,
     config::Limits,
     env::{Backoff, Channel, Env},
     error::{Cause, Error},
@@ -64,6 +65,8 @@ impl<E: Env> CutCoordinator<E> {
     }
 
     async fn step_store(&self, address: &str, cut: CutId, step: CutStep, patience: Duration) -> Option<CutReply> {
+        buggify!(E, Cuts, "cut-step-refused", return None);
+        buggify!(E, Cuts, "cut-step-late");
         match self.router.rpc().call(Channel::Client, address, Request::Cut(cut, step), patience).await {
             Ok(Response::Cut(reply)) => Some(reply),
             _ => None,
@@ -144,6 +147,7 @@ impl<E: Env> CutCoordinator<E> {
         let is_short = silent.len() < late.len();
         self.send_step(late, cut, CutStep::End);
         let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
+        buggify!(E, Cuts, "cut-pieces-late", pieces);
         if !pieces.cover(needed) {
             self.send_step(paused, cut, CutStep::End);
             if is_short {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{aside_values::Lookup, disk_state::DiskState};
 use crate::{
+    buggify::buggify,
     engine::{DamagedValue, Engine, EngineError, Table},
     env::{Disk, Env},
     node::{
@@ -74,6 +75,7 @@ impl<E: Env> DiskRequests<E> {
 
     fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
         self.context.env.clone().spawn("send a copy", async move {
+            buggify!(E, Damage, "value-copy-late");
             let (engine, id) = (self.context.engine.clone(), (key.clone(), hash));
             // The tree comes second, since a damaged page ends the node. It waits with its refill for this very repair.
             let has_damage = self.disk_state.has_damaged_file();

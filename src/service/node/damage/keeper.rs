@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{disk_state::DiskState, outside::Outside, recheck};
 use crate::{
+    buggify::buggify,
     config::Config,
     coordinator::{health::HealthChecker, verify::Verifier},
     engine::EngineError,
@@ -139,6 +140,7 @@ impl<E: Env> FolderKeeper<E> {
     }
 
     async fn change_files(&self, action: Action) -> Result<Event, NodeError> {
+        buggify!(E, Refills, "file-change-late");
         match action {
             // The damage is the cause of the exit, also if the disk then refuses the mark.
             Action::SaveMark(mark) => self
@@ -222,6 +224,7 @@ impl<E: Env> Asker<E> {
         match action {
             Action::Survey => {
                 let diagnosis = HealthChecker::new(self.router.clone()).diagnose().await;
+                buggify!(E, Refills, "survey-answer-late", diagnosis);
                 Event::Surveyed(Survey::new(&diagnosis, self.cluster, self.store))
             }
             Action::Verify => Event::Verified(Verifier::new(self.router.clone()).verify_all().await),

@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 
 use super::disk_state::DiskState;
 use crate::{
+    buggify::buggify,
     engine::{DamagedValue, Engine, EngineError, Table},
     env::{Channel, Disk, Env, within},
     log,
@@ -131,6 +132,7 @@ impl<E: Env> Repairer<E> {
         }
         let engine = self.context.engine.clone();
         let replicas = self.context.env.disk().offload(move || stored_replicas(&engine.view())).await?;
+        buggify!(E, Damage, "repair-late");
         let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &replicas))).await;
         for (offset, fate) in offsets.into_iter().zip(fates) {
             let Some(fate) = fate? else {
@@ -166,6 +168,7 @@ impl<E: Env> Repairer<E> {
             let own = self.context.identity.get().store;
             let others = owner.shard.peers.iter().filter(|peer| peer.store != own);
             let replies = join_all(others.map(|peer| self.ask(peer.store, owner, value))).await;
+            buggify!(E, Damage, "repair-answers-late", replies);
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disk_state::DiskState;
 use crate::{
+    buggify::buggify,
     engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
     env::{Disk, Env, within},
     folder_life::LOOK_EVERY,
@@ -88,6 +89,7 @@ pub(in crate::node) async fn run<E: Env>(
             }
         }
         if disk_state.must_verify.swap(false, Ordering::AcqRel) {
+            buggify!(E, Refills, "verification-late");
             scrubber.verify().await?;
         } else if !interval.is_zero() && position.due <= context.env.unix_time() {
             (position, is_saved) = (scrubber.read_next(position.from, interval).await?, false);
@@ -108,6 +110,7 @@ impl<E: Env> Scrubber<E> {
         let due = began + interval / scrub.replicas.max(1) as u32;
         let (mut engine, mut next) = (&self.context.engine, self.prophet.as_ref());
         while !self.disk_state.must_verify.load(Ordering::Acquire) {
+            buggify!(E, Damage, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
             if let Some(from) = scrub.resting_at() {

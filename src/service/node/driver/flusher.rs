@@ -8,6 +8,7 @@ use std::{
 };
 
 use crate::{
+    buggify::buggify,
     config::Limits,
     engine::{Engine, EngineError, Live, Reclaimer, Shrinking},
     env::{Disk, Env},
@@ -104,6 +105,7 @@ impl Flusher {
             state: self.state.clone(),
         };
         env.spawn("flush", async move {
+            buggify!(E, Engine, "flush-late");
             // The driver notices an error.
             let _ = work.run().await;
             lock(&work.state).is_under_way = false;
@@ -138,11 +140,13 @@ impl<E: Env> Work<E> {
             } else if engine.must_flush() {
                 self.flush().await?;
             } else if let Some(shrinking) = shrinking {
+                buggify!(E, DiskSpace, "file-shrinking-late");
                 let began = self.env.now();
                 let shrinking = self.env.disk().offload(move || engine.shrink(&disk, &path, shrinking)).await?;
                 lock(&self.state).advance(shrinking);
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
             } else if engine.can_release() {
+                buggify!(E, Engine, "space-release-late");
                 self.env.disk().offload(move || engine.release()).await?;
             } else {
                 return Ok(());
@@ -154,6 +158,7 @@ impl<E: Env> Work<E> {
         let env = &self.env;
         env.observe(&Fact::Disk(DiskFact::Flushing(self.file)));
         loop {
+            buggify!(E, Engine, "flush-part-late");
             let began = env.now();
             let engine = self.engine.clone();
             let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));

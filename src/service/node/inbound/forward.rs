@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
 use crate::{
+    buggify::buggify,
     env::{Channel, Env, Network, Via},
     node::context::Context,
     router::CallError,
@@ -40,6 +41,7 @@ impl<E: Env> Forwarder<E> {
         };
         let context = self.context.clone();
         self.context.env.spawn("forward", async move {
+            buggify!(E, Detours, "forwarding-late");
             let response = match context.router.rpc().call(channel, &address, request, patience.min(PATIENCE_MAX)).await
             {
                 Ok(response) => response,

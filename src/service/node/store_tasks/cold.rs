@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
 use crate::{
+    buggify::buggify,
     engine::ColdReads,
     env::{Disk, Env},
     node::{context::Context, damage::disk_state::DiskState, driver::mailbox::StoreMailbox},
@@ -99,6 +100,7 @@ impl<E: Env> Cold<E> {
         let (own, store, threads) = (self.context.clone(), self.store.clone(), self.threads.clone());
         self.context.env.spawn("read cold rows", async move {
             let (_place, _thread, engine) = (place, threads.acquire().await, own.engine.clone());
+            buggify!(E, Overload, "cold-read-late");
             let read = move || {
                 // The store meets an error again, or the engine has kept it.
                 let _ = store::read_rows_of(&engine.view(), &input);
@@ -120,6 +122,7 @@ pub(super) fn read_chunk<E: Env>(
     let (own, store, engine) = (context.clone(), store.clone(), context.engine.clone());
     context.env.spawn("read cold rows", async move {
         let _ = own.env.disk().offload(move || store::read_chunk_ahead(&engine.view(), &range, bytes as usize)).await;
+        buggify!(E, Snapshots, "snapshot-read-late");
         store.send(Input::ReadAhead(id));
     });
 }

@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 
 use super::{addresses, users::Users};
 use crate::{
+    buggify::buggify,
     config::ClusterSettings,
     env::{Channel, Disk, Env, Space},
     etcd, log,
@@ -167,6 +168,7 @@ impl<E: Env> HeartbeatClient<E> {
             let info = self.info(self.context.identity.get().store, folder, &stats);
             let StoreStats { quarantined, leaderless, without, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, without };
+            buggify!(E, Prophet, "store-heartbeat-late");
             let answer = self.context.router.prophet().ask(ProphetRequest::StoreHeartbeat(Box::new(heartbeat))).await;
             self.report_calls();
             if answer.is_ok() != is_answered {
@@ -184,6 +186,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.users.confirm_settings(&mut orders).await?;
                     self.warn_of_settings(&orders.settings, &mut warned);
                     self.context.address_book().follow(&orders);
+                    buggify!(E, Upgrades, "cluster-version-late");
                     self.learn_version(orders.version).await?;
                     self.context.router.hear_of_stores(&orders.stores);
                     self.context.status().upgrade.hear(&orders.stores);
@@ -273,11 +276,13 @@ impl<E: Env> HeartbeatClient<E> {
         while let Some(heartbeats) = heartbeats.recv().await {
             let store = self.context.identity.get().store;
             let request = ProphetRequest::ShardHeartbeats { store, heartbeats };
+            buggify!(E, Prophet, "shard-heartbeat-late");
             if let Ok(ProphetReply::Shards { orders, report_all }) = self.context.router.prophet().ask(request).await {
                 if report_all {
                     self.store.send(store::Input::ReportAll);
                 }
                 let orders = addresses::prepare_for(&self.context, orders).await?;
+                buggify!(E, Membership, "shard-orders-late");
                 self.store.send(store::Input::ShardOrders(orders));
             }
             self.report_calls();
@@ -293,12 +298,14 @@ impl<E: Env> HeartbeatClient<E> {
                     let answer = self.context.router.prophet().ask(ProphetRequest::Membership(asks)).await;
                     let Ok(ProphetReply::Removed(removals)) = answer else { continue };
                     for removal in removals {
+                        buggify!(E, Membership, "replica-removal-late");
                         self.store.send(store::Input::Removed(removal));
                     }
                 }
                 Ask::Borders(activity) => {
                     let answer = self.context.router.prophet().ask(ProphetRequest::Activity(activity)).await;
                     let Ok(ProphetReply::Borders(orders)) = answer else { continue };
+                    buggify!(E, SplitsAndMerges, "boundary-orders-late");
                     self.store.send(store::Input::Borders(orders));
                 }
                 Ask::SplitIds { shard, replicas } => {
@@ -307,6 +314,7 @@ impl<E: Env> HeartbeatClient<E> {
                         Ok(ProphetReply::SplitIds { shard, replicas }) => Some((shard, replicas)),
                         _ => None,
                     };
+                    buggify!(E, SplitsAndMerges, "split-ids-late");
                     self.store.send(store::Input::SplitIds { shard, ids });
                 }
             }
@@ -327,6 +335,7 @@ impl<E: Env> HeartbeatClient<E> {
             }
             planted!(CheckSpaceOnce, return Ok(()));
             self.context.env.sleep(DISK_SPACE_INTERVAL).await;
+            buggify!(E, DiskSpace, "disk-space-check-late");
         }
     }
 
@@ -352,6 +361,7 @@ impl<E: Env> HeartbeatClient<E> {
             self.report_folders(&written);
             fingerprint.save(&self.context, written.version).await?;
             self.context.env.sleep(HOUSEKEEPING).await;
+            buggify!(E, Admission, "address-book-save-late");
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
+    buggify::buggify,
     env::Env,
     node::{
         context::Context,
@@ -26,6 +27,7 @@ pub(super) fn absorb<E: Env>(
 ) {
     let (own, store, mut via) = (context.clone(), store.clone(), key_before(start));
     context.env.spawn("merge a shard", async move {
+        buggify!(E, SplitsAndMerges, "merge-late");
         let answer = loop {
             match own.router.send(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
                 Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
@@ -33,6 +35,7 @@ pub(super) fn absorb<E: Env>(
                 Ok(_) | Err(_) => break None,
             }
         };
+        buggify!(E, SplitsAndMerges, "merge-answer-late", answer);
         store.send(Input::Absorbed { shard, answer: answer.map(Box::new) });
     });
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
+    buggify::buggify,
     engine::rows_scanned,
     env::{Env, Work},
     node::{
@@ -57,6 +58,7 @@ impl<E: Env> Scans<E> {
         let (scans, until) = (self.clone(), self.context.env.now() + scan.request.timeout);
         self.context.env.spawn("scan", async move {
             let running = scans.running.clone().acquire_owned().await.expect("the semaphore is never closed");
+            buggify!(E, Reads, "scan-late");
             scans.run(*scan, until, [place, running]).await;
         });
     }

@@ -13,6 +13,7 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use crate::{
     access::Access,
+    buggify::buggify,
     env::{Env, within},
     log,
     node::{
@@ -114,6 +115,7 @@ impl<E: Env> Users<E> {
             Ok(ProphetReply::Users(None) | ProphetReply::Policy(None)) => return Ok(true),
             _ => return Ok(false),
         };
+        buggify!(E, Users, "users-late");
         let hash = User::hash_all(&users);
         if known != Some(hash) {
             probe!(Users, known.is_some(), "a node learns that the users have changed");

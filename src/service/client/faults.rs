@@ -1,0 +1,33 @@
+//! What the client's [sites](crate::buggify) do to a request. A real client has none of this code.
+
+use super::{
+    http::{Connection, PATIENCE, RequestError},
+    request::Request,
+};
+use crate::{
+    buggify::Pause,
+    env::{Env, within},
+};
+
+pub(super) fn not_sent() -> RequestError {
+    RequestError::NotSent("the simulator has refused the request".into())
+}
+
+pub(super) fn lost() -> RequestError {
+    RequestError::Lost("the simulator has dropped the answer".into())
+}
+
+/// Sends `request` after `pause`, as a proxy may, and gives the error that its caller hears now.
+pub(super) fn postpone<E: Env>(env: &E, pause: Pause, mut connection: Connection, request: Request) -> RequestError {
+    let method = request.method.to_owned();
+    let path = request.path.to_owned();
+    let headers = Vec::from_iter(request.headers.iter().map(|(name, value)| (name.to_string(), value.to_string())));
+    let body = request.body.to_vec();
+    let own_env = env.clone();
+    env.spawn("postponed request", async move {
+        pause.await;
+        let headers = Vec::from_iter(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        within(&own_env, PATIENCE, connection.exchange(&method, &path, &headers, &body)).await;
+    });
+    lost()
+}

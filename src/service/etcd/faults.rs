@@ -1,0 +1,80 @@
+//! The [sites](crate::buggify) at which the simulator makes the etcd layer's calls fail or wait. In a server each
+//! function returns its call as it is.
+
+use std::future::ready;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_etcd::{Host, Pending, Status};
+
+use super::host::NodeHost;
+use crate::{
+    buggify::{Pause, buggify, hold},
+    env::Env,
+    wire::Ran,
+};
+
+/// A read of rows.
+pub(super) fn read<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+    buggify!(E, Etcd, "etcd-read-refused", return refused());
+    buggify!(E, Etcd, "etcd-read-late", |pause| return begin_late(pause, call));
+    buggify!(E, Etcd, "etcd-read-answer-late", |pause| return answer_late(pause, call));
+    call
+}
+
+/// The transaction that `call` begins.
+pub(super) fn write<E: Env>(
+    host: &NodeHost<E>,
+    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, Ran> + Send + 'static,
+) -> Pending<'_, Ran> {
+    buggify!(E, Etcd, "etcd-write-refused", return refused());
+    buggify!(E, Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
+    buggify!(E, Etcd, "etcd-write-answer-lost", return lose_answer(call(host)));
+    buggify!(E, Etcd, "etcd-write-late", |pause| return begin_late(pause, call(host)));
+    buggify!(E, Etcd, "etcd-write-answer-late", |pause| return answer_late(pause, call(host)));
+    call(host)
+}
+
+/// The call to another node that `call` begins.
+pub(super) fn call<E: Env>(
+    host: &NodeHost<E>,
+    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, Bytes> + Send + 'static,
+) -> Pending<'_, Bytes> {
+    buggify!(E, Etcd, "etcd-call-refused", return refused());
+    buggify!(E, Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
+    buggify!(E, Etcd, "etcd-call-answer-lost", return lose_answer(call(host)));
+    buggify!(E, Etcd, "etcd-call-late", |pause| return begin_late(pause, call(host)));
+    buggify!(E, Etcd, "etcd-call-answer-late", |pause| return answer_late(pause, call(host)));
+    call(host)
+}
+
+fn refused<'a, T: Send + 'a>() -> Pending<'a, T> {
+    ready(Err(Status::unavailable("the simulator has refused the call"))).boxed()
+}
+
+fn begin_late<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+    pause.then(|()| call).boxed()
+}
+
+fn answer_late<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
+    call.then(|answer| hold(pause, answer)).boxed()
+}
+
+fn lose_answer<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
+    call.map(|_| Err(Status::TIMED_OUT)).boxed()
+}
+
+/// The caller hears at once that the outcome is unknown, and the call begins after `pause`.
+fn postpone<E: Env, T: Send + 'static>(
+    pause: Pause,
+    host: &NodeHost<E>,
+    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, T> + Send + 'static,
+) -> Pending<'static, T> {
+    let own_host = host.clone();
+    let task = async move {
+        pause.await;
+        let _ = call(&own_host).await;
+    };
+    host.spawn("postponed etcd call", task.boxed());
+    ready(Err(Status::TIMED_OUT)).boxed()
+}
