@@ -30,6 +30,7 @@ use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use matrixkv::{
+    buggify::buggify,
     env::{Env, Names, NetworkEvent, NetworkSetup, Work, stream_network::StreamNetwork},
     types::{Fact, Instant, Rng},
     wire::Body,
@@ -113,6 +114,13 @@ impl Env for SimEnv {
     type Disk = SimDisk;
     type Stream = SimStream;
     type Listener = SimListener;
+
+    const BUGGIFY: bool = true;
+
+    async fn let_others_run(&self) {
+        // Simulated tasks take no time, so others are seldom ready unless some time passes.
+        buggify!(Self, Commits, "let-others-run");
+    }
 
     async fn compute(&self, work: Work) {
         let takes = self.0.cpu.enqueue(time::now().unwrap_or(0), work);

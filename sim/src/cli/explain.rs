@@ -2,6 +2,7 @@
 //! comments of the sources. `sim/snapshots` is a link to their folder, since a package holds only its own.
 
 use clap::Args;
+use matrixkv::buggify::{self, Site};
 use matrixkv_sim::{plan::kinds, run::simulator};
 
 const FAULTS: &str = include_str!("../../snapshots/fault-reference.md");
@@ -13,7 +14,8 @@ const LINE_WIDTH: usize = 110;
 
 #[derive(Args)]
 pub struct Explain {
-    /// A fault or a knob, such as kill-leader or zones; or `faults` or `knobs` for a list. Without it, both lists
+    /// A fault or a knob, such as kill-leader or zones; or `faults`, `knobs` or `sites` for a list. Without it, the
+    /// faults and the knobs
     name: Option<String>,
 }
 
@@ -37,6 +39,7 @@ pub fn explain(arguments: &Explain) -> Result<bool, String> {
         None => vec![list_faults(), list_knobs()],
         Some("faults") => vec![list_faults()],
         Some("knobs") => vec![list_knobs()],
+        Some("sites") => vec![list_sites()],
         Some(name) => describe(name)?,
     };
     print!("{}", parts.join("\n"));
@@ -53,6 +56,12 @@ fn list_knobs() -> String {
     format!(
         "Knobs with their defaults, for [knobs] of a plan. Names in brackets are of a node's configuration:\n{rows}"
     )
+}
+
+fn list_sites() -> String {
+    let site_row = |Site { name, area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
+    let rows: String = buggify::declared().into_iter().map(site_row).collect();
+    format!("Sites with their areas, for `sites` of the fault inner-calls:\n{rows}")
 }
 
 fn describe(name: &str) -> Result<Vec<String>, String> {

@@ -13,6 +13,7 @@ mod damage;
 mod disaster;
 mod disk;
 mod folder;
+mod inner_calls;
 mod links;
 mod merge;
 mod moment;
@@ -49,6 +50,7 @@ pub use self::{
     disaster::{LoseMajority, Loss},
     disk::{Access, DiskError, DiskFull, DiskStall, FullStart, Overload, SlowDisk},
     folder::{CONTACT_MARGIN, EMPTY_PATIENCE, EmptyFolder, OldFolder},
+    inner_calls::InnerCalls,
     links::{BadLink, BadLinks, Worse},
     merge::{MergeAndSplit, MergeAt},
     moment::{AtMoment, Harm, Rush},
@@ -346,7 +348,7 @@ faults! {
     CutLink, BadNames, WrongAddress,
     MergeAt, MergeAndSplit,
     CutAll, LostAnswers, CutClients, CrashMachine, PauseMachine,
-    ReadErrors, AtProbe,
+    ReadErrors, AtProbe, InnerCalls,
 }
 
 impl fmt::Display for Fault {

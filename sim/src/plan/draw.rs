@@ -11,8 +11,8 @@ use matrixkv::{
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
     fault::{
-        BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, WrongAddress,
-        needs_no_link,
+        BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, InnerCalls, Isolate, Kill, Kind, Pause, Upkeep,
+        WrongAddress, needs_no_link,
     },
     knobs::{Knobs, pick, seeded_rng},
     target::Target,
@@ -57,6 +57,7 @@ impl Plan {
         let mut sparse = seeded_rng(knobs.seed, "sparse faults");
         let kept = if sparse.chance(profile.sparse()) { SPARSE_KINDS } else { 1.0 };
         let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && is_possible(kind, knobs));
+        let kinds = kinds.filter(|kind| kind.name != InnerCalls::NAME);
         // Before a minority fails for good, no voter may be lost: each group must be able to spare the minority.
         for kind in kinds.filter(|kind| faulty.is_none() || !kind.takes_a_voter) {
             let Some(Frequency { chance, most }) = profile.frequency(kind.name) else { continue };
@@ -84,7 +85,23 @@ impl Plan {
         plan.keep_majorities();
         plan.keep_replicas(knobs);
         plan.make_calm_before_damage();
+        let chance = profile.frequency(InnerCalls::NAME).map_or(0.0, |frequency| frequency.chance);
+        if seeded_rng(knobs.seed, "has faults at inner calls").chance(chance) {
+            plan = plan.with_inner_calls(knobs, profile.areas());
+        }
         plan
+    }
+
+    /// This plan with one fault at inner calls, at most sites of `areas` and at a quarter of the others. The fault lasts
+    /// until the plan first demands service or quiet, so all other faults must be in the plan already.
+    pub fn with_inner_calls(mut self, knobs: &Knobs, areas: &[probe::Area]) -> Self {
+        self.faults.retain(|timed| !matches!(timed.fault, Fault::InnerCalls(_)));
+        let until = (self.serving.iter().map(|serving| serving.from))
+            .chain(self.liveness.as_ref().map(|liveness| liveness.from))
+            .chain(self.quiet(knobs).map(|quiet| quiet.from.saturating_sub(CONTACT_MARGIN)))
+            .fold(self.heal_at, Duration::min);
+        let mut rng = seeded_rng(knobs.seed, InnerCalls::NAME);
+        self.with(Duration::ZERO, InnerCalls::aimed_at(areas, until, knobs, &mut rng))
     }
 
     /// The plan for a user's program, with faults of `profile` during `lasts`. None of them takes a voter away, since
@@ -96,7 +113,7 @@ impl Plan {
             let seed = seeded_rng(knobs.seed, &format!("round {round}")).id();
             // A drawn plan has its faults in the first three quarters.
             let length = (lasts - from).min(PROGRAM_ROUND) * 4 / 3;
-            let drawn = Plan::draw(&Knobs { seed, ..knobs.clone() }, length, profile);
+            let drawn = Plan::draw(&Knobs { seed, ..knobs.clone() }, length, &profile.for_program());
             let harmless = drawn.faults_of(false).filter(|(_, timed)| !timed.fault.takes_a_voter());
             plan.faults.extend(harmless.map(|(_, timed)| timed.later(from)));
         }

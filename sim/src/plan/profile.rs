@@ -6,7 +6,7 @@ use matrixkv::probe::Area;
 use serde::Deserialize;
 
 use crate::{
-    fault::{Fault, Kind},
+    fault::{Fault, InnerCalls, Kind},
     knobs::{Knobs, LastingFault, seeded_rng},
 };
 
@@ -164,6 +164,10 @@ impl Profile {
             let Some(frequency) = aimed.faults.get_mut(name).filter(|frequency| frequency.chance > 0.0) else {
                 continue;
             };
+            // Its sites follow the areas, so it fits any aim.
+            if !kinds.contains(&name) && name == InnerCalls::NAME {
+                continue;
+            }
             if !kinds.contains(&name) && name != "at-probe" {
                 frequency.chance *= density * if takes_a_voter { VOTER_BESIDE_AIM } else { BESIDE_AIM };
                 continue;
@@ -181,6 +185,15 @@ impl Profile {
     pub fn only(&self, kind: &str) -> Profile {
         let faults = [(kind.to_owned(), Frequency { chance: 1.0, most: 1 })].into();
         Profile { faults, liveness: 0.0, sparse: 0.0, ..self.clone() }
+    }
+
+    /// This profile for a user's program, which gets faults at inner calls only from a profile of its own.
+    pub(super) fn for_program(&self) -> Profile {
+        let mut profile = self.clone();
+        if Self::names().any(|name| name == self.name) {
+            profile.faults.remove(InnerCalls::NAME);
+        }
+        profile
     }
 
     /// See [`Self::aimed_at`].

@@ -73,6 +73,16 @@ impl Counters {
         self.get(&format!("skipped {kind}"))
     }
 
+    /// The site of a fault at inner calls has struck `n` more times.
+    pub fn strike(&mut self, site: &str, n: u64) {
+        self.add(format!("site {site}"), n);
+    }
+
+    /// How often `site` has struck.
+    pub fn strikes(&self, site: &str) -> u64 {
+        self.get(&format!("site {site}"))
+    }
+
     /// A client has called `function`. A write whose condition was false has worked.
     pub fn call(&mut self, function: &str, has_worked: bool) {
         self.add(format!("{CALLS}{function}"), 1);

@@ -82,6 +82,11 @@ impl Record {
         lock(&self.counters).add(name, n);
     }
 
+    /// The site of a fault at inner calls has struck `n` more times.
+    pub fn count_strikes(&self, site: &str, n: u64) {
+        lock(&self.counters).strike(site, n);
+    }
+
     /// A client has called `function`.
     pub fn count_call(&self, function: &str, has_worked: bool) {
         lock(&self.counters).call(function, has_worked);

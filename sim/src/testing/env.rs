@@ -90,6 +90,12 @@ impl Env for TestEnv {
     type Stream = TestStream;
     type Listener = TestListener;
 
+    const BUGGIFY: bool = true;
+
+    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
+        self.inner.let_others_run()
+    }
+
     fn now(&self) -> Instant {
         self.inner.now()
     }

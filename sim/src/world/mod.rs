@@ -363,6 +363,11 @@ impl World {
         self.nodes()[node].incarnation
     }
 
+    /// The trace of the run.
+    pub(crate) fn trace(&self) -> &Trace {
+        &self.0.trace
+    }
+
     /// The Env of a node or client, made on its own machine.
     pub fn env(&self, node: usize) -> SimEnv {
         let disk = if node < FIRST_CLIENT { self.disk(node) } else { new_disk(&self.0.knobs, node, &self.0.trace) };

@@ -19,6 +19,7 @@ mod explorer;
 mod files;
 mod flushes;
 mod histories;
+mod inner_calls;
 mod lasting;
 mod links;
 mod liveness;

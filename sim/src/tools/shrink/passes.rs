@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Case, Failing, judge::Judge};
 use crate::{
-    fault::{Fault, Isolate, Kill, PowerLossAll},
+    fault::{Fault, InnerCalls, Isolate, Kill, PowerLossAll},
     knobs::{KeyShape, Knobs, Links, PROPHET_NODES},
     minimise::minimise,
     plan::{Liveness, Plan},
@@ -22,6 +22,7 @@ pub fn all(judge: &mut Judge<'_>, best: &mut Failing) {
         time(judge, best);
         liveness(judge, best);
         faults(judge, best);
+        sites(judge, best);
         time(judge, best);
         requests(judge, best);
         faults(judge, best);
@@ -92,6 +93,24 @@ fn faults(judge: &mut Judge<'_>, best: &mut Failing) {
             .collect();
         improve(judge, best, &cases)
     });
+}
+
+/// Fewer sites in each fault at inner calls.
+fn sites(judge: &mut Judge<'_>, best: &mut Failing) {
+    for place in (0..best.case.plan.faults.len()).rev() {
+        let whole = best.case.clone();
+        let Fault::InnerCalls(fault) = &whole.plan.faults[place].fault else { continue };
+        let with_sites = |sites: &Vec<String>| {
+            let mut case = whole.clone();
+            if sites.is_empty() {
+                case.plan.faults.remove(place);
+            } else {
+                case.plan.faults[place].fault = InnerCalls { sites: Some(sites.clone()), ..fault.clone() }.into();
+            }
+            case
+        };
+        minimise(fault.enabled(), |lists| improve(judge, best, &Vec::from_iter(lists.iter().map(with_sites))));
+    }
 }
 
 /// From here on the clients ask what they asked in the run that failed, and less and less of it.

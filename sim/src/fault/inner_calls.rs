@@ -1,0 +1,214 @@
+//! Faults at the [sites](matrixkv::buggify) of the product: calls between its parts fail, and its tasks are late.
+//!
+//! A site rests after it has struck. So one chance fits all sites: a rare call is struck often, and most of the
+//! frequent ones are spared. When the fault ends or is healed, each delay that it has begun ends too.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::{
+    FutureExt,
+    future::{Shared, select},
+};
+use matrixkv::{
+    buggify::{self, Effect, Injector, Pause},
+    probe::Area,
+    types::Rng,
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::{Drawn, FaultType, Injected, Site};
+use crate::{
+    cluster::Cluster,
+    env::pause,
+    knobs::{Knobs, millis, pick, seeded_rng},
+    show, span,
+    world::{FIRST_CLIENT, World},
+};
+
+/// The shares of the sites that a seed enables in the areas that it aims at, and in the others.
+const AIMED_SHARE: f64 = 0.75;
+const OTHER_SHARE: f64 = 0.25;
+
+/// The chance that a site does not rest after a strike, so that the retry of a call can fail too.
+const NO_REST: f64 = 0.4;
+
+/// A delay is drawn below its limit, which is first halved up to so many times. Most delays should outlast a commit,
+/// and some only change the order of two tasks.
+const HALVINGS: [u64; 3] = [4, 10, 20];
+
+/// The site in `Env::let_others_run`. It stands for a busy thread, so its delays are short and it never rests.
+const YIELD: &str = "let-others-run";
+const YIELD_MAX: Duration = Duration::from_millis(2);
+
+/// The limit of `rest` and `delay-max`.
+const SPAN_MAX: Duration = Duration::from_secs(60);
+
+/// Calls fail or are late at some sites, on all nodes and in the Rust client.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct InnerCalls {
+    /// The names of the sites, which `explain sites` lists. Without this key all sites are enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<Vec<String>>,
+    /// The probability that a site strikes when it is reached, unless it rests.
+    pub chance: f64,
+    /// The longest time for which a site rests after a strike and its delay.
+    #[serde(with = "span")]
+    pub rest: Duration,
+    /// The longest delay. Most are much shorter, down to microseconds.
+    #[serde(with = "span")]
+    pub delay_max: Duration,
+    /// How long it lasts.
+    #[serde(with = "span")]
+    pub lasts: Duration,
+}
+
+impl InnerCalls {
+    /// The name of this kind of fault.
+    pub const NAME: &str = "inner-calls";
+
+    /// Draws most sites of `areas`, and some of the others.
+    pub(crate) fn aimed_at(areas: &[Area], lasts: Duration, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let seed = rng.id();
+        // Each site has a generator of its own, so that a new site leaves the others as they were.
+        let is_enabled = |site: &buggify::Site| {
+            let share = if areas.contains(&site.area) { AIMED_SHARE } else { OTHER_SHARE };
+            site.name == YIELD || seeded_rng(seed, site.name).chance(share)
+        };
+        InnerCalls {
+            sites: Some(buggify::declared().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
+            chance: pick(rng, &[0.1, 0.25, 0.5]),
+            rest: millis(pick(rng, &[1000, 3000, 6000])),
+            delay_max: (knobs.election_timeout() * pick(rng, &[1, 4, 12]) / 4).min(SPAN_MAX),
+            lasts,
+        }
+    }
+
+    /// The names of the enabled sites.
+    pub fn enabled(&self) -> Vec<String> {
+        self.sites.clone().unwrap_or_else(|| buggify::declared().iter().map(|site| site.name.into()).collect())
+    }
+}
+
+impl FaultType for InnerCalls {
+    const NAMES: &'static [&'static str] = &[Self::NAME];
+
+    fn draw(_: &str, drawn: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        Self::aimed_at(&[], drawn.lasts, knobs, rng)
+    }
+
+    fn lasts(&self) -> Duration {
+        self.lasts
+    }
+
+    fn words(&self) -> String {
+        let sites = match self.enabled() {
+            few if few.len() <= 4 => few.join(", "),
+            many => format!("{} sites", many.len()),
+        };
+        format!("{sites}, with a chance of {} and delays up to {}", self.chance, show::time(self.delay_max))
+    }
+
+    fn check(&self, _: &Knobs) -> Result<(), String> {
+        let declared = buggify::declared();
+        let enabled = self.enabled();
+        if let Some(name) = enabled.iter().find(|name| !declared.iter().any(|site| site.name == **name)) {
+            return Err(format!("sites: there is no site {name:?}; `matrixkv-sim explain sites` lists them"));
+        }
+        if enabled.is_empty() {
+            return Err("sites: the list is empty; leave the key out to enable all sites".into());
+        }
+        if !(0.0..=1.0).contains(&self.chance) {
+            return Err(format!("chance: {}, must be 0 to 1", self.chance));
+        }
+        // A refusal takes no time, so without a rest a loop of retries might never wait.
+        for (key, span) in [("rest", self.rest), ("delay-max", self.delay_max)] {
+            if !(millis(1)..=SPAN_MAX).contains(&span) {
+                return Err(format!("{key}: {span:?}, must be 1ms to {SPAN_MAX:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        let mut states = BTreeMap::new();
+        for name in self.enabled() {
+            world.record().count_strikes(&name, 0);
+            let rng = seeded_rng(world.knobs().seed, &format!("{name} from {:?}", world.now().as_millis()));
+            states.insert(name, SiteState { rng, rests_until: Duration::ZERO });
+        }
+        // The healing drops this task, and with it the injector and the sender.
+        let (_sender, ended) = oneshot::channel();
+        let active = Arc::new(Active {
+            fault: self.clone(),
+            world: world.clone(),
+            states: states.into(),
+            ended: ended.shared(),
+        });
+        buggify::install(Arc::<Active>::downgrade(&active));
+        site.report(self.lasts, &self.words());
+        world.sleep(self.lasts).await;
+        Injected::Yes
+    }
+}
+
+/// The fault while it lasts.
+struct Active {
+    fault: InnerCalls,
+    world: World,
+    states: Mutex<BTreeMap<String, SiteState>>,
+    ended: Shared<oneshot::Receiver<()>>,
+}
+
+struct SiteState {
+    rng: Rng,
+    rests_until: Duration,
+}
+
+impl SiteState {
+    /// The delay, if `site` strikes at `now`.
+    fn draw(&mut self, fault: &InnerCalls, site: &buggify::Site, now: Duration) -> Option<Duration> {
+        let rng = &mut self.rng;
+        if now < self.rests_until || !rng.chance(fault.chance) {
+            return None;
+        }
+        if site.name == YIELD {
+            return Some(draw_delay(rng, YIELD_MAX.min(fault.delay_max)));
+        }
+        let delay = match site.effect {
+            Effect::Failure => Duration::ZERO,
+            Effect::Delay => draw_delay(rng, fault.delay_max),
+        };
+        if !rng.chance(NO_REST) {
+            self.rests_until = now + delay + rng.duration(Duration::ZERO, fault.rest);
+        }
+        Some(delay)
+    }
+}
+
+fn draw_delay(rng: &mut Rng, longest: Duration) -> Duration {
+    let halvings_max = pick(rng, &HALVINGS);
+    let halvings = rng.below(halvings_max);
+    rng.jitter(longest / (1 << halvings))
+}
+
+impl Injector for Active {
+    fn strike(&self, site: &buggify::Site) -> Option<Pause> {
+        let Active { fault, world, states, ended } = self;
+        let delay = states.lock().expect("no holder panics").get_mut(site.name)?.draw(fault, site, world.now())?;
+        world.record().count_strikes(site.name, 1);
+        let node = world.node_on(madsim::plugin::node()).unwrap_or(FIRST_CLIENT);
+        world.trace().note(world.now().as_nanos() as u64, node, site.name, []);
+        let ended = ended.clone();
+        // The timer starts at the first poll, since a late answer begins its pause after the call.
+        Some(Box::pin(async move {
+            select(std::pin::pin!(pause(delay)), ended).await;
+        }))
+    }
+}
