@@ -6,6 +6,8 @@ pub mod backoff;
 pub mod buggify;
 pub mod config;
 pub mod disk;
+pub mod gauge;
+pub mod invariant;
 pub mod log;
 pub mod planted;
 pub mod probe;

@@ -50,7 +50,21 @@ const LAYERS: [(&str, &[&str]); 6] = [
     ),
     (
         "src/base",
-        &["log", "planted", "probe", "buggify", "threshold", "backoff", "types", "text", "config", "wire", "disk"],
+        &[
+            "log",
+            "gauge",
+            "invariant",
+            "planted",
+            "probe",
+            "buggify",
+            "threshold",
+            "backoff",
+            "types",
+            "text",
+            "config",
+            "wire",
+            "disk",
+        ],
     ),
     (
         "src/core",

@@ -148,7 +148,16 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     threshold::set(options.knobs.thresholds.clone());
     probe::listen();
     let record = Record::default();
-    let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, course, &record, &trace)));
+    // A planted bug is to show that its own check can fail, so assertions must not end its run before that.
+    let live_record = options.bug.is_none().then(|| record.clone());
+    let report = move |message: &str| {
+        if let Some(record) = &live_record {
+            record.violation(Invariant::Assertion, record.observer.last_seen(), message.to_owned());
+        }
+    };
+    let (outcome, assertions) = matrixkv::invariant::checked(report, || {
+        watchdog.watch(|| panic::catch(|| simulate(&options, course, &record, &trace)))
+    });
     let end = match outcome {
         Ok((end, contained)) => {
             for message in contained.into_iter().filter(|message| !record.observer.is_panic_of_damage(message)) {
@@ -168,6 +177,9 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };
     if !is_cut_short {
         compare_with_model(&record, &history);
+    }
+    if options.bug.is_some() {
+        assertions.into_iter().for_each(|message| record.violation(Invariant::Assertion, end.simulated, message));
     }
     write_files(&options, &history, &trace);
     let (violations, story) = record.observer.finish();

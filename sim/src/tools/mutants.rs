@@ -101,6 +101,8 @@ impl Mutant {
                 self.tried += 1;
                 match report.violations.first() {
                     Some(violation) if may_break(self.bug, violation.invariant) => return Some(report),
+                    // The bug has run, but has not reached its own check.
+                    Some(violation) if violation.invariant == Invariant::Assertion => {}
                     Some(_) => self.misfires.push((source.name().to_owned(), report.knobs.seed)),
                     None => {}
                 }

@@ -59,6 +59,8 @@ pub enum Invariant {
     Cost,
     /// A user's own program ends, and succeeds.
     Program,
+    /// No `invariant!` of the product fails.
+    Assertion,
 }
 
 impl Invariant {
@@ -100,6 +102,7 @@ impl Invariant {
             Invariant::Recovery => "no recovery during a lasting fault",
             Invariant::Cost => "too many bytes for the work",
             Invariant::Program => "the program failed",
+            Invariant::Assertion => "failed assertion",
         }
     }
 
@@ -133,6 +136,7 @@ impl Invariant {
             Invariant::Recovery => "recovery",
             Invariant::Cost => "cost",
             Invariant::Program => "program",
+            Invariant::Assertion => "assertion",
         }
     }
 }

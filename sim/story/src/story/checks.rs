@@ -72,6 +72,7 @@ impl Cluster {
             verdict.reached = observer.take_reached();
         }
         verdict.violations.extend(self.panic.clone().map(|why| Violation::new(Invariant::Panic, self.now(), why)));
+        verdict.violations.extend(self.assertions);
         verdict
     }
 }

@@ -61,6 +61,8 @@ pub struct Cluster {
     checks: Option<Checks>,
     /// The message of a panic that no store contained. The stores must not be used after it.
     panic: Option<String>,
+    /// The product's assertions that have failed in the first command in which any did.
+    assertions: Vec<Violation>,
     /// The output so far, if it is written down.
     output: Option<String>,
     /// Whether the output leaves out raft's messages.
@@ -97,13 +99,18 @@ impl Cluster {
             return;
         }
         panic::install();
-        match panic::catch(|| self.command(line)) {
+        let (outcome, failures) = matrixkv::invariant::checked(|_| {}, || panic::catch(|| self.command(line)));
+        if self.assertions.is_empty() {
+            self.assertions =
+                failures.into_iter().map(|why| Violation::new(Invariant::Assertion, self.now(), why)).collect();
+        }
+        match outcome {
             Ok((_, contained)) => contained.into_iter().for_each(|message| self.violation(Invariant::Panic, message)),
             Err(message) => self.panic = Some(message),
         }
     }
 
-    /// Whether a check has failed so far. The answers are judged only by [`Self::verdict`].
+    /// Whether a check has failed so far. Answers and assertions are judged only by [`Self::verdict`].
     pub fn is_violated(&self) -> bool {
         self.panic.is_some() || self.checks.as_ref().is_some_and(|checks| checks.observer.is_violated())
     }

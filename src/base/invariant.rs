@@ -1,0 +1,89 @@
+//! Assertions that fail a simulated run at the first wrong state, and never end a real node.
+//!
+//! They are evaluated in every build, but only on a thread that is inside [`checked`]. Elsewhere each costs one load.
+//! A failure does not unwind, so it is safe in a destructor or under a lock, and no quarantine hides it. Where going on
+//! would damage data, use `assert!`.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    fmt,
+    panic::Location,
+};
+
+/// Asserts a condition in simulations: `invariant!(sum == self.bytes, "{shard}: the queue has {sum} bytes")`. The
+/// condition must have no effect, and must read no disk and draw no random number.
+#[macro_export]
+macro_rules! assert_invariant {
+    ($condition:expr, $($message:tt)+) => {
+        if $crate::invariant::is_checked() {
+            let holds: bool = $condition;
+            if !holds {
+                $crate::invariant::fail(format_args!($($message)+));
+            }
+        }
+    };
+}
+pub use assert_invariant as invariant;
+
+struct Failures {
+    places: BTreeSet<&'static Location<'static>>,
+    messages: Vec<String>,
+    report: Box<dyn Fn(&str)>,
+}
+
+thread_local! {
+    static IS_CHECKED: Cell<bool> = const { Cell::new(false) };
+    static FAILURES: RefCell<Option<Failures>> = const { RefCell::new(None) };
+}
+
+/// Does `work` with invariants evaluated, and returns the first failure of each, with its file and line. `report` gets
+/// the same failures as they occur. It may be called from a destructor, and must not call code that has invariants.
+pub fn checked<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
+    FAILURES.set(Some(Failures { places: BTreeSet::new(), messages: Vec::new(), report: Box::new(report) }));
+    IS_CHECKED.set(true);
+    let result = work();
+    IS_CHECKED.set(false);
+    (result, FAILURES.take().expect("calls are not nested").messages)
+}
+
+/// Whether this thread evaluates invariants. A recount of several statements asks this first.
+#[inline]
+pub fn is_checked() -> bool {
+    IS_CHECKED.get()
+}
+
+#[cold]
+#[doc(hidden)]
+#[track_caller]
+pub fn fail(message: fmt::Arguments) {
+    let place = Location::caller();
+    FAILURES.with_borrow_mut(|failures| {
+        if let Some(failures) = failures
+            && failures.places.insert(place)
+        {
+            let message = format!("{message} ({}:{})", place.file(), place.line());
+            (failures.report)(&message);
+            failures.messages.push(message);
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invariant_is_evaluated_only_while_checked_and_reports_its_first_failure() {
+        let last = Cell::new(0);
+        let rise = |number: u32| invariant!(last.replace(number) < number, "{number} is no rise");
+        let expected = [format!("2 is no rise ({}:{})", file!(), line!() - 1)];
+        let (sender, reported) = std::sync::mpsc::channel();
+        let report = move |message: &str| sender.send(message.to_owned()).unwrap();
+        let ((), failures) = checked(report, || [3, 2, 1].into_iter().for_each(rise));
+        assert_eq!(failures, expected);
+        assert_eq!(Vec::from_iter(reported), expected);
+        rise(9);
+        assert_eq!(last.get(), 1);
+    }
+}
