@@ -8,6 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::{
     config::Limits,
     error::{Cause, Error},
+    gauge::gauge,
+    invariant::invariant,
 };
 
 /// Bytes. Shorter answers need not be counted: their connection needs more memory.
@@ -39,13 +41,13 @@ impl Budget {
     pub fn new(limits: &Limits) -> Budget {
         let bodies = limits.bodies_bytes_max();
         Budget {
-            requests: Pool::new(bodies),
-            short_requests: Pool::new(bodies / SPARE_PART),
-            answers: Pool::new(bodies),
-            pipelines: Pool::new(limits.pipelines_bytes_max()),
-            views: Pool::new(bodies / 2),
-            pages: Pool::new((bodies / PAGE_BYTES_MAX as usize).max(1)),
-            consoles: Pool::new(CONSOLES_MAX),
+            requests: Pool::new("bytes of requests", bodies),
+            short_requests: Pool::new("bytes of short requests", bodies / SPARE_PART),
+            answers: Pool::new("bytes of answers", bodies),
+            pipelines: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
+            views: Pool::new("bytes of views", bodies / 2),
+            pages: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
+            consoles: Pool::new("consoles", CONSOLES_MAX),
         }
     }
 }
@@ -72,11 +74,19 @@ impl From<Full> for Error {
     }
 }
 
+/// A semaphore whose permits are all free in an idle node.
+pub(crate) fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
+    let semaphore = Arc::new(Semaphore::new(permits));
+    gauge(name, &semaphore, move |semaphore| semaphore.available_permits().abs_diff(permits));
+    semaphore
+}
+
 impl Pool {
-    pub fn new(size: usize) -> Pool {
+    /// `name` says what is taken from it, for the report of a leak.
+    pub fn new(name: &'static str, size: usize) -> Pool {
         // A permit of tokio counts in 32 bits.
         let size = size.min(u32::MAX as usize);
-        Pool { free: Arc::new(Semaphore::new(size)), size }
+        Pool { free: semaphore(name, size), size }
     }
 
     pub fn size(&self) -> usize {
@@ -119,6 +129,7 @@ impl Pool {
         } else if after < before {
             share.0 = share.0.take().and_then(|mut permit| permit.split(after));
         }
+        invariant!(share.size() == after, "a share of {before} is resized to {}, and not to {after}", share.size());
         Ok(())
     }
 }

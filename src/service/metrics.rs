@@ -127,7 +127,7 @@ pub struct Metrics {
     operators: Family<OperatorLabels, Counter>,
     transactions: Family<EventLabel, Counter>,
     redis_events: Family<EventLabel, Counter>,
-    watchers: Gauge,
+    pub(crate) watchers: Gauge,
     watch_events: Counter,
     read_agains: Counter,
     watches_ended: Family<CodeLabel, Counter>,

@@ -61,4 +61,7 @@ pub trait Feature {
 
     /// Follows [`Self::replica_gone`] after a quarantine: the rows of `shard` in pinned views may be damaged too.
     fn distrust(&mut self, _shard: ShardId, _cx: &mut Context) {}
+
+    /// Recounts the feature's state with `invariant!`. Only simulations call it, between two turns.
+    fn check(&self, _cx: &Context) {}
 }

@@ -34,6 +34,10 @@ macro_rules! features {
             pub fn distrust(&mut self, shard: ShardId, cx: &mut Context) {
                 $(Feature::distrust(&mut self.$name, shard, cx);)*
             }
+
+            pub fn check(&self, cx: &Context) {
+                $(Feature::check(&self.$name, cx);)*
+            }
         }
     };
 }

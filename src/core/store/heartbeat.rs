@@ -37,6 +37,7 @@ pub(super) struct Due {
 
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
+        self.check_counts();
         self.tick_peer_stores();
         for late in self.features.sending.tick(&mut self.replicas, &self.config, &self.windows) {
             self.end_snapshot(late, false);

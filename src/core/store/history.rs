@@ -11,6 +11,7 @@ use super::{
     feature::{Context, Feature},
 };
 use crate::{
+    invariant::invariant,
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -122,14 +123,20 @@ impl Histories {
             return;
         }
         let Some(history) = self.by_shard.get_mut(shard) else { return };
+        let newest = history.changes.len().saturating_sub(1);
         let (mut bytes, mut last) = (0, 0);
         history
             .changes
             .extend(changes.inspect(|changed| (bytes, last) = (bytes + bytes_of(changed), changed.revision)));
+        invariant!(
+            history.changes.range(newest..).is_sorted_by_key(|changed| changed.revision),
+            "{shard}: the revisions of its history go back"
+        );
         self.trim(bytes_max.saturating_sub(bytes));
         // The newest changes stay even if they are too long, or no watcher would ever hear of a long value.
         self.ages.push_back((shard, last, bytes));
         self.bytes += bytes;
+        invariant!(self.bytes <= bytes_max.max(bytes), "the histories have {} bytes of {bytes_max}", self.bytes);
     }
 
     fn trim(&mut self, bytes_max: usize) {
@@ -174,5 +181,14 @@ impl Histories {
 impl Feature for Histories {
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
         self.forget(shard);
+    }
+
+    fn check(&self, cx: &Context) {
+        let bytes: usize = self.ages.iter().map(|(.., bytes)| bytes).sum();
+        invariant!(bytes == self.bytes, "the histories have {bytes} bytes, and {} are counted", self.bytes);
+        for (shard, history) in self.by_shard.iter() {
+            invariant!(cx.replicas.get(shard).is_some(), "{shard}: its history outlives its replica");
+            invariant!(history.floors.is_sorted_by_key(|(start, _)| start), "{shard}: its floors are out of order");
+        }
     }
 }

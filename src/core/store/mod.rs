@@ -69,6 +69,7 @@ use self::{
 };
 use crate::{
     engine::{EngineError, Table, View},
+    invariant::invariant,
     raft::{Fork, Group, GroupRow},
     shard::{Command, KvMachine},
     types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
@@ -279,7 +280,7 @@ impl Store {
             // The machine in memory may be ahead of the view, so its row is read from the same view as the rows.
             let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
             let machine: KvMachine = crate::wire::decode(&row.machine)?;
-            debug_assert_eq!(machine.shard().id, id);
+            invariant!(machine.shard().id == id, "{id} has the row of another shard");
             if group.machine().is_some() && !machine.is_counted_right(view)? {
                 wrong.push(id);
             }

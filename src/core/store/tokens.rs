@@ -55,6 +55,11 @@ impl Tokens {
         self.proposers.values().filter(move |(_, own)| *own == proposer).map(|(shard, _)| *shard)
     }
 
+    /// The shard of each pending proposal.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.proposers.values().map(|(shard, _)| *shard)
+    }
+
     /// The group of `shard` is gone, and reports no more outcomes.
     pub fn forget(&mut self, shard: ShardId) {
         self.proposers.retain(|_, (own, _)| *own != shard);

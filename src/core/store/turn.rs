@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, View},
+    invariant::invariant,
     planted,
     probe::probe,
     raft::{Group, GroupReady, Outgoing},
@@ -130,6 +131,7 @@ impl Store {
         let now = self.now;
         let mut fork = None;
         let has_work = self.with_group(shard, |group| {
+            invariant!(group.replica() == message.to.replica, "{shard}: a replica takes the message of another one");
             group.note_arrival(&inner, now);
             group.step_decoded(&message, inner);
             fork = group.fork();

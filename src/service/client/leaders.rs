@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use super::route_hint::{NodeName, RouteHint};
-use crate::types::KeyRange;
+use crate::{invariant::invariant, types::KeyRange};
 
 /// Ranges that are remembered.
 const RANGES_MAX: usize = 65_536;
@@ -47,6 +47,7 @@ impl Leaders {
         for start in outdated {
             self.0.remove(&start);
         }
+        invariant!(self.0.values().all(|(known, _)| !known.overlaps(&range)), "the ranges of two hints overlap");
         if self.0.len() == RANGES_MAX {
             self.0.pop_first();
         }

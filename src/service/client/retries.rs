@@ -22,6 +22,7 @@ use super::{
 use crate::{
     api::Outcome,
     env::{Backoff, Env, within},
+    invariant::invariant,
     probe::probe,
     types::{Attempts, ClusterVersion, Rng},
     wire::StaleNumber,
@@ -129,6 +130,7 @@ impl Retries {
                     return Err(Failure::NotNow(stale.to_string()));
                 }
                 renumbered += 1;
+                invariant!(!open.attempts.may_have_happened(), "a write that may have happened gets a new number");
                 // Freed first, so that the write stays in its session.
                 open.lease = None;
                 open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));

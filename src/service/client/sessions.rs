@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     env::Env,
+    invariant::invariant,
     types::{ClusterVersion, Instant},
 };
 
@@ -110,6 +111,7 @@ pub(crate) fn version_in(answer: &Answer) -> Result<ClusterVersion, String> {
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
+        invariant!(!self.sessions.state().free_slots.contains(&self.slot), "two open writes have shared a session");
         self.sessions.state().free_slots.push(self.slot);
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, atomic::AtomicUsize},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -38,6 +41,12 @@ impl Client {
 pub(super) struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
 
 impl Clients {
+    /// The sum of one counter over all addresses.
+    pub fn sum(&self, counter: fn(&Client) -> &AtomicUsize) -> usize {
+        let clients = self.0.lock().expect("no holder panics");
+        clients.values().map(|client| counter(client).load(Relaxed)).fold(0, usize::saturating_add)
+    }
+
     /// The client at `address`. When there are `most` clients, those without a connection are forgotten.
     pub fn at(&self, address: &str, most: usize) -> Arc<Client> {
         let mut clients = self.0.lock().expect("no holder panics");

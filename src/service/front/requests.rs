@@ -25,6 +25,7 @@ use crate::{
     env::{Env, Signal},
     error::{Cause, Error},
     etcd_layer::{Layer, rows::is_reserved_key},
+    gauge::gauge,
     log,
     metrics::{Metrics, RedisEvent, Scrape},
     planted,
@@ -97,6 +98,7 @@ impl<E: Env> Services<E> {
     pub fn new(router: Router<E>, limits: &Limits, access: Arc<Access>, metrics: Arc<Metrics>, stop: Signal) -> Self {
         let budget = Budget::new(limits);
         let transactions = Arc::new(Transactions::new(router.clone(), limits, budget.answers.clone(), metrics.clone()));
+        gauge("transactions", &transactions, Transactions::unfinished);
         let watches = Arc::new(Watches::new(router.clone(), limits, access.clone(), metrics.clone(), stop.clone()));
         Services { router, transactions, watches, budget, access, metrics, stop }
     }
@@ -154,7 +156,12 @@ impl<E: Env> Front<E> {
             metrics,
             stop,
         };
-        Front { parts: Arc::new(parts), client: Arc::default(), caller, token: None, has_etcd_rows: false }
+        let parts = Arc::new(parts);
+        gauge("requests in flight", &parts, |parts| parts.in_flight.load(Ordering::Relaxed));
+        gauge("requests in flight by address", &parts, |parts| parts.clients.sum(|client| &client.in_flight));
+        gauge("watchers by address", &parts, |parts| parts.clients.sum(|client| &client.watchers));
+        gauge("watchers in the metrics", &parts.metrics, |metrics| metrics.watchers.get().unsigned_abs() as usize);
+        Front { parts, client: Arc::default(), caller, token: None, has_etcd_rows: false }
     }
 
     /// Takes the requests of a connection from `address`.

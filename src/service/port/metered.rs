@@ -33,7 +33,10 @@ pub struct Buffers {
 impl Buffers {
     pub fn new(limits: &Limits) -> Buffers {
         let bytes = limits.bodies_bytes_max() / 2;
-        Buffers { long_reads: Pool::new((bytes / (2 * limits.header_bytes_max)).max(1)), heads: Pool::new(bytes) }
+        Buffers {
+            long_reads: Pool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
+            heads: Pool::new("bytes of heads", bytes),
+        }
     }
 }
 

@@ -7,6 +7,8 @@ use std::{
 
 use crate::{
     env::{Raise, Signal},
+    gauge::gauge,
+    invariant::invariant,
     log,
     mutex::lock,
 };
@@ -36,7 +38,11 @@ pub(super) struct Counted(Arc<Mutex<Open>>, Option<String>);
 
 impl Places {
     pub fn new(all_max: usize, per_client_max: usize, spare_max: usize) -> Places {
-        Places { open: Arc::default(), all_max, per_client_max, spare_max }
+        let open = Arc::<Mutex<Open>>::default();
+        gauge("connections", &open, |open| lock(open).all);
+        gauge("spare connections", &open, |open| lock(open).spare);
+        gauge("addresses with connections", &open, |open| lock(open).of_client.len());
+        Places { open, all_max, per_client_max, spare_max }
     }
 
     /// Whether no connection within the limits is open.
@@ -48,6 +54,18 @@ impl Places {
     pub fn take(&self, from: &str) -> Option<(Counted, Option<Signal>)> {
         let Places { open, spare_max, .. } = self;
         let mut counts = lock(open);
+        invariant!(
+            counts.of_client.values().sum::<usize>() == counts.all,
+            "a port counts {} connections, and by address {:?}",
+            counts.all,
+            counts.of_client
+        );
+        invariant!(
+            counts.all <= self.all_max
+                && counts.spare <= *spare_max
+                && counts.of_client.values().all(|count| (1..=self.per_client_max).contains(count)),
+            "a port has more connections than places, or lists an address without any"
+        );
         let of_client = counts.of_client.get(from).copied().unwrap_or_default();
         if counts.all < self.all_max && of_client < self.per_client_max {
             counts.all += 1;

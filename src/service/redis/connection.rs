@@ -25,6 +25,7 @@ use crate::{
     env::{Env, within},
     error::Error,
     front::Front,
+    gauge::gauge,
     log,
     port::{Connection, Port, PortOwner},
     probe::probe,
@@ -69,6 +70,8 @@ pub(crate) async fn serve<E: Env>(
     let stats = Stats { began: front.env.now(), port: addresses.direct.port, ..Stats::default() };
     let (scripts, connections) = Default::default();
     let shared = Arc::new(Shared { cursors, scripts, addresses, stats, connections });
+    gauge("listed Redis sessions", &shared, |shared| shared.connections.count());
+    gauge("Redis sessions", &shared, |shared| shared.stats.open.load(std::sync::atomic::Ordering::Relaxed) as usize);
     port.serve(owner, |connection| run(shared.clone(), front.for_client(&connection.client), connection)).await;
 }
 

@@ -52,6 +52,10 @@ impl Connections {
         lock(&self.0).remove(&id);
     }
 
+    pub fn count(&self) -> usize {
+        lock(&self.0).len()
+    }
+
     /// `CLIENT LIST [TYPE type] [ID id ...]`.
     pub fn list(&self, args: &[Bytes], now: Instant) -> Reply {
         let ids = match args {

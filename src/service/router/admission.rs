@@ -13,6 +13,8 @@ use tokio::sync::oneshot;
 use super::Router;
 use crate::{
     env::{Env, within},
+    gauge::gauge,
+    invariant::invariant,
     mutex::lock,
     planted,
     probe::probe,
@@ -70,6 +72,12 @@ impl Drop for Pass {
 }
 
 impl Admission {
+    pub fn new() -> Admission {
+        let admission = Admission::default();
+        gauge("lanes with costly requests", &admission.0, |lanes| lock(lanes).len());
+        admission
+    }
+
     /// Queues a request. Its pass comes at once if there is room.
     fn enter(&self, lane: Lane, origin: Origin, cost: u64, budget: u64) -> oneshot::Receiver<Pass> {
         let (sender, receiver) = oneshot::channel();
@@ -103,6 +111,13 @@ impl Admission {
                     admitted.push((sender, cost));
                 }
             }
+            invariant!(
+                admitted.iter().all(|(_, cost)| queue.under_way <= queue.budget.max(*cost)),
+                "{} bytes are admitted of {}",
+                queue.under_way,
+                queue.budget
+            );
+            invariant!(queue.under_way > 0 || queue.waiting.is_empty(), "costly requests wait in an idle lane");
             // An origin whose end has passed is as one that is new.
             if queue.ends.len() > 2 * queue.waiting.len() {
                 queue.ends.retain(|_, end| *end > queue.clock);

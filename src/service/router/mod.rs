@@ -45,6 +45,7 @@ use crate::{
     buggify::buggify,
     env::{Backoff, Channel, Env},
     error::{Cause, Error},
+    invariant::invariant,
     mutex::lock,
     planted,
     probe::probe,
@@ -176,6 +177,12 @@ enum Next {
     Unsure(Error),
 }
 
+impl Next {
+    fn is_unknown(&self) -> bool {
+        matches!(self, Next::Unsure(_)) || matches!(self, Next::Failed(error) if error.is_unknown())
+    }
+}
+
 impl<E: Env> Router<E> {
     /// A router that starts with the routes of `address_book`.
     pub fn new(
@@ -203,7 +210,7 @@ impl<E: Env> Router<E> {
             state,
             rng,
             piggyback: Arc::default(),
-            admission: Admission::default(),
+            admission: Admission::new(),
             node: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
@@ -370,6 +377,7 @@ impl<E: Env> Router<E> {
             if now >= deadline || tries.count > 0 && now.since(tries.began) >= retry_time {
                 return Err(self.too_late(op, tries.why.as_ref()));
             }
+            invariant!(op.may_repeat() || !tries.attempts.may_have_happened(), "a write without an id is sent again");
             tries.last_try = now;
             let next = self.attempt(op, tries, now, deadline - now).await;
             probe!(
@@ -493,7 +501,8 @@ impl<E: Env> Router<E> {
         if let Some(next) = beside {
             return next;
         }
-        match answer {
+        let is_in_doubt = matches!(answer, Err(CallError::Lost) | Ok(Response::Data(DataReply::Unknown(_))));
+        let next = match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
             Ok(_) => Next::Later(Error::unexpected_reply(op.name())),
             Err(CallError::NotSent) => {
@@ -509,7 +518,12 @@ impl<E: Env> Router<E> {
                 let no_answer = self.no_answer(route, peer.store);
                 if op.is_read() { Next::Later(no_answer) } else { unsure(op, no_answer) }
             }
-        }
+        };
+        invariant!(
+            !is_in_doubt || op.is_read() || next.is_unknown(),
+            "a write that may have happened counts as refused"
+        );
+        next
     }
 
     fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {

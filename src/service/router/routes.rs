@@ -8,7 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use crate::types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey};
+use crate::{
+    invariant::invariant,
+    types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey},
+};
 
 /// Routes by the start of their range.
 #[derive(Clone, Debug, Default)]
@@ -89,6 +92,12 @@ impl RouteCache {
         self.forget(route.shard.id);
         self.starts.insert(route.shard.id, route.shard.range.start.clone());
         self.routes.insert(SortKey::new(&route.shard.range.start), Arc::new(route.clone()));
+        invariant!(
+            self.routes.values().is_sorted_by(|a, b| !a.shard.range.overlaps(&b.shard.range)),
+            "routes overlap after that of {} is learnt",
+            route.shard.id
+        );
+        invariant!(self.starts.len() == self.routes.len(), "the route cache lists other shards than it has");
         true
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
+    invariant::invariant,
     types::{Incarnation, StoreId},
     wire::{Holder, TxnId},
 };
@@ -34,6 +35,7 @@ impl ActiveTries {
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
+            invariant!(self.working.last() < Some(&id.number), "the number of try {id} goes back");
             // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its anchors.
             let name = format!("\0!txn.{id}");
             let kept = first.len().min(anchor_bytes_max.saturating_sub(name.len()));
@@ -51,7 +53,12 @@ impl ActiveTries {
 
     /// From now on any node may resolve the locks that the try has left.
     pub fn end(&mut self, number: u64) {
-        self.working.remove(&number);
+        let was_active = self.working.remove(&number);
+        invariant!(was_active, "try {number} ends twice");
+    }
+
+    pub fn count(&self) -> usize {
+        self.working.len()
     }
 
     /// Whether the try has begun in this incarnation of `store`, and has not ended.

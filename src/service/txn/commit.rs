@@ -15,6 +15,7 @@ use crate::{
     buggify::buggify,
     env::{Env, within},
     error::Error,
+    invariant::invariant,
     mutex::lock,
     planted,
     probe::probe,
@@ -35,6 +36,11 @@ pub(super) struct Try {
 }
 
 impl Try {
+    /// The keys that it may hold, without its anchor.
+    fn locked(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter().filter(|(key, may_be_held)| *may_be_held && *key != self.holder.anchor).map(|(key, _)| key)
+    }
+
     fn end(&mut self, end: End) {
         let holder = Holder { id: self.holder.id, anchor: std::mem::take(&mut self.holder.anchor) };
         // The receiver is gone if the node stops.
@@ -82,6 +88,10 @@ impl<E: Env> Transactions<E> {
         mut settlements: Settlements,
         deadline: Instant,
     ) -> Result<Decision, Error> {
+        invariant!(
+            own.locked().eq(settlements.iter().map(|(key, _)| key)),
+            "a try decides other keys than it has locked"
+        );
         own.may_be_decided = true;
         let answer = self.router.ask_shard(TxnOp::Decide(own.holder.clone(), settlements.clone()), deadline).await;
         own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
@@ -171,6 +181,7 @@ impl<E: Env> Transactions<E> {
         held: Vec<(Bytes, Seen)>,
         deadline: Instant,
     ) -> Result<Option<Ran>, Error> {
+        invariant!(own.locked().eq(held.iter().map(|(key, _)| key)), "a try commits other keys than it has locked");
         own.may_be_decided = true;
         let commit = TxnOp::Commit(own.holder.clone(), program, held);
         let answer = self.router.ask_shard_briefly(commit, self.router.rpc().patience(SHARD_TIMEOUT), deadline).await;

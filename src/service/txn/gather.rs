@@ -20,6 +20,7 @@ use crate::{
     buggify::buggify,
     env::Env,
     error::Error,
+    invariant::invariant,
     planted,
     probe::probe,
     types::{Attempts, Instant},
@@ -223,6 +224,10 @@ impl<E: Env> Transactions<E> {
             TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id, may_grow })
         };
         let note = |part: Range<usize>, is_asked| {
+            invariant!(
+                !waits || own.keys[part.end..].iter().all(|(_, may_be_held)| !may_be_held),
+                "a try waits for a key while it may hold a later one"
+            );
             own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
         };
         let gathered = self.gather(&mut holding, op, note).await.map_err(Error::without_effect)?;
@@ -230,6 +235,7 @@ impl<E: Env> Transactions<E> {
     }
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
+        invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "the keys of a transaction do not ascend");
         let parts = self.router.by_shard(keys).into();
         Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Share::default() }
     }
@@ -287,6 +293,13 @@ impl<E: Env> Transactions<E> {
             };
             stop = stop.or(end);
         }
+        invariant!(stop.is_some() || all.iter().all(Option::is_some), "a transaction goes on without one of its keys");
+        invariant!(
+            stop.is_some()
+                || gathering.memory.size() + FREE_BYTES
+                    >= all.iter().flatten().map(Seen::bytes).sum::<usize>().min(self.answers.size() / 2),
+            "the values that a transaction has read are not counted"
+        );
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
     }
 

@@ -140,6 +140,11 @@ impl<E: Env> Transactions<E> {
         })
     }
 
+    /// The number of tries that this node coordinates, settles or resolves.
+    pub fn unfinished(&self) -> usize {
+        lock(&self.active).count() + self.settler.queued() + lock(&self.overdue).claimed()
+    }
+
     /// The deadline of a transaction that begins now.
     pub fn deadline(&self) -> Instant {
         self.router.env().now() + self.limits.request_deadline

@@ -94,6 +94,11 @@ impl OverdueLocks {
         self.unanswered.get(&coordinator).is_some_and(|ended| *ended > time)
     }
 
+    /// The number of claimed transactions.
+    pub fn claimed(&self) -> usize {
+        self.resolving.len()
+    }
+
     pub fn end_resolving(&mut self, id: TxnId) {
         assert!(self.resolving.remove(&id).is_some(), "only a claimed transaction is resolved");
     }

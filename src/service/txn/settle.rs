@@ -23,6 +23,7 @@ use crate::{
     buggify::buggify,
     env::Env,
     error::Error,
+    invariant::invariant,
     mutex::lock,
     planted,
     probe::probe,
@@ -73,6 +74,11 @@ pub(super) struct Settler<E: Env> {
 impl<E: Env> Settler<E> {
     pub fn new(router: Router<E>, active: Arc<Mutex<ActiveTries>>) -> Settler<E> {
         Settler { router, active, ends: Mutex::default(), short: Mutex::default(), anchors: Mutex::default() }
+    }
+
+    /// The number of transactions that wait to share a command.
+    pub fn queued(&self) -> usize {
+        lock(&self.short).len() + lock(&self.anchors).len()
     }
 
     /// The way for a new try to hand in its end.
@@ -160,6 +166,7 @@ impl<E: Env> Settler<E> {
 
     /// Sends `op` for ascending keys, until their shards have released them all.
     async fn release<T: Clone>(&self, keys: &[(Bytes, T)], op: impl Fn(Vec<(Bytes, T)>) -> TxnOp) -> Result<(), Error> {
+        invariant!(keys.is_sorted_by_key(|(key, _)| key), "keys are released out of order");
         let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {

@@ -43,11 +43,14 @@ impl Pools {
     /// `event_bytes` is the limit for the events that wait on this node.
     pub fn new(limits: &Limits, event_bytes: usize) -> Pools {
         Pools {
-            watchers: Pool::new(limits.watchers_max),
-            spans: Pool::new(limits.bodies_bytes_max() / 2),
-            pages: Pool::new((event_bytes / 2 / (PAGE_GROWTH * LIST_BYTES.get())).max(4)),
-            long_values: Pool::new(event_bytes),
-            fetches: Pool::new((limits.bodies_bytes_max() / (FETCH_COPIES * limits.value_bytes_max).max(1)).max(1)),
+            watchers: Pool::new("places of watchers", limits.watchers_max),
+            spans: Pool::new("bytes of positions", limits.bodies_bytes_max() / 2),
+            pages: Pool::new("pages of watchers", (event_bytes / 2 / (PAGE_GROWTH * LIST_BYTES.get())).max(4)),
+            long_values: Pool::new("bytes reserved for long values", event_bytes),
+            fetches: Pool::new(
+                "fetches of watchers",
+                (limits.bodies_bytes_max() / (FETCH_COPIES * limits.value_bytes_max).max(1)).max(1),
+            ),
         }
     }
 }

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     api::watch::{Event, Token},
     etcd_layer::rows::RESERVED,
+    invariant::invariant,
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -192,6 +193,10 @@ impl Cursor {
         if !item.is_range {
             if is_new(self.token.spans.get(&item.keys.start)) {
                 self.advance_behind(item, (!item.is_last).then_some(&item.keys.end));
+                invariant!(
+                    self.token.spans.get(&item.keys.start) == Some(item.revision),
+                    "an event carries another position than its own"
+                );
                 self.output.put_item(item);
                 self.end_event();
             }
@@ -251,6 +256,7 @@ impl Cursor {
             own < revision
         };
         for behind in self.own_parts(range, |own| own.is_some_and(is_behind)) {
+            invariant!(self.token.spans.get(&behind.start) <= Some(revision), "the position of a watcher goes back");
             self.set(behind, Some(revision));
         }
     }

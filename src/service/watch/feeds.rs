@@ -23,6 +23,8 @@ use crate::{
     config::Limits,
     env::Env,
     error::Error,
+    gauge::gauge,
+    invariant::invariant,
     mutex::lock,
     probe::probe,
     router::Router,
@@ -79,7 +81,8 @@ impl<E: Env> Drop for Subscription<E> {
 impl<E: Env> Feeds<E> {
     pub fn new(router: Router<E>, limits: &Limits) -> Arc<Feeds<E>> {
         let memory = Arc::new(Memory::new(limits));
-        Arc::new(Feeds {
+        gauge("bytes of events", &memory, Memory::bytes);
+        let feeds = Arc::new(Feeds {
             stores: Stores::new(router.clone()),
             router,
             hub: Mutex::new(Hub::new(memory.clone())),
@@ -88,7 +91,10 @@ impl<E: Env> Feeds<E> {
             has_work: Notify::new(),
             searches: Semaphore::new(SEARCHES_MAX.get()),
             numbers: AtomicU64::new(0),
-        })
+        });
+        gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
+        gauge("searches of the feed", &feeds, |feeds| feeds.searches.available_permits().abs_diff(SEARCHES_MAX.get()));
+        feeds
     }
 
     /// Adds a watcher of `ranges`. Also returns the present positions, which may reach beyond the ranges, and those
@@ -187,7 +193,10 @@ impl<E: Env> Task<E> {
                 let hub = &mut *lock(&feeds.hub);
                 let busy = done.take().map(|done| self.take(hub, done)).unwrap_or_default();
                 self.send_polls(hub, busy);
+                invariant!(hub.is_all_asked_for(), "watched keys are neither due nor asked for");
                 if self.errands.is_empty() {
+                    invariant!(hub.spans(&KeyRange::all()).next().is_none(), "the feed ends while keys are watched");
+                    invariant!(self.short_polls == 0, "the feed ends and counts {} polls", self.short_polls);
                     return feeds.is_running.store(false, Relaxed);
                 }
                 !hub.due.is_empty()

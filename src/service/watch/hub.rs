@@ -7,6 +7,7 @@ use std::{cmp::Reverse, sync::Arc};
 use super::queue::{Entry, Gap, Item, Memory, Queue, keys_of};
 use crate::{
     api::watch::{Code, RangeMap},
+    invariant::invariant,
     threshold::{Threshold, threshold},
     types::{KeyRange, RangeIndex},
     wire::{Changed, Span},
@@ -86,8 +87,25 @@ impl Hub {
                 self.errands.set(&start, &end, Errand::None);
             }
         }
+        invariant!(
+            self.watchers
+                .overlapping(shard)
+                .filter_map(|topic| topic.range.shared_with(shard))
+                .all(|own| self.has_positions(&own)),
+            "watched keys have no position"
+        );
         let free = parts(&self.errands, shard, |errand| errand != Errand::Search);
         free.iter().flat_map(|range| self.spans(range)).collect()
+    }
+
+    /// Whether each key with a position is due, or belongs to an errand.
+    pub fn is_all_asked_for(&self) -> bool {
+        let idle = parts(&self.errands, &KeyRange::all(), |errand| errand == Errand::None);
+        idle.iter().flat_map(|range| self.spans(range)).all(|span| span.range.without(self.due.clone()).is_empty())
+    }
+
+    fn has_positions(&self, range: &KeyRange) -> bool {
+        self.positions.within(&range.start, &range.end).all(|(.., position)| position.is_some())
     }
 
     pub fn assign(&mut self, range: &KeyRange, errand: Errand) {
@@ -104,6 +122,11 @@ impl Hub {
     /// Takes a store's answer: all changes of `range` after `from` and up to `to`. An overtaken poll may have brought
     /// some of them before.
     pub fn take_changes(&mut self, range: &KeyRange, from: u64, changes: &[Changed], to: u64) {
+        invariant!(
+            changes.is_sorted_by_key(|change| change.revision)
+                && changes.iter().all(|change| from < change.revision && change.revision <= to),
+            "the changes after revision {from} and up to {to} are out of order, or have other revisions"
+        );
         if !changes.is_empty() {
             self.begin_round();
         }

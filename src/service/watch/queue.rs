@@ -15,6 +15,7 @@ use super::long_values::{LongValue, LongValues};
 use crate::{
     api::watch::{Code, Event},
     config::Limits,
+    invariant::invariant,
     mutex::lock,
     types::KeyRange,
     wire::{Changed, Found, Happened, Span},
@@ -54,7 +55,11 @@ impl Memory {
 
     /// Whether the events that wait take more than their share.
     pub fn is_over(&self) -> bool {
-        self.used.load(Relaxed) + self.long_values.bytes() > self.bytes_max
+        self.bytes() > self.bytes_max
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.used.load(Relaxed) + self.long_values.bytes()
     }
 }
 
@@ -241,6 +246,7 @@ impl Queue {
         let entry = state.entries.pop_front()?;
         state.bytes -= entry.bytes();
         if state.entries.is_empty() {
+            invariant!(state.bytes == 0, "the empty queue of a watcher counts {} bytes", state.bytes);
             state.entries.shrink_to(PLACES_KEPT);
         }
         self.memory.used.fetch_sub(PLACE_BYTES, Relaxed);

@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{EngineError, View},
+    invariant::invariant,
     planted,
     probe::probe,
     raft::{Group, GroupRow, Outcome},
@@ -113,6 +114,7 @@ impl Scan {
                 self.last = key;
                 return Ok(Progress::Stopped);
             }
+            invariant!(!budget.is_over(), "a split reads more rows than its turn may");
             self.sums = self.sums.plus(sums);
             budget.take(key.len() + bytes);
             if !is_anchor {

@@ -31,6 +31,7 @@ use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replic
 use super::{Store, contained::contained_rows, feature::context};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
+    invariant::invariant,
     log, planted,
     probe::probe,
     raft::Group,
@@ -125,6 +126,7 @@ impl Store {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
         let opened = contained_rows(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.ticks, view)?;
+            invariant!(!self.was_destroyed(shard, group.replica()), "{shard}: a destroyed replica comes back");
             if self.is_fenced(group.replica()) {
                 group.leave();
             } else {

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::invariant::invariant;
+
 /// Bytes of a key in an entry beside its own, about.
 pub(super) const KEY_BYTES: usize = 16;
 /// Memory of a known key, about. A longer one counts as several.
@@ -80,6 +82,18 @@ impl Known {
     fn forget(&mut self, key: &Bytes) {
         self.by_key.remove(key);
         self.weight -= weight(key);
+    }
+
+    /// Compares the two indexes and the weight.
+    pub fn check(&self) {
+        invariant!(
+            self.by_key.len() == self.by_time.len(),
+            "{} keys have {} expiries",
+            self.by_key.len(),
+            self.by_time.len()
+        );
+        let sum: usize = self.by_key.keys().map(|key| weight(key)).sum();
+        invariant!(sum == self.weight, "the keys with a TTL weigh {sum}, and {} is counted", self.weight);
     }
 
     /// The earliest expiry.

@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     engine::{EngineError, View},
+    invariant::invariant,
     planted,
     probe::probe,
     raft::{Group, Outcome},
@@ -118,6 +119,7 @@ impl Expiries {
             return None;
         }
         let expired = self.known.take_expired(self.time, bytes_max);
+        invariant!(expired.iter().all(|(_, due)| *due < self.time), "a key is to be removed before its expiry");
         let must_write_time = self.must_write_time || self.time > written + TIME_MAX.get();
         (!expired.is_empty() || must_write_time && self.known.has_some()).then_some(expired)
     }
@@ -298,7 +300,6 @@ impl Lifetimes {
 
     /// Starts the clocks that were opened before the first input. Gives the shards that may have keys to remove.
     fn tick(&mut self, now: Instant) -> Vec<ShardId> {
-        debug_assert!(self.expiries.keys().all(|shard| self.has_clock(*shard)), "a shard has TTLs and no clock");
         self.clocks.values_mut().for_each(|clock| clock.start(now));
         self.paused.clear();
         self.expiries.keys().copied().collect()
@@ -369,5 +370,12 @@ impl Feature for Lifetimes {
         self.clocks.remove(&shard);
         self.expiries.remove(&shard);
         self.walks.remove(&shard);
+    }
+
+    fn check(&self, _: &Context) {
+        for (shard, expiries) in &self.expiries {
+            invariant!(self.has_clock(*shard), "{shard} has TTLs and no clock");
+            expiries.known.check();
+        }
     }
 }

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     engine::{EngineError, View},
+    invariant::invariant,
     planted,
     probe::probe,
     shard::{Pinned, ShardView},
@@ -153,6 +154,10 @@ impl Cuts {
         self.pause.as_mut().expect("the caller has looked").writes.push(write);
     }
 
+    pub fn paused_writes(&self) -> impl Iterator<Item = &Waiting> {
+        self.pause.iter().flat_map(|pause| &pause.writes)
+    }
+
     /// The coordinator has sent a step of this cut.
     pub fn keep_alive(&mut self, id: CutId, now: Instant) {
         if let Some(cut) = self.held.get_mut(&id) {
@@ -188,6 +193,11 @@ impl Cuts {
     /// Pauses writes for a cut that is admitted.
     pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, now: Instant) {
         assert!(!self.is_paused(), "cut {cut} pauses during another pause");
+        invariant!(now >= self.not_before, "cut {cut} pauses writes before their rest is over");
+        invariant!(
+            self.reserved.is_none_or(|(own, until)| own == cut || until <= now),
+            "cut {cut} takes the pause of an administrator"
+        );
         let (since, until, writes, orders) = (now, now + length, Vec::new(), BTreeMap::new());
         self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes, orders });
     }
@@ -291,6 +301,7 @@ impl Cuts {
         let ticket = pause.ticket.take().expect("its view is due");
         let before = self.held.insert(pause.cut, cut);
         assert!(before.is_none(), "cut {} has two views", pause.cut);
+        invariant!(self.held.len() <= cx.config.snapshots_max.max(2), "{} cuts pin a view", self.held.len());
         cx.out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Paused });
     }
 
@@ -376,6 +387,15 @@ impl Feature for Cuts {
 
     fn distrust(&mut self, shard: ShardId, _: &mut Context) {
         self.held.values_mut().for_each(|cut| cut.pieces.retain(|_, piece| piece.shard != shard));
+    }
+
+    fn check(&self, _: &Context) {
+        for (id, cut) in &self.held {
+            invariant!(
+                cut.ticket.is_none() == cut.confirming.is_empty(),
+                "cut {id} is not answered with its last confirmation"
+            );
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::read::{Served, bytes_of, read_page};
 use crate::{
     engine::{EngineError, View},
+    invariant::invariant,
     probe::probe,
     shard::{NotOwned, ShardView},
     store::{
@@ -194,6 +195,10 @@ impl Feature for Exports {
         for Asked { ticket, .. } in asked {
             cx.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
         }
+    }
+
+    fn check(&self, cx: &Context) {
+        invariant!(self.len() <= cx.config.snapshots_max.div_ceil(2), "{} exports pin a view", self.len());
     }
 }
 

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use super::waiting::{Turn, Waiting};
 use crate::{
     engine::{EngineError, View},
+    invariant::invariant,
     probe::probe,
     raft::Refused,
     shard::ShardView,
@@ -121,6 +122,12 @@ impl Holds {
     /// The number of keys that are held or waited for.
     pub fn len(&self) -> usize {
         self.shards.values().map(|lines| lines.by_key.len()).sum()
+    }
+
+    /// The requests in all wait queues.
+    pub fn requests(&self) -> impl Iterator<Item = &Waiting> {
+        let lines = self.shards.values().flat_map(|lines| lines.by_key.values());
+        lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
 
     /// The first key of `range` that is known to be held. No transaction reads the value of its anchor.
@@ -325,6 +332,14 @@ impl Holds {
             }
         }
         late.into_iter().for_each(|request| refuse(request, Refusal::Held, cx));
+        invariant!(
+            self.requests().all(|request| request.until > cx.now),
+            "a request waits for a lock past its deadline"
+        );
+        invariant!(
+            self.requests().all(|request| cx.replicas.group(request.shard).is_some_and(|group| group.leads())),
+            "a request waits for a lock at a replica that does not lead"
+        );
     }
 
     /// The next line that may move. Its reads leave it all at once, and are to be begun again.
@@ -345,6 +360,10 @@ impl Holds {
             self.shards.get_mut(&shard)?.by_key.remove(key);
             return None;
         };
+        invariant!(
+            line.writes.values().all(|other| write.until <= other.until),
+            "{shard}: a write passes one with an earlier deadline"
+        );
         Some(Waiting { turn: Turn::After(key.clone()), ..write })
     }
 
@@ -398,6 +417,23 @@ impl Feature for Holds {
 
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
         self.check_lines(shard, cx);
+    }
+
+    fn check(&self, cx: &Context) {
+        for (shard, lines) in &self.shards {
+            for (key, line) in &lines.by_key {
+                match line.passing {
+                    Some(ticket) => invariant!(
+                        cx.waiting.in_groups().any(|request| request.ticket == ticket),
+                        "{shard}: the queue of {key:?} waits behind a request that has its result"
+                    ),
+                    None => invariant!(
+                        line.held.is_some() || self.moving.contains(&(*shard, key.clone())),
+                        "{shard}: nothing will wake the queue of the free key {key:?}"
+                    ),
+                }
+            }
+        }
     }
 }
 

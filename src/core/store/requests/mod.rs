@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     engine::EngineError,
+    invariant::invariant,
     planted,
     probe::probe,
     raft::{Group, Outcome, Refused},
@@ -92,6 +93,7 @@ impl Store {
         planted!(ReadAcrossSplit if op.is_read() && epoch_version + 1 == here.epoch.version, let is_stale = false);
         if is_stale {
             let routes = self.routes_between(Some(here), op.key());
+            invariant!(!routes.is_empty() || !here.range.contains(op.key()), "{shard}: a refusal lacks its route");
             self.note_stale(shard, Stale::Route);
             return Err(Refusal::StaleEpoch(routes));
         }
@@ -179,6 +181,7 @@ impl Store {
 
     fn propose_write(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let Waiting { ticket, shard, op, since, until, turn } = request;
+        invariant!(!self.features.cuts.is_paused(), "{shard}: a write is proposed during the pause of a cut");
         let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
         let command = match op {
             Op::Write(write) => {

@@ -13,6 +13,7 @@ use std::{
 
 use super::read::SCAN_BYTES_MAX;
 use crate::{
+    invariant::invariant,
     planted,
     probe::probe,
     shard::KvMachine,
@@ -66,6 +67,10 @@ pub struct Polls {
 impl Polls {
     fn of(&self, shard: ShardId) -> impl Iterator<Item = Ticket> {
         self.by_shard.range((shard, Ticket(0))..=(shard, Ticket(u64::MAX))).map(|(_, ticket)| *ticket)
+    }
+
+    fn parts(&self) -> impl Iterator<Item = (Ticket, &Part)> {
+        self.by_ticket.iter().flat_map(|(ticket, poll)| poll.parts.iter().map(|part| (*ticket, part)))
     }
 
     /// The replica of `shard` has had a turn, or is gone.
@@ -160,11 +165,15 @@ impl Polls {
         over.into_iter().for_each(|(ticket, poll)| self.answer(ticket, poll, sources, out));
         assert!(self.by_ticket.len() <= WAITING_MAX, "too many polls wait");
         assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "a shard lists a poll that was answered");
-        debug_assert!(
+        invariant!(
             self.by_shard.iter().all(|(shard, _)| {
                 self.stirred.contains(shard) || sources.replicas.led_machine(*shard).is_none_or(|own| !own.is_frozen())
             }),
             "a poll waits for changes of a frozen shard"
+        );
+        invariant!(
+            self.parts().all(|(_, part)| self.stirred.contains(&part.shard) || !sources.has_changes(part)),
+            "a poll sleeps although its keys have changed"
         );
     }
 }
@@ -177,6 +186,11 @@ impl Feature for Polls {
 
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
         self.stir(shard);
+    }
+
+    fn check(&self, _: &Context) {
+        let waiting: BTreeSet<_> = self.parts().map(|(ticket, part)| (part.shard, ticket)).collect();
+        invariant!(waiting == self.by_shard, "the shards list other polls than those that wait");
     }
 }
 
@@ -207,6 +221,10 @@ impl<'a> Sources<'a> {
         })
     }
 
+    fn has_changes(&self, part: &Part) -> bool {
+        self.histories.get(part.shard).is_some_and(|history| history.after(&part.range, part.seen).next().is_some())
+    }
+
     /// Moves a part on to the revision of its shard. False if it has news, or has to be asked anew.
     fn follow(&self, part: &mut Part, asks_followers: bool) -> bool {
         let Some((machine, history)) = self.source_of(part, asks_followers) else { return false };
@@ -226,6 +244,7 @@ impl<'a> Sources<'a> {
         for part in parts {
             let (mut changes, mut revision) = (Vec::<Changed>::new(), part.seen);
             if let Some((machine, history)) = self.source_of(&part, asks_followers) {
+                invariant!(machine.shard().range.covers(&part.range), "{} answers a poll for foreign keys", part.shard);
                 revision = revision.max(machine.revision());
                 for changed in history.after(&part.range, part.seen) {
                     if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < changed.revision) {

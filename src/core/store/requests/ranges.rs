@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::waiting::Waiting;
 use crate::{
+    invariant::invariant,
     planted,
     probe::probe,
     raft::Refused,
@@ -57,6 +58,9 @@ impl Store {
             },
             Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
         };
+        if let Command::DeleteRange { range, .. } = &command {
+            invariant!(self.features.holds.first_held(shard, range).is_none(), "{shard}: a deletion covers a lock");
+        }
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);

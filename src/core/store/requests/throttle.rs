@@ -7,6 +7,7 @@
 
 use super::{limits::check_load, waiting::Waiting};
 use crate::{
+    invariant::invariant,
     planted,
     probe::probe,
     raft::Group,
@@ -29,6 +30,12 @@ pub(in crate::store) struct Throttle {
     writes: Vec<(Waiting, u64)>,
 }
 
+impl Throttle {
+    pub fn writes(&self) -> impl Iterator<Item = &Waiting> {
+        self.writes.iter().map(|(write, _)| write)
+    }
+}
+
 impl Store {
     /// Keeps a new request if it has to wait, and otherwise gives it back.
     pub(super) fn pass_throttle(&mut self, request: Waiting, epoch_version: u64) -> Option<Waiting> {
@@ -40,6 +47,7 @@ impl Store {
             return Some(request);
         }
         probe!(Overload, "a write waits for a late flush");
+        invariant!(!matches!(&request.op, Op::Txn(op) if op.is_ending()), "the end of a transaction is throttled");
         self.waiting.set_aside(&request);
         self.throttle.writes.push((request, epoch_version));
         None
@@ -67,6 +75,10 @@ impl Store {
         };
         let due: Vec<_> = self.throttle.writes.extract_if(.., goes_on).collect();
         probe!(Overload, is_on && !due.is_empty(), "a write goes on although the flush is still late");
+        invariant!(
+            !due.is_empty() || self.throttle.writes().all(|write| is_on && now < write.until),
+            "a write is throttled without need, or until its deadline"
+        );
         let count = due.len();
         for (write, epoch_version) in due {
             self.now = now;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
+    invariant::invariant,
     store::Ticket,
     types::{Instant, ShardId},
     wire::{Op, TxnId},
@@ -83,6 +84,25 @@ impl WaitingRequests {
     /// The operations of those for one shard.
     pub fn ops_of(&self, shard: ShardId) -> impl Iterator<Item = &Op> {
         self.by_token.values().filter(move |waiting| waiting.shard == shard).map(|waiting| &waiting.op)
+    }
+
+    /// Those that wait for a result of their group.
+    pub fn in_groups(&self) -> impl Iterator<Item = &Waiting> {
+        self.by_token.values()
+    }
+
+    /// Compares the counts with the requests here, and with those that really wait elsewhere.
+    pub fn check(&self, aside: Vec<&Waiting>) {
+        invariant!(aside.len() == self.aside, "{} requests wait aside, and {} are counted", aside.len(), self.aside);
+        let bytes: usize = self.in_groups().chain(aside).map(|request| bytes_of(&request.op)).sum();
+        invariant!(bytes == self.bytes, "{bytes} bytes of writes wait, and {} are counted", self.bytes);
+        let mut by_shard = BTreeMap::new();
+        self.in_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
+        invariant!(by_shard == self.by_shard, "{by_shard:?} requests wait, and {:?} are counted", self.by_shard);
+        invariant!(
+            self.leader_times.keys().all(|token| self.by_token.contains_key(token)),
+            "the leader's time is kept for a read that was answered"
+        );
     }
 
     pub fn get(&self, token: u64) -> Option<&Waiting> {

@@ -14,6 +14,7 @@ use raft::eraftpb::Message;
 
 use crate::{
     engine::{Batch, EngineError, Table, View, stage_key},
+    invariant::invariant,
     log, planted,
     probe::probe,
     shard::Sums,
@@ -257,6 +258,11 @@ impl Receivings {
             self.last_served = shard;
             let receiving = self.by_shard.get_mut(&shard).expect("listed by the caller");
             let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
+            invariant!(chunk.number == receiving.next && receiving.is_of(&chunk), "{shard}: a wrong chunk is staged");
+            invariant!(
+                cx.keys.reserved().any(|own| own == shard),
+                "{shard}: rows are staged for keys that are not reserved"
+            );
             let has_data = cx.replicas.descriptor(shard).is_some();
             if let Err(error) = contained(|| stage(receiving, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "a snapshot is given up");

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::{EngineError, Table, View},
+    invariant::invariant,
     log,
     probe::probe,
     raft::{Outgoing, WINDOW_MIN, Windows},
@@ -123,7 +124,8 @@ impl Job {
         let (start, bytes_max) = (self.starts[&self.next].clone(), self.chunk_bytes(bytes_max));
         let (rows, rest) = read(self.view.get(), &KeyRange { start, end: self.end.clone() }, bytes_max)?;
         let chunk = SnapshotChunk::new(self.id, self.next, rest.is_none(), self.head.clone(), &rows);
-        self.sizes.insert(self.next, (bytes_max, chunk.bytes()));
+        let before = self.sizes.insert(self.next, (bytes_max, chunk.bytes()));
+        invariant!(before.is_none_or(|(_, bytes)| bytes == chunk.bytes()), "a chunk is sent again with other rows");
         self.next += 1;
         match rest {
             Some(start) => drop(self.starts.insert(self.next, start)),
@@ -265,6 +267,7 @@ impl Sending {
                 Err(why) => broken.push((to.0, why)),
             }
         }
+        invariant!(self.jobs.values().map(Job::under_way).sum::<u32>() <= most, "over {most} chunks are on their way");
         Ok(broken)
     }
 

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
+    invariant::invariant,
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
     wire::{CutId, CutReply},
@@ -26,6 +27,7 @@ impl Pieces {
                 pieces.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
             }
         }
+        invariant!(pieces.0.values().is_sorted_by(|(a, _), (b, _)| !a.overlaps(b)), "the pieces of a cut overlap");
         pieces
     }
 

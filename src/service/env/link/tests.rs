@@ -64,7 +64,10 @@ fn hear<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec
             match link.next(&OURS) {
                 Ok(Some(event)) => heard.push(event),
                 Ok(None) => break,
-                Err(verdict) => return (heard, Some(verdict)),
+                Err(verdict) => {
+                    assert_eq!(link.next(&OURS), Err(verdict.clone()), "a verdict ends the link for good");
+                    return (heard, Some(verdict));
+                }
             }
         }
     }

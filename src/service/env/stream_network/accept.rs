@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     env::{Env, Listen, Listener, Via},
+    invariant::invariant,
     log,
 };
 
@@ -85,6 +86,10 @@ impl<E: Env> Slot<E> {
         let outbox = Arc::new(Outbox::new(shared.limits));
         accepted.insert(number, outbox.clone());
         shared.writers.fetch_add(has_writes.into(), Ordering::Relaxed);
+        invariant!(
+            shared.writers.load(Ordering::Relaxed) <= accepted.len() as u64,
+            "closed connections count as writers"
+        );
         Some(Self { shared: shared.clone(), number, outbox, has_writes })
     }
 }

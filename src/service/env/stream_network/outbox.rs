@@ -13,6 +13,7 @@ use crate::{
         NetworkLimits,
         link::{ENVELOPE_OVERHEAD_BYTES_MAX, body_bytes},
     },
+    invariant::invariant,
     types::CallId,
     wire::Body,
 };
@@ -92,6 +93,7 @@ impl Outbox {
             taken.push(body);
         }
         waiting.bytes -= bytes;
+        invariant!(waiting.bytes == 0 || !waiting.bodies.is_empty(), "an empty outbox counts {} bytes", waiting.bytes);
         taken
     }
 

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     engine::{Batch, Engine, EngineError, Live, View, rows_scanned},
     env::{Disk, Env, Space, Work, within},
+    invariant::invariant,
     metrics::Metrics,
     probe::probe,
     threshold::{Threshold, threshold},
@@ -330,6 +331,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         // Together they share envelopes.
         let mut all = Vec::new();
         while let Some(Held { batch, sends, facts }) = self.syncs.release() {
+            invariant!(batch <= self.engine.last_durable(), "messages leave before batch {batch} is durable");
             facts.iter().filter(|_| batch <= self.engine.last_durable()).for_each(|fact| self.report(fact));
             all.extend(sends);
         }

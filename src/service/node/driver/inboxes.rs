@@ -5,6 +5,8 @@ use std::{future::poll_fn, sync::Arc, task::Poll};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use crate::budget::semaphore;
+
 /// One in so many inputs is a request if there is one, so that a flood of other inputs starves no client.
 const REQUEST_EVERY: u32 = 4;
 /// A request is short if it has at most this part of the inbox's bytes.
@@ -32,7 +34,7 @@ pub(in crate::node) struct Inbox<I> {
 pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (Sender<I>, Inbox<I>) {
     let bytes_max = bytes_max.min(u32::MAX as usize);
     let ((queue, queued), (requests, requested)) = (mpsc::channel(inputs_max), mpsc::channel(inputs_max));
-    let sender = Sender { queue, requests, memory: Arc::new(Semaphore::new(bytes_max)), bytes_max };
+    let sender = Sender { queue, requests, memory: semaphore("bytes in an inbox", bytes_max), bytes_max };
     (sender, Inbox { queue: queued, requests: requested, taken: 0 })
 }
 

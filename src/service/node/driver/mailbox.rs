@@ -14,6 +14,8 @@ use super::inboxes::{Inbox, Sender, inbox};
 use crate::{
     config::Config,
     env::{Env, Network, Restricted, Via},
+    gauge::gauge,
+    invariant::invariant,
     prophet, store,
     types::CallId,
     wire::{Body, Response},
@@ -38,14 +40,16 @@ pub(in crate::node) struct Mailbox<E: Env, I> {
     network: Restricted<E::Network>,
 }
 
-impl<E: Env, I> Mailbox<E, I> {
+impl<E: Env, I: 'static> Mailbox<E, I> {
     pub fn new(network: Restricted<E::Network>) -> Arc<Self> {
-        Arc::new(Mailbox {
+        let mailbox = Arc::new(Mailbox {
             sender: OnceLock::new(),
             tickets: Mutex::default(),
             next_ticket: AtomicU64::new(0),
             network,
-        })
+        });
+        gauge("tickets", &mailbox, Self::waiting);
+        mailbox
     }
 
     /// Gives the inbox for the state machine's driver. Until then all inputs are refused.
@@ -78,6 +82,7 @@ impl<E: Env, I> Mailbox<E, I> {
 
     pub fn answer(&self, ticket: u64, response: Response) {
         let waiting = self.tickets.lock().expect("no holder panics").remove(&ticket);
+        invariant!(waiting.is_some(), "a request gets a second answer: {:.200}", format!("{response:?}"));
         match waiting {
             Some(ReplyTo::Remote(via, call)) => self.network.reply(&via, Body::Response { call, response }),
             // The sender may have gone away.

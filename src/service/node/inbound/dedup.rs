@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    invariant::invariant,
     threshold::{Threshold, threshold},
     types::{Incarnation, NodeToken},
 };
@@ -61,6 +62,15 @@ impl Dedup {
         if window.seen.len() > WINDOW.get() {
             window.floor = window.seen.pop_first().expect("it is not empty");
         }
+        invariant!(
+            window.incarnation == origin.incarnation
+                && (origin.seq <= window.floor || window.seen.contains(&origin.seq)),
+            "an envelope would be new a second time"
+        );
+        invariant!(
+            window.seen.len() <= WINDOW.get() && window.seen.first().is_none_or(|first| window.floor < *first),
+            "the window of seen envelopes is too long, or reaches below its floor"
+        );
         true
     }
 }

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
 use crate::{
+    budget::semaphore,
     buggify::buggify,
     env::{Channel, Env, Network, Via},
     node::context::Context,
@@ -30,7 +31,7 @@ pub(in crate::node) struct Forwarder<E: Env> {
 
 impl<E: Env> Forwarder<E> {
     pub fn new(context: Arc<Context<E>>) -> Self {
-        Forwarder { context, places: Arc::new(Semaphore::new(WAITING_MAX)) }
+        Forwarder { context, places: semaphore("forwarded requests", WAITING_MAX) }
     }
 
     /// Sends the request `call` of the node `from` on, and the answer back over `via`.

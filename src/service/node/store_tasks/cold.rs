@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
 use crate::{
+    budget::semaphore,
     buggify::buggify,
     engine::ColdReads,
     env::{Disk, Env},
@@ -49,7 +50,8 @@ pub(in crate::node) struct Cold<E: Env> {
 
 impl<E: Env> Cold<E> {
     pub fn new(context: Arc<Context<E>>, store: StoreMailbox<E>, disk_state: Arc<DiskState>) -> Self {
-        let (threads, waiting) = (Arc::new(Semaphore::new(THREADS_MAX)), Arc::new(Semaphore::new(WAITING_MAX)));
+        let threads = semaphore("running cold reads", THREADS_MAX);
+        let waiting = semaphore("waiting cold reads", WAITING_MAX);
         let seen = (context.env.now(), context.engine.cold_reads());
         Cold { context, store, disk_state, wary_for: 0, is_tree_cold: false, seen, inputs: 0, threads, waiting }
     }

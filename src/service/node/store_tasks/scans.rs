@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
+    budget::semaphore,
     buggify::buggify,
     engine::rows_scanned,
     env::{Env, Work},
@@ -45,8 +46,8 @@ impl<E: Env> Scans<E> {
         let pages = context.config.limits.turn_answers_bytes_max() / DetachedScan::bytes_max();
         // One worker stays free for the driver and for short requests.
         let running = (pages.min(RUNNING_MAX) as usize).min(context.env.workers() - 1);
-        let running = Arc::new(Semaphore::new(running.max(1)));
-        let places = Arc::new(Semaphore::new(waiting_max.min(Semaphore::MAX_PERMITS)));
+        let running = semaphore("running scans", running.max(1));
+        let places = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
         Scans { watch: context.watched("the disk of scans"), context, store, disk_state, places, running }
     }
 

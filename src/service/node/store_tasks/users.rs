@@ -15,6 +15,7 @@ use crate::{
     access::Access,
     buggify::buggify,
     env::{Env, within},
+    invariant::invariant,
     log,
     node::{
         NodeError,
@@ -127,6 +128,7 @@ impl<E: Env> Users<E> {
 
     /// Makes the policy durable, and gives its users.
     async fn keep_policy(&self, policy: Policy) -> Result<Vec<User>, NodeError> {
+        invariant!(self.policy().is_none_or(|known| known.stamp <= policy.stamp), "users and settings go back");
         // A census during the write must get it too, since this node is about to go by it.
         *self.policy.lock().expect("no holder panics") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;

@@ -14,6 +14,7 @@ use super::{
     sandbox::{self, Script},
 };
 use crate::{
+    budget::semaphore,
     env::{Disk, Env},
     redis::{
         batch::{Batch, Halt},
@@ -87,7 +88,7 @@ impl Turns {
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts { known: Mutex::default(), turns: Turns(Arc::new(Semaphore::new(RUNNING_MAX))) }
+        Scripts { known: Mutex::default(), turns: Turns(semaphore("running scripts", RUNNING_MAX)) }
     }
 }
 
