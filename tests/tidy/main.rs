@@ -4,6 +4,7 @@
 
 mod crates;
 mod docs;
+mod invariants;
 mod planted;
 mod reads;
 

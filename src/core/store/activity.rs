@@ -1,6 +1,6 @@
 //! Reports to Prophet which shards are idle and which keys are busy, so that it can order merges and splits.
 //!
-//! Invariant: a request costs two counters. Only few are sampled, however many there are.
+//! Invariant: a request costs two counters. Only few are sampled, however many there are (by construction).
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,8 +1,8 @@
 //! The last changes of the keys of a store's replicas, for watches. They are in memory alone.
 //!
 //! Invariants:
-//! - a history has every change of a key above the floor of that key;
-//! - all histories together stay within `limits.watch-history-bytes`. The oldest changes go first.
+//! - a history has every change of a key above the floor of that key (check W);
+//! - all histories together stay within `limits.watch-history-bytes`. The oldest changes go first (asserted).
 
 use std::collections::VecDeque;
 

@@ -5,10 +5,12 @@
 //! `drive.rs` of a folder connects its features to the raft groups and to each other.
 //!
 //! Invariants:
-//! - a shard has one replica on a store ([`lifecycle`]), and each key has one owner ([`keyspace`]);
+//! - a shard has one replica on a store ([`lifecycle`]), and each key has one owner ([`keyspace`])
+//!   (asserted in `keyspace/mod.rs`);
 //! - a message is for one replica id: another replica of the same shard does not process it, but may learn from it that
-//!   it was removed;
-//! - each admitted request gets one answer, at the latest when role or term of its replica changes.
+//!   it was removed (asserted in `store/turn.rs`);
+//! - each admitted request gets one answer, at the latest when role or term of its replica changes
+//!   (asserted in `store/invariants.rs`, asserted in `driver/mailbox.rs`).
 
 mod activity;
 mod budget;

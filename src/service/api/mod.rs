@@ -1,10 +1,12 @@
 //! The JSON bodies of the HTTP API, for the server, the client and `ctl`.
 //!
 //! Invariants:
-//! - these types need no other module, so the client builds without the server;
-//! - none of them travels between nodes, where a type may not get a field;
-//! - fields are written in the order in which they stand here;
-//! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
+//! - these types need no other module, so the client builds without the server
+//!   (test `modules_import_only_those_below_them`);
+//! - none of them travels between nodes, where a type may not get a field (by construction);
+//! - fields are written in the order in which they stand here (by construction);
+//! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes
+//!   (test `a_status_of_28b82ad_is_understood`).
 
 pub mod batch;
 pub mod cluster;

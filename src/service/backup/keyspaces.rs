@@ -1,9 +1,10 @@
 //! The keyspaces of the etcd layer, as an administrator's tools list, replace and delete them.
 //!
 //! A tool closes a keyspace, removes its rows, writes new ones, and opens it. Invariants:
-//! - a keyspace serves nothing between closing and opening, also if the tool ends early;
+//! - a keyspace serves nothing between closing and opening, also if the tool ends early
+//!   (test `a_restore_brings_a_keyspace_back_wholly_or_not_at_all`);
 //! - each write demands the closed head of its own tool, so neither a late try nor a second tool mixes rows in. That
-//!   is why the rows are not removed by a range deletion, which has no condition.
+//!   is why the rows are not removed by a range deletion, which has no condition (workload `etcd`).
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;

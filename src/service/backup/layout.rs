@@ -1,7 +1,8 @@
 //! Prepares the shards of a cluster for a load, as BR does for TiKV. Otherwise all rows would pass one leader, and
 //! each would be moved again after the splits that its shard needs.
 //!
-//! Invariant: all of this only saves time. A load goes on without it if a request fails, or its user lacks the role.
+//! Invariant: all of this only saves time. A load goes on without it if a request fails, or its user lacks the role
+//! (by construction).
 
 use std::time::Duration;
 

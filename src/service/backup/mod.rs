@@ -2,14 +2,19 @@
 //! cluster. `matrixkv ctl` and the simulator run it, each in its own [`crate::env::Env`].
 //!
 //! Invariants:
-//! - all files of a backup are of one cluster;
-//! - an increment with its chain gives the same keys, values and TTLs as a full backup of its moment;
-//! - the files are of one moment, or the backup reports that they are not;
-//! - a backup that lacks a part of its cluster reports that, when it is made and when it is restored;
+//! - all files of a backup are of one cluster (test `a_backup_restores_whole_and_stays_private`);
+//! - an increment with its chain gives the same keys, values and TTLs as a full backup of its moment
+//!   (test `a_chain_gives_each_state_exactly`);
+//! - the files are of one moment, or the backup reports that they are not
+//!   (test `an_interrupted_backup_mixes_no_moments_unless_it_says_so`);
+//! - a backup that lacks a part of its cluster reports that, when it is made and when it is restored
+//!   (test `a_damaged_file_is_reported`);
 //! - a restore writes no key of a protected cluster into a new one that has no users, and it removes or changes no user
-//!   that a cluster has;
-//! - a keyspace of the etcd layer is restored from one moment and wholly, or serves nothing;
-//! - no write of a restore or a load takes effect after its end, unless its result says so.
+//!   that a cluster has (test `a_backup_restores_whole_and_stays_private`);
+//! - a keyspace of the etcd layer is restored from one moment and wholly, or serves nothing
+//!   (test `a_restore_brings_a_keyspace_back_wholly_or_not_at_all`);
+//! - no write of a restore or a load takes effect after its end, unless its result says so
+//!   (test `no_write_of_a_restore_arrives_late`).
 
 mod chain;
 mod changes;

@@ -3,7 +3,8 @@
 //! No timer runs. The first request that finds the queue empty starts a task, and that task sends all that have come
 //! by the time it runs. Batches do not wait for each other, and each caller goes on when the line of its part arrives.
 //!
-//! Invariant: a part counts as not sent only while it is in the queue, or after its whole batch was refused.
+//! Invariant: a part counts as not sent only while it is in the queue, or after its whole batch was refused
+//! (workload `batches`).
 
 use std::{
     collections::BTreeMap,

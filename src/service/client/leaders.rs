@@ -1,7 +1,7 @@
 //! The leaders of key ranges, as the hints in answers have named them. A wrong entry costs a hop, since any node serves
 //! any key, and the answer over that hop corrects the entry.
 //!
-//! Invariant: the ranges never overlap.
+//! Invariant: the ranges never overlap (asserted).
 
 use std::{collections::BTreeMap, ops::Bound};
 

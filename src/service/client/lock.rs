@@ -1,8 +1,10 @@
 //! A lock is a key with a TTL, whose value begins with a random name of its holder. A task renews it.
 //!
 //! Invariants:
-//! - each attempt has a name of its own and a session, so no value is granted twice, however late a request arrives;
-//! - a holder counts a TTL from before the first try of its request, so it gives a lock up before the cluster does.
+//! - each attempt has a name of its own and a session, so no value is granted twice, however late a request arrives
+//!   (workload `locks`);
+//! - a holder counts a TTL from before the first try of its request, so it gives a lock up before the cluster does
+//!   (test `a_holder_with_late_answers_gives_up_before_its_successor`).
 
 use std::{
     fmt,

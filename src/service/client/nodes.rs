@@ -2,7 +2,8 @@
 //!
 //! A request for a key goes first to the node that [leads it](super::leaders), if that node has just answered.
 //!
-//! Invariant: a request that may change something goes to a further node only if it has not left.
+//! Invariant: a request that may change something goes to a further node only if it has not left
+//! (test `without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere`).
 
 use std::{
     sync::{

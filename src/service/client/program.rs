@@ -22,7 +22,8 @@
 //! }
 //! ```
 //!
-//! Invariant: a write is sent again only if it has not left, or if it has an id for retries. Reads are repeated.
+//! Invariant: a write is sent again only if it has not left, or if it has an id for retries. Reads are repeated
+//! (workload `commands`).
 
 use std::{sync::Arc, time::Duration};
 

@@ -2,9 +2,11 @@
 //! an older cluster one `Idempotency-Key`.
 //!
 //! Invariants:
-//! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`];
-//! - a write gets a new number only while none of its tries may have happened;
-//! - no copy is sent later than [`PERIOD_MAX`] after the first one, unless a [tool](super::tool) has a longer period.
+//! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`]
+//!   (test `the_outcome_of_a_retried_write_covers_all_its_tries`);
+//! - a write gets a new number only while none of its tries may have happened (asserted);
+//! - no copy is sent later than [`PERIOD_MAX`] after the first one, unless a [tool](super::tool) has a longer period
+//!   (test `no_period_comes_near_the_time_for_which_a_key_remembers`).
 
 use std::{
     ops::RangeInclusive,

@@ -3,8 +3,9 @@
 //!
 //! A try without an answer may wait in a paused node, and arrive long after the tool has exited. Invariants:
 //! - once a write has an answer, none of its tries takes effect any more. The exception is a cluster without sessions,
-//!   and [`Retried::without_session`] counts it;
-//! - a command, which no session covers, is never sent again after a try that may have happened.
+//!   and [`Retried::without_session`] counts it (test `no_write_of_a_load_or_a_bench_arrives_late`);
+//! - a command, which no session covers, is never sent again after a try that may have happened
+//!   (test `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,7 +1,8 @@
 //! Transactions as closures. The client notes the versions that a closure reads, keeps its writes, and sends both as
 //! one [`Txn`]. If a version has changed meanwhile, the closure runs again.
 //!
-//! Invariant: a result or an error of the closure is returned only if all that it has read was there at one moment.
+//! Invariant: a result or an error of the closure is returned only if all that it has read was there at one moment
+//! (test `a_closure_returns_nothing_that_it_has_made_of_two_moments`).
 
 use std::{
     collections::BTreeMap,

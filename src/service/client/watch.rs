@@ -1,7 +1,7 @@
 //! A watch that goes on at another node when its own one fails.
 //!
 //! Invariant: the position is that behind the last event which the program has taken. Events that were received and
-//! not taken are dropped with their connection, and come again.
+//! not taken are dropped with their connection, and come again (check W).
 
 use std::{
     pin::Pin,

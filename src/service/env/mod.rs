@@ -2,9 +2,11 @@
 //! [`Env`] with tokio; the simulator implements it with madsim. No other module knows which one is in use.
 //!
 //! Invariants:
-//! - an envelope may be lost, late, duplicated or reordered; [`NetworkEvent`] reports what the network knows;
-//! - time is monotonic within an incarnation, and reaches replicated state only through a leader's log entries;
-//! - written data are durable after `sync`, names of files after `sync_dir`.
+//! - an envelope may be lost, late, duplicated or reordered; [`NetworkEvent`] reports what the network knows
+//!   (test `a_request_is_delivered_or_dropped_at_most_once`);
+//! - time is monotonic within an incarnation, and reaches replicated state only through a leader's log entries
+//!   (test `generators_differ_and_time_grows`, check A);
+//! - written data are durable after `sync`, names of files after `sync_dir` (check D).
 
 mod allow_list;
 pub mod failures;

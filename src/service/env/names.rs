@@ -2,8 +2,10 @@
 //! waits for a connection. So a look-up runs on when its caller has given up, and the next caller gets its answer.
 //!
 //! Invariants:
-//! - each call asks the name servers, unless a look-up of that host is under way: there is one at a time;
-//! - an earlier answer is used only while the new one is late, and only for a minute.
+//! - each call asks the name servers, unless a look-up of that host is under way: there is one at a time
+//!   (test `names_lead_to_the_wrong_nodes`);
+//! - an earlier answer is used only while the new one is late, and only for a minute
+//!   (test `the_first_name_server_is_dead`).
 
 use std::{
     collections::BTreeMap,

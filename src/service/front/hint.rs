@@ -1,6 +1,7 @@
 //! Tells a client which node leads a key.
 //!
-//! Invariant: a hint shows a user no shard boundary outside the prefixes that it may read.
+//! Invariant: a hint shows a user no shard boundary outside the prefixes that it may read
+//! (test `a_user_sees_no_boundary_outside_its_prefixes`).
 
 use super::Front;
 use crate::{

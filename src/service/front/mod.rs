@@ -2,7 +2,8 @@
 //! request, admits it within the limits, and measures it. Its router is private, so no protocol can pass these checks.
 //! Routes for administrators get a [`Viewer`] or an [`Admin`], which only a caller with that role can make.
 //!
-//! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together.
+//! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together
+//! (test `some_requests_stay_under_the_cap`).
 
 mod admin;
 mod clients;

@@ -2,7 +2,8 @@
 //!
 //! Invariant: no acknowledged write of a client is hidden by the reservation. The range is found empty while its first
 //! row is locked. A client's write is acknowledged only after a read of that row (`Front::guarded`), and a read waits
-//! for a lock. So either that read precedes the lock, and the scan finds the write, or it finds the reservation.
+//! for a lock. So either that read precedes the lock, and the scan finds the write, or it finds the reservation
+//! (test `the_reservation_hides_no_write_that_races_with_it`).
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,11 @@
 //! Keeps clients out of the range of the etcd layer, once it is reserved. Until then its keys are ordinary ones.
 //!
 //! Invariants:
-//! - a key of the range reaches a client only if the range was not reserved *after* that key was read;
-//! - no range deletion covers it, since a command may be applied long after it was sent;
-//! - a request that stays outside the range asks nothing.
+//! - a key of the range reaches a client only if the range was not reserved *after* that key was read
+//!   (test `no_client_sees_or_writes_it`);
+//! - no range deletion covers it, since a command may be applied long after it was sent
+//!   (test `no_client_sees_or_writes_it`);
+//! - a request that stays outside the range asks nothing (by construction).
 
 use super::Front;
 use crate::{

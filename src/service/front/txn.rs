@@ -1,6 +1,7 @@
 //! The transactions of clients.
 //!
-//! Invariant: rights and limits are checked for all keys before one is locked.
+//! Invariant: rights and limits are checked for all keys before one is locked
+//! (test `bad_input_is_refused_and_holds_no_key`).
 
 use std::collections::BTreeMap;
 

@@ -2,9 +2,11 @@
 //! pipeline do, so they share turns, raft entries and syncs.
 //!
 //! Invariants:
-//! - each part passes [`Front::execute`] by itself, with its own rights, place in flight, deadline and metrics;
-//! - the line of a part is sent when that part ends, whatever the others do;
-//! - no part waits for the client to read, since it may hold a place in a store's queue. Unread values count as memory.
+//! - each part passes [`Front::execute`] by itself, with its own rights, place in flight, deadline and metrics
+//!   (test `each_part_has_its_own_condition_limits_and_outcome`);
+//! - the line of a part is sent when that part ends, whatever the others do (test `a_dead_shard_delays_no_other_part`);
+//! - no part waits for the client to read, since it may hold a place in a store's queue. Unread values count as memory
+//!   (test `values_that_a_client_does_not_read_stay_within_the_memory_for_answers`).
 
 use std::{convert::Infallible, io::Write as _, pin::pin};
 

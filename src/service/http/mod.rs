@@ -1,9 +1,12 @@
 //! HTTP: the API, and Prophet's client URL. [`crate::port`] has their connections.
 //!
 //! Invariants:
-//! - each answer to a data request says whether it is done, did not happen, or may have happened;
-//! - each part of a request that would change its meaning is obeyed or refused;
-//! - views of the cluster are limited here, bodies and the other answers by [`crate::front`].
+//! - each answer to a data request says whether it is done, did not happen, or may have happened (check L,
+//!   check `answer`);
+//! - each part of a request that would change its meaning is obeyed or refused
+//!   (test `writes_refuse_headers_that_they_cannot_obey`);
+//! - views of the cluster are limited here, bodies and the other answers by [`crate::front`]
+//!   (test `long_heads_and_open_consoles_are_bounded`).
 
 mod admission;
 mod answers;

@@ -4,9 +4,12 @@
 //! outlasts its death or restart, and nothing is written to a disk or to Prophet's log.
 //!
 //! Invariants:
-//! - a node has all records of a run up to the last one that it has taken, except those that were too old or too many;
-//! - all times are milliseconds of this node's monotonic clock, also those of copied records;
-//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`].
+//! - a node has all records of a run up to the last one that it has taken, except those that were too old or too many
+//!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
+//! - all times are milliseconds of this node's monotonic clock, also those of copied records
+//!   (test `records_pass_through_a_third_node_once_and_keep_their_age`);
+//! - memory is bounded by [`SAMPLES_MAX`], [`EVENTS_MAX`] and [`TEXT_BYTES_MAX`]
+//!   (test `a_flood_of_one_kind_is_bounded_and_displaces_no_other`).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -1,8 +1,9 @@
 //! Counts who makes the load of a node, and keeps its latest slow requests.
 //!
 //! Invariants:
-//! - memory is bounded: a table keeps only its busiest names, and only the beginning of a long one;
-//! - under load most requests cost one atomic addition, since only a sample is counted.
+//! - memory is bounded: a table keeps only its busiest names, and only the beginning of a long one
+//!   (test `the_busiest_are_found_among_many_and_forgotten_later`);
+//! - under load most requests cost one atomic addition, since only a sample is counted (by construction).
 
 use std::{
     cmp::Reverse,

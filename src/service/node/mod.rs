@@ -1,10 +1,12 @@
 //! A running node: the drivers of Store and Prophet, and the tasks around them. Time, disk and network meet here.
 //!
 //! Invariants:
-//! - the new incarnation is durable before the node sends the first byte;
-//! - a message of another node reaches the store, Prophet or a waiting call only through [`inbound::admission`];
-//! - a node that was called by a running cluster never founds another one;
-//! - a disk that fails or hangs ends the node. Damage does not: see [`damage`].
+//! - the new incarnation is durable before the node sends the first byte (by construction);
+//! - a message of another node reaches the store, Prophet or a waiting call only through [`inbound::admission`]
+//!   (test `strangers_are_refused_and_nothing_changes`);
+//! - a node that was called by a running cluster never founds another one (check R);
+//! - a disk that fails or hangs ends the node. Damage does not: see [`damage`] (test `a_read_that_hangs_is_noticed`,
+//!   check `stopped`).
 
 mod context;
 mod damage;

@@ -3,13 +3,16 @@
 //!
 //! Invariants:
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
-//!   a command that did not happen and came alone gets it;
-//! - a node that closes its port first answers each command that it has begun, since clients send the others again;
-//! - commands that arrive together run at once, but those on one key run in their order;
+//!   a command that did not happen and came alone gets it (workload `commands`);
+//! - a node that closes its port first answers each command that it has begun, since clients send the others again
+//!   (test `each_port_keeps_each_promise`);
+//! - commands that arrive together run at once, but those on one key run in their order
+//!   (test `many_commands_arrive_at_once`);
 //! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key
-//!   by key, and so do those on all keys;
+//!   by key, and so do those on all keys (check T);
 //! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
-//!   has the memory for its reply before it happens.
+//!   has the memory for its reply before it happens
+//!   (test `pipelines_are_longer_than_the_memory_for_requests_and_replies`).
 
 mod all_keys;
 mod batch;

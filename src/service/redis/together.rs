@@ -2,7 +2,8 @@
 //!
 //! Invariant: commands on one key take effect in their order. That holds for reads too: two of them could go to
 //! different replicas, and the second would miss a write that the first has seen. So a command waits for an earlier one
-//! on its key, while those on other keys go on. Equal reads get one reply.
+//! on its key, while those on other keys go on. Equal reads get one reply
+//! (test `a_command_waits_for_the_earlier_ones_on_its_key_and_for_no_others`).
 //!
 //! The length of a reply is not known before. A command that finds no memory for it has not happened, and runs again
 //! after the replies before it are written. So do all reads after it, to keep their order. A read that

@@ -5,8 +5,9 @@
 //! answers directly, or when there is no way to it and no caller needs one.
 //!
 //! Invariants:
-//! - a call takes one way, and is sent once on each part of it;
-//! - a forwarded call ends as [`CallError::NotSent`] only if this node or the third one knows that it never left.
+//! - a call takes one way, and is sent once on each part of it (by construction);
+//! - a forwarded call ends as [`CallError::NotSent`] only if this node or the third one knows that it never left
+//!   (check L).
 
 use std::{
     collections::BTreeMap,

@@ -2,10 +2,10 @@
 //! leader, or a read to a voter on this node, and learns routes from the answers.
 //!
 //! Invariants:
-//! - a write is sent again only if an answer or the network says that it did not happen, or if it has an id;
-//! - a read may be sent again at any time;
-//! - refusals carry routes, so that a node learns them without Prophet;
-//! - a request that goes through a third node has the same three outcomes as a direct one.
+//! - a write is sent again only if an answer or the network says that it did not happen, or if it has an id (asserted);
+//! - a read may be sent again at any time (check L);
+//! - refusals carry routes, so that a node learns them without Prophet (asserted in `requests/mod.rs`);
+//! - a request that goes through a third node has the same three outcomes as a direct one (check L).
 
 mod address_book;
 mod admission;

@@ -1,6 +1,6 @@
 //! The route cache: which shard has a key, and its leader. It may be wrong, and answers correct it.
 //!
-//! Invariant: the ranges in the cache never overlap.
+//! Invariant: the ranges in the cache never overlap (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

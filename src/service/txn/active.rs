@@ -1,6 +1,6 @@
 //! Issues the ids of this node's tries, and remembers those that have not ended.
 //!
-//! Invariant: no id is issued twice. Numbers only rise, and each start of the node has a new incarnation.
+//! Invariant: no id is issued twice. Numbers only rise, and each start of the node has a new incarnation (asserted).
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,7 @@
 //! The commit point of a try: the one command that decides it, and the inquiry after a lost answer.
 //!
-//! Invariant: once a decision is sent, only its answer or the anchor's shard says whether the keys may be released.
+//! Invariant: once a decision is sent, only its answer or the anchor's shard says whether the keys may be released
+//! (test `connections_break_under_decisions`).
 
 use bytes::Bytes;
 use tokio::sync::oneshot;

@@ -1,9 +1,10 @@
 //! Reads or holds the keys of a transaction in all their shards.
 //!
 //! Invariants:
-//! - a try waits for a key only if it holds none after it, so no two tries wait for each other;
-//! - a try takes no lock while one of its shards is known to be down;
-//! - the values that a transaction has read count as the memory of answers.
+//! - a try waits for a key only if it holds none after it, so no two tries wait for each other (asserted);
+//! - a try takes no lock while one of its shards is known to be down
+//!   (test `a_dead_shard_blocks_no_key_of_a_healthy_one`);
+//! - the values that a transaction has read count as the memory of answers (asserted).
 
 use std::{collections::VecDeque, ops::Range, pin::pin};
 

@@ -3,9 +3,11 @@
 //!
 //! Invariants:
 //! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
-//!   aborted;
-//! - a try ends in another task than its request, so that it ends although its client has gone;
-//! - only transactions of the same shard share a command, so a shard that is down holds up no other one.
+//!   aborted (test `readers_reach_one_shard_late`);
+//! - a try ends in another task than its request, so that it ends although its client has gone
+//!   (test `a_client_that_vanishes_leaves_all_or_nothing_and_holds_no_key`);
+//! - only transactions of the same shard share a command, so a shard that is down holds up no other one
+//!   (by construction).
 
 use std::{
     collections::BTreeMap,

@@ -4,7 +4,8 @@
 //! each instead. If that is still too long, it has one digest for the revisions of several neighbouring spans. Such a
 //! group resumes if its shards still have those revisions.
 //!
-//! Invariant: expanding gives each key its exact position, or [`LOST`], for which the watcher gets `read-again`.
+//! Invariant: expanding gives each key its exact position, or [`LOST`], for which the watcher gets `read-again`
+//! (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,7 @@
 //! One watcher's position, and the events that lead it on.
 //!
-//! Invariant: each event carries the position that has it and all events before it, and no later one.
+//! Invariant: each event carries the position that has it and all events before it, and no later one (asserted,
+//! test `the_token_of_any_event_resumes_without_a_gap_or_a_duplicate`).
 
 use std::{mem, sync::Arc};
 

@@ -1,6 +1,7 @@
 //! The state of a node's feed: the watchers, the position in each watched range, and who asks a store for it.
 //!
-//! Invariant: each key with a position is due, or belongs to one errand that is under way.
+//! Invariant: each key with a position is due, or belongs to one errand that is under way
+//! (asserted in `watch/feeds.rs`).
 
 use std::{cmp::Reverse, sync::Arc};
 

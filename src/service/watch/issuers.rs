@@ -4,7 +4,8 @@
 //! made while all nodes were stopped, so each run of a node lies entirely before them or entirely after them. A token
 //! therefore names the run that issued it, and its revisions count only if some node still knows of that run.
 //!
-//! Invariant: a run is known only from this node's folder or from running nodes, never from a token.
+//! Invariant: a run is known only from this node's folder or from running nodes, never from a token
+//! (test `a_token_outlives_restarts_but_not_a_restore_from_earlier_copies`).
 
 use std::{
     collections::VecDeque,

@@ -3,12 +3,13 @@
 //!
 //! Invariants:
 //! - a queue gets, in order, every change of its keys after the position that its subscription has returned, or an
-//!   entry that names the gap;
-//! - positions of the feed come from stores alone, so no token can make other watchers miss a change;
-//! - the number of polls depends on the shards that are watched, and not on the watchers;
+//!   entry that names the gap (check W);
+//! - positions of the feed come from stores alone, so no token can make other watchers miss a change (by construction);
+//! - the number of polls depends on the shards that are watched, and not on the watchers (by construction);
 //! - no answer of a store waits for a watcher, and a watcher takes the next changes only when its connection has taken
-//!   the last ones;
-//! - no event leaves after this node has heard that the user may no longer read the keys.
+//!   the last ones (test `a_slow_watcher_is_cut_off_with_a_token_and_slows_no_other`);
+//! - no event leaves after this node has heard that the user may no longer read the keys
+//!   (test `a_user_watches_its_prefixes_for_as_long_as_it_has_them`).
 
 mod abridged;
 mod admission;

@@ -3,8 +3,9 @@
 //!
 //! Invariants:
 //! - the store itself destroys the older owners of the keys, so that no merge waits for Prophet. A committed `Absorb`
-//!   proves that they have ended. A newer owner may be alive;
-//! - a shard is not split before the confirmation: the new shard would keep a lagging member from its keys for ever.
+//!   proves that they have ended. A newer owner may be alive (story `a_late_merge_destroys_no_newer_shard`);
+//! - a shard is not split before the confirmation: the new shard would keep a lagging member from its keys for ever
+//!   (story `no_split_until_all_members_have_merged`).
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
 //! Messages for replicas that do not exist yet.
 //!
 //! Invariants:
-//! - memory is bounded: by the number of replicas, of messages for each, and by the length of a message;
-//! - the last message of each sender and kind is kept;
-//! - a lost message costs time only: its sender repeats it.
+//! - memory is bounded: by the number of replicas, of messages for each, and by the length of a message
+//!   (test `memory_is_bounded`);
+//! - the last message of each sender and kind is kept (test `the_last_of_each_sender_and_kind_waits`);
+//! - a lost message costs time only: its sender repeats it (check V).
 
 use std::collections::BTreeMap;
 

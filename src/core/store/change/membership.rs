@@ -7,12 +7,13 @@
 //! later replica on this store, or from Prophet's answer to a question.
 //!
 //! Invariants:
-//! - a new replica has a higher id than every replica of its shard that was destroyed here;
+//! - a new replica has a higher id than every replica of its shard that was destroyed here
+//!   (asserted in `lifecycle/mod.rs`);
 //! - a replica without data is created only over keys that no other replica holds. A replica of a new shard can be
 //!   asked for its vote before this store has applied the split. Then vote requests and the leader's first append wait,
-//!   and other messages are dropped;
+//!   and other messages are dropped (check R);
 //! - a removal names one replica id, and counts only with a newer `conf_ver` than the newest membership that is
-//!   known to include it.
+//!   known to include it (check R).
 
 use raft::eraftpb::MessageType;
 

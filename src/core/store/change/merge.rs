@@ -2,8 +2,9 @@
 //! one has it. [`crate::shard`] describes the commands, and [`super::absorb`] the left shard's part.
 //!
 //! Invariants:
-//! - every leader of a frozen shard sends it, so a merge outlasts elections;
-//! - the replicas of a frozen shard are asked to go only when all members of the left one have its rows.
+//! - every leader of a frozen shard sends it, so a merge outlasts elections (check V);
+//! - the replicas of a frozen shard are asked to go only when all members of the left one have its rows
+//!   (test `shards_grow_and_shrink_while_their_merges_are_harmed`).
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -10,16 +10,19 @@
 //! any more.
 //!
 //! Invariants:
-//! - every call that changes a group goes through [`crate::store::contained::contained`];
+//! - every call that changes a group goes through [`crate::store::contained::contained`]
+//!   (story `a_contradiction_costs_one_replica`);
 //! - a failed turn of a group writes nothing, since each group fills a batch of its own first. Only the slices of an
-//!   installation stay, and its row, so that it continues when the replica is opened again;
+//!   installation stay, and its row, so that it continues when the replica is opened again
+//!   (story `an_installation_that_raft_cannot_end_is_not_over`);
 //! - a quarantined replica sends and receives no snapshot. Its staged rows are removed, unless an installation needs
-//!   them;
+//!   them (story `a_damaged_replica_takes_its_installation_along`);
 //! - it keeps its keys until it is destroyed. For that a removal must name its replica id, and have a newer membership
-//!   than the first one that counted on it;
+//!   than the first one that counted on it (test `a_damaged_replica_is_made_anew_on_its_own_store`);
 //! - if not even the replica id can be read, the store takes no other replica of that shard until a peer or Prophet
 //!   reports a removal from this store. A store has one replica of a shard at a time, so the reported one is this one
-//!   or a later one. Its keys are not known either, so all rows without an owner are swept after it is destroyed.
+//!   or a later one. Its keys are not known either, so all rows without an owner are swept after it is destroyed
+//!   (story `an_unreadable_row_waits_to_be_told_which_it_was`).
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,8 @@
 //! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
 //! the rows of one replica become several shards.
 //!
-//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader.
+//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader
+//! (story `a_recovery_takes_no_keys_of_a_living_shard`).
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 //! dropped and begun again later. That is always safe: a preparation without its split has no effect.
 //!
 //! Invariant: all jobs together read a limited number of rows in a turn, so that a large shard does not hold up the
-//! store.
+//! store (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

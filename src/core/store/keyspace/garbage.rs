@@ -6,7 +6,7 @@
 //! the rows that a replica loses when a snapshot skips a split, but those are [spared](Garbage::spare) at first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner. That of an unfinished snapshot is garbage on
-//! the disk from its first row on.
+//! the disk from its first row on (check R).
 
 use std::collections::BTreeMap;
 

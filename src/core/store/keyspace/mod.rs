@@ -3,7 +3,7 @@
 //! - a snapshot on its way **reserves** its keys, so that no other replica takes them;
 //! - rows of destroyed replicas are **garbage** until they are removed.
 //!
-//! Invariant: the ranges of different shards never overlap.
+//! Invariant: the ranges of different shards never overlap (asserted).
 
 pub mod garbage;
 pub mod ranges;

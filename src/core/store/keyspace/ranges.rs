@@ -1,6 +1,6 @@
 //! The ranges that replicas hold, by start and by shard.
 //!
-//! Invariant: ranges never overlap.
+//! Invariant: ranges never overlap (asserted).
 
 use std::{collections::BTreeMap, ops::Bound};
 

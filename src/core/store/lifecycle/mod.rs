@@ -19,9 +19,9 @@
 //! The membership itself changes in the shard's log, where the leader proposes Prophet's orders.
 //!
 //! Invariants:
-//! - a shard has one replica on a store, in one state;
+//! - a shard has one replica on a store, in one state (asserted in `lifecycle/replica.rs`);
 //! - one batch removes a replica's log, hard state and row, and writes its tombstone: no replica with this id or a
-//!   lower one comes back. Its data become garbage, of which each turn removes a slice.
+//!   lower one comes back. Its data become garbage, of which each turn removes a slice (asserted, check R).
 
 pub mod replica;
 

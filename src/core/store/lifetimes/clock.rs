@@ -7,7 +7,7 @@
 //!
 //! Invariant: no clock counts more time than has passed since the proposal of any entry that its replica has applied.
 //! A leader may lag behind a follower, so each entry with a time sets the follower's clock, also backwards. For the
-//! same reason a leader proposes no time before it has applied all entries of earlier leaders.
+//! same reason a leader proposes no time before it has applied all entries of earlier leaders (check K).
 
 use super::Lifetimes;
 use crate::{

@@ -4,7 +4,7 @@
 //! key that is not removed yet.
 //!
 //! Invariant: the leader knows the next keys that expire. After its election it walks over all rows, in slices, and
-//! again when it has removed the keys that it knew.
+//! again when it has removed the keys that it knew (workload `ttls`).
 
 mod clock;
 mod drive;

@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - a shard is a piece only if its log has not changed between the view and the coordinator's `Resume`, and a
-//!   majority confirms its leader afterwards. So a pause that ends early costs a retry, and no safety;
-//! - writes are paused for a tenth of the time at most;
-//! - while an administrator asks for a cut, no other cut begins a pause;
-//! - few views are held, and none for long if no page is asked for.
+//!   majority confirms its leader afterwards. So a pause that ends early costs a retry, and no safety
+//!   (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
+//! - writes are paused for a tenth of the time at most (asserted, check V);
+//! - while an administrator asks for a cut, no other cut begins a pause (asserted);
+//! - few views are held, and none for long if no page is asked for (asserted, check V).
 
 use std::{
     collections::{BTreeMap, VecDeque},

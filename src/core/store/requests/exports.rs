@@ -1,9 +1,10 @@
 //! Exports, for backups: all rows of a shard, page by page, as they were when the first page was read.
 //!
 //! Invariants:
-//! - all pages come from the view of the first one, whatever happens to the shard meanwhile;
+//! - all pages come from the view of the first one, whatever happens to the shard meanwhile
+//!   (story `an_export_shows_one_moment`);
 //! - few views are held, and none for long if no page is asked for: a view keeps disk space from being used again, and
-//!   rows in memory.
+//!   rows in memory (asserted, check V).
 
 use std::collections::BTreeMap;
 

@@ -4,8 +4,9 @@
 //! lets requests wait in line instead of filling the log, and finds the holds that last too long.
 //!
 //! Invariants:
-//! - a request that waits here has not happened, and is refused when its time or the leadership is over;
-//! - requests leave a line by their deadlines, and none passes one that is about to hold the key. So none starves.
+//! - a request that waits here has not happened, and is refused when its time or the leadership is over (asserted);
+//! - requests leave a line by their deadlines, and none passes one that is about to hold the key. So none starves
+//!   (asserted).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,10 +1,12 @@
 //! Answers polls for the changes of keys, from the histories. A poll without news waits for the turns of its shards.
 //!
 //! Invariants:
-//! - a replica answers only for its own keys, since the revisions of different shards do not compare;
-//! - a frozen replica hands out its last changes, and never says that there are none: its keys change in another shard;
-//! - a poll wakes no group and reads no row;
-//! - a poll that waits follows the revisions of its shards, so the loss of changes of other keys does not concern it.
+//! - a replica answers only for its own keys, since the revisions of different shards do not compare (asserted);
+//! - a frozen replica hands out its last changes, and never says that there are none: its keys change in another shard
+//!   (asserted);
+//! - a poll wakes no group and reads no row (by construction);
+//! - a poll that waits follows the revisions of its shards, so the loss of changes of other keys does not concern it
+//!   (check W).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,7 @@
 //! Deletions of ranges, and the sweeps of their rows, in the shards that this store leads.
 //!
-//! Invariant: a deletion ends before the first key that is held, or that a command before it in the log may hold.
+//! Invariant: a deletion ends before the first key that is held, or that a command before it in the log may hold
+//! (asserted, story `the_deletion_of_a_range_ends_before_a_held_key`).
 
 use bytes::Bytes;
 

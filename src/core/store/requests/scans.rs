@@ -2,7 +2,7 @@
 //! view never changes, so the page is the same on any thread.
 //!
 //! Invariant: only a plain page is answered in this way. A scan that meets a lock, an expired key or damage returns to
-//! the store as a new request, and is then read in a turn.
+//! the store as a new request, and is then read in a turn (check L).
 
 use super::{
     read::{SCAN_BYTES_MAX, Times, page_limits},

@@ -2,8 +2,8 @@
 //! filled up, the whole store would wait for the flush: reads and heartbeats too, and it would lose its leaderships.
 //!
 //! Invariants:
-//! - a write waits only for a part of the time that it has left;
-//! - the end of a transaction never waits, since its keys are held.
+//! - a write waits only for a part of the time that it has left (asserted);
+//! - the end of a transaction never waits, since its keys are held (asserted).
 
 use super::{limits::check_load, waiting::Waiting};
 use crate::{

@@ -4,11 +4,13 @@
 //!
 //! Invariants:
 //! - a replica takes part in nothing while its data are replaced: it gets no tick or message, and refuses requests.
-//!   It is not destroyed either, unless it is quarantined;
-//! - an installation begins only if raft will take the snapshot, and nothing can change that until its end;
-//! - rows are moved only after all old ones are gone. The batch that moves the first row also records that;
+//!   It is not destroyed either, unless it is quarantined (story `no_read_sees_a_half_installed_snapshot`);
+//! - an installation begins only if raft will take the snapshot, and nothing can change that until its end
+//!   (check `quarantined`);
+//! - rows are moved only after all old ones are gone. The batch that moves the first row also records that
+//!   (story `an_installation_survives_crashes`);
 //! - the row of an installation is removed in the batch in which raft takes the snapshot, or in that which destroys the
-//!   replica.
+//!   replica (test `the_receiver_of_a_snapshot_crashes_at_every_step`).
 
 use bytes::Bytes;
 

@@ -3,9 +3,11 @@
 //! once. No read finds them before the installation, and they are garbage if the snapshot is given up.
 //!
 //! Invariants:
-//! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them;
-//! - a chunk is acknowledged when it is durable. Chunks are staged in order, and a limited number of early ones wait;
-//! - after a restart the rows so far are useless: they are removed in slices, and the sender begins again.
+//! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them (asserted);
+//! - a chunk is acknowledged when it is durable. Chunks are staged in order, and a limited number of early ones wait
+//!   (asserted, test `chunks_wait_in_whatever_order_they_come_and_memory_is_bounded`);
+//! - after a restart the rows so far are useless: they are removed in slices, and the sender begins again
+//!   (story `a_receiver_that_restarts_begins_anew`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,12 +2,13 @@
 //! receiver acknowledges them.
 //!
 //! Invariants:
-//! - all chunks of a snapshot come from one view, that of its index;
+//! - all chunks of a snapshot come from one view, that of its index
+//!   (story `what_is_written_during_a_snapshot_follows_it`);
 //! - at most `max-concurrency-snap-chunks` chunks of all snapshots are on their way, and to one store about the bytes
-//!   of its [window](Windows);
-//! - a chunk that is sent again has the same rows;
+//!   of its [window](Windows) (asserted);
+//! - a chunk that is sent again has the same rows (asserted);
 //! - a snapshot ends when its receiver makes no progress, or after a fixed time, since its view costs disk space. Then
-//!   raft begins another one.
+//!   raft begins another one (check V).
 
 use std::collections::BTreeMap;
 

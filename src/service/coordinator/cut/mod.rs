@@ -1,9 +1,9 @@
 //! Makes cuts, and reads their pages. A node keeps nothing that a cut needs: the stores name their pieces to any node.
 //!
 //! Invariants:
-//! - only stores count whose pauses have all begun before the first of them ends;
+//! - only stores count whose pauses have all begun before the first of them ends (check T);
 //! - a held key has its transaction's write if the anchor is committed in the cut. So a cut splits no transaction, and
-//!   waits for none.
+//!   waits for none (check T).
 
 mod pieces;
 

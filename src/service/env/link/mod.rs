@@ -5,10 +5,11 @@
 //! reason in a last frame, so that both can log it. A node sends another hello when it learns its cluster or store.
 //!
 //! Invariants:
-//! - no envelope passes before an accepted hello, and none that contradicts it;
-//! - a frame is decoded only when it is complete and its checksum is right;
-//! - an announced length is compared with the limit first, and memory grows only with received bytes;
-//! - a verdict ends the link for good.
+//! - no envelope passes before an accepted hello, and none that contradicts it (test `nothing_comes_before_the_hello`);
+//! - a frame is decoded only when it is complete and its checksum is right (test `a_flipped_bit_never_passes`);
+//! - an announced length is compared with the limit first, and memory grows only with received bytes
+//!   (test `an_announced_length_allocates_nothing`);
+//! - a verdict ends the link for good (test `a_flipped_bit_never_passes`).
 //!
 //! The link sends no keep-alive. raft's heartbeats notice a silent peer, and [`super::real`] leaves dead connections to
 //! the kernel.

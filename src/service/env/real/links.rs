@@ -7,8 +7,9 @@
 //! holds for both directions even if one is cut, since acknowledgements travel the other way.
 //!
 //! Invariants:
-//! - the last command counts alone, and one with a lower number than another before it changes nothing;
-//! - a broken stream stays broken.
+//! - the last command counts alone, and one with a lower number than another before it changes nothing
+//!   (test `an_old_command_and_one_of_too_many_links_change_nothing`);
+//! - a broken stream stays broken (test `a_reset_breaks_what_stands_and_nothing_that_comes_after_it`).
 
 use std::{
     collections::BTreeMap,

@@ -11,13 +11,16 @@
 //! [`NetworkEvent::PeerLost`] says so when the connection breaks, unless the other side says [`goodbye`].
 //!
 //! Invariants:
-//! - `send` and `reply` never wait, so no caller can be part of a deadlock;
-//! - a dropped envelope was not written, not even in part;
+//! - `send` and `reply` never wait, so no caller can be part of a deadlock (by construction);
+//! - a dropped envelope was not written, not even in part (test `a_request_is_delivered_or_dropped_at_most_once`);
 //! - after `PeerLost` no event of that connection follows. It comes after the `Dropped` of all that the connection
-//!   had queued, and before the next one is dialled. An envelope that finds the queue closed may be reported later;
+//!   had queued, and before the next one is dialled. An envelope that finds the queue closed may be reported later
+//!   (test `a_lost_peer_comes_back_in_a_new_incarnation`);
 //! - the reader of a connection waits while the node has too many events, and so does the peer's writer behind it.
-//!   Writers never wait for readers of the same node, so two nodes cannot block each other;
-//! - all tasks end when the last handle or the receiver of events is dropped.
+//!   Writers never wait for readers of the same node, so two nodes cannot block each other
+//!   (test `a_full_queue_gives_back_and_a_slow_node_slows_its_peer`);
+//! - all tasks end when the last handle or the receiver of events is dropped
+//!   (test `the_tasks_end_with_the_last_handle`).
 //!
 //! Limits: one queue of events serves all channels, so a node that is slow to take snapshots is slow to take
 //! heartbeats. If a node takes no events at all, a `Dropped` may be lost, and the caller waits for its time-out. A

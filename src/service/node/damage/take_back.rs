@@ -1,9 +1,12 @@
 //! Takes the files back that a stopped node has set aside, for when they turn out to be sound.
 //!
 //! Invariants:
-//! - the files are whole, and no node that answers has heard of a write that they lack;
-//! - their store has no successor and was not given up. Either may have voted or served in its place;
-//! - no file is removed, and a refusal changes no file of an engine but as the next start would.
+//! - the files are whole, and no node that answers has heard of a write that they lack
+//!   (test `an_old_copy_is_not_taken_back`);
+//! - their store has no successor and was not given up. Either may have voted or served in its place
+//!   (test `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
+//! - no file is removed, and a refusal changes no file of an engine but as the next start would
+//!   (test `whole_files_are_taken_back_with_all_their_writes`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,9 +10,9 @@
 //! | `displaced-N.*` | These files made room for those that were taken back. |
 //!
 //! Invariants:
-//! - here a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`];
+//! - here a file with data is renamed or removed only with a [`Proof`] of [`crate::folder_life`] (by construction);
 //! - `store.given-up` is durable before the first file is renamed, and is renamed after the last. So a power cut never
-//!   leaves a part of the old files in use.
+//!   leaves a part of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
 
 use std::{collections::BTreeSet, io, path::PathBuf};
 

@@ -1,6 +1,7 @@
 //! Syncs the staged batches of a driver beside its turns, and holds back what depends on them.
 //!
-//! Invariant: a message that must follow a commit leaves when all batches before it that need a sync have had one.
+//! Invariant: a message that must follow a commit leaves when all batches before it that need a sync have had one
+//! (asserted in `driver/drive.rs`, check D).
 
 use std::{collections::VecDeque, future::pending, path::Path};
 

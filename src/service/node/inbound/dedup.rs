@@ -1,9 +1,10 @@
 //! Deduplication: a request is proposed once, however often the network delivers its envelope.
 //!
 //! Invariants:
-//! - a number of a sender's incarnation is new once;
-//! - an envelope of an earlier incarnation of its sender is never new;
-//! - memory is bounded: all numbers below a floor count as seen. That can lose an answer, but never repeats a write.
+//! - a number of a sender's incarnation is new once (asserted);
+//! - an envelope of an earlier incarnation of its sender is never new (asserted);
+//! - memory is bounded: all numbers below a floor count as seen. That can lose an answer, but never repeats a write
+//!   (asserted).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! Sends requests on for nodes whose own link to the receiver is cut.
 //!
 //! Invariants:
-//! - a request is sent on once, and never through yet another node;
-//! - [`Response::NotForwarded`] is the answer only to a request that has not left this node.
+//! - a request is sent on once, and never through yet another node (by construction);
+//! - [`Response::NotForwarded`] is the answer only to a request that has not left this node (check L).
 
 use std::{sync::Arc, time::Duration};
 

@@ -13,7 +13,8 @@
 //! For the same reason a new node inherits the restriction from the member that takes it in. The list ends when it has
 //! all addresses that the node knows. Older builds ignore the row.
 //!
-//! Invariant: a node with an allow-list neither calls another address nor sends a peer to one.
+//! Invariant: a node with an allow-list neither calls another address nor sends a peer to one
+//! (test `no_node_of_a_drill_calls_one_that_was_not_copied`).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

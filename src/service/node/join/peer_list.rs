@@ -2,7 +2,7 @@
 //!
 //! Invariant: at most one of the nodes with a list founds a cluster. It is the first host of that list, and it does so
 //! only after each other host has answered that it has the same list and no cluster. Silence never counts: a silent
-//! peer may hold all the data.
+//! peer may hold all the data (test `only_the_first_peer_founds_and_only_after_all_have_answered`, check R).
 
 use std::time::Duration;
 

@@ -2,7 +2,8 @@
 //! Prophet that goes on alone gets them back from here.
 //!
 //! Invariant: users and settings never go back. Prophet's leader asks a majority before it sends them, this node has one
-//! question under way at a time and takes no older stamp, and no request is served by a list that a restart would forget.
+//! question under way at a time and takes no older stamp, and no request is served by a list that a restart would
+//! forget (asserted, check `access`).
 
 use std::{
     sync::{Arc, Mutex},

@@ -1,9 +1,10 @@
 //! Lua scripts. The node that is asked evaluates one while it holds the declared keys, so no replica ever runs it.
 //!
 //! Invariants:
-//! - each script gets a new Lua state, on a thread outside of the runtime;
-//! - a script reaches nothing but its arguments and its declared keys;
-//! - a script that passes a limit ends, whatever it catches, and its transaction changes nothing.
+//! - each script gets a new Lua state, on a thread outside of the runtime (by construction);
+//! - a script reaches nothing but its arguments and its declared keys (test `the_replies_are_those_of_the_list`);
+//! - a script that passes a limit ends, whatever it catches, and its transaction changes nothing
+//!   (test `a_script_ends_at_its_limits_and_leaves_nothing`).
 
 mod budget;
 mod cache;
