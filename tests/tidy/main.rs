@@ -149,6 +149,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "trial",
             "orders",
             "run",
+            "minimise",
             "scale",
             "shrink",
             "sweep",
@@ -248,8 +249,17 @@ fn modules_import_only_those_below_them() {
             if name.iter().any(|part| part == "tests.rs" || part == "tests") {
                 continue;
             }
-            let module = name.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
-            if matches!(module, "lib" | "main") {
+            // The simulator's root re-exports its tools, so each has a place of its own.
+            let module = name
+                .strip_prefix("tools")
+                .unwrap_or(name)
+                .iter()
+                .next()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .trim_end_matches(".rs");
+            if matches!(module, "lib" | "main" | "mod" | "absent") {
                 continue;
             }
             let own = height(module).unwrap_or_else(|| panic!("{root}/{module} has no place in LAYERS"));
@@ -280,9 +290,16 @@ fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
         |path: &Path| if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
     let sources = files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs"));
     let modules: BTreeMap<PathBuf, String> = sources.map(|path| (module(&path), code(&path))).collect();
+    // The simulator's root re-exports its tools.
+    let from_root = |item: PathBuf| {
+        let root = Path::new(ROOT).join(root);
+        let first = item.iter().next().unwrap();
+        let is_tool = !modules.contains_key(&root.join(first)) && modules.contains_key(&root.join("tools").join(first));
+        if is_tool { root.join("tools").join(item) } else { root.join(item) }
+    };
     let imports = modules.iter().map(|(module, code)| {
         let near = paths_after(code, "super::").into_iter().map(|item| module.with_file_name(item));
-        let far = paths_after(code, "crate::").into_iter().map(|item| Path::new(ROOT).join(root).join(item));
+        let far = paths_after(code, "crate::").into_iter().map(from_root);
         let homes = near.chain(far).filter_map(|item| home(&item, &modules));
         (module.clone(), homes.filter(|home| !module.starts_with(home)).collect())
     });
