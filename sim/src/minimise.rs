@@ -1,5 +1,5 @@
-//! The parts to leave out next: all, then halves, quarters and so on, down to single ones (delta debugging, Zeller and
-//! Hildebrandt 2002, without its complements: those come as the next halves).
+//! A failing run, and the parts to leave out of it next: all, then halves, quarters and so on, down to single ones
+//! (delta debugging, Zeller and Hildebrandt 2002, without its complements: those come as the next halves).
 
 use crate::{knobs::Knobs, plan::Plan, run::Report};
 

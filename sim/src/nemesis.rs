@@ -86,7 +86,7 @@ impl Nemesis for Tasks {
         world.heal_nodes();
         world.heal_machines();
         self.drained.end(world).into_iter().for_each(|task| drop(spawn(task)));
-        world.record().observer.healed(world.now());
+        world.record().observer.reporter().healed(world.now());
     }
 
     fn change_settings(world: &World, changes: &[Change]) {

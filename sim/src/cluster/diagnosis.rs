@@ -11,9 +11,11 @@ pub async fn note_if_unrecovered(cluster: &impl Cluster) {
         return;
     }
     let observer = &cluster.record().observer;
-    if observer.lacks_status() {
+    if observer.reporter().lacks_status() {
         let at = show::time(cluster.now());
-        observer.note_status(format!("what `ctl status` says at {at}:\n  {}", ask(cluster).await.join("\n  ")));
+        observer
+            .reporter()
+            .note_status(format!("what `ctl status` says at {at}:\n  {}", ask(cluster).await.join("\n  ")));
     }
 }
 

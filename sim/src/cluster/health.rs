@@ -30,18 +30,24 @@ impl Voters {
 
 fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
     let observer = &world.record().observer;
-    let groups = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id)).map(|shard| {
-        let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
-        for peer in shard.voters() {
-            let home = observer.node_of(shard.id, peer.replica);
-            let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
-            match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
-                Some(node) => voters.serving.push(node),
-                None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
+    let groups = observer
+        .model()
+        .shards
+        .descriptors()
+        .into_iter()
+        .filter(|shard| !observer.model().shards.is_absorbed(shard.id))
+        .map(|shard| {
+            let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
+            for peer in shard.voters() {
+                let home = observer.model().shards.node_of(shard.id, peer.replica);
+                let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
+                match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
+                    Some(node) => voters.serving.push(node),
+                    None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
+                }
             }
-        }
-        (shard.id, voters)
-    });
+            (shard.id, voters)
+        });
     groups.collect()
 }
 
@@ -78,7 +84,7 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
              with {called}"
         ));
     }
-    let is_whole = world.record().observer.is_calm_since(began) && !world.lost_a_folder();
+    let is_whole = world.record().observer.model().is_calm_since(began) && !world.lost_a_folder();
     if let Some(problem) = troubles(&called).into_iter().find(|what| is_whole && !what.contains(" shards ")) {
         world.misleads(format!("node{node} reports of a calm cluster that {problem}"));
     }

@@ -83,7 +83,7 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     if knobs.has_users {
         login::are_strangers_refused(cluster).await?;
     }
-    cluster.record().observer.lingering().map_or(Ok(()), Err)
+    cluster.record().observer.model().shards.lingering().map_or(Ok(()), Err)
 }
 
 /// The node that is asked for the others: node1, which loses its folder in few plans.
@@ -130,7 +130,7 @@ pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
 /// voter until its successor has come.
 pub async fn is_prophet_alive(cluster: &impl Cluster) -> Result<bool, String> {
     let voters = converge::prophet_voters(&get(cluster, someone(cluster)?, "/prophet").await?)?;
-    let living = cluster.record().observer.prophet_members();
+    let living = cluster.record().observer.model().shards.prophet_members();
     Ok(voters.iter().all(|voter| living.values().any(|living| living.0 == *voter)))
 }
 

@@ -157,7 +157,7 @@ impl FaultType for AtProbe {
         // The Rust client has probes too, and runs on no node.
         let Some(node) = world.node_on(machine) else { return Injected::Skipped };
         if situation != self.probe {
-            world.record().observer.fault(
+            world.record().observer.reporter().fault(
                 world.now(),
                 Duration::ZERO,
                 format!("at-probe takes \"{situation}\" instead"),

@@ -69,8 +69,9 @@ impl Breakable for World {
 
     async fn leader_of(&self, key: &str) -> Option<usize> {
         let observer = &self.record().observer;
-        let shard = observer.descriptors().into_iter().find(|shard| shard.range.contains(key.as_bytes()))?;
-        observer.leaders().into_iter().find(|(led, _)| *led == shard.id).map(|(_, leader)| leader.node)
+        let shard =
+            observer.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(key.as_bytes()))?;
+        observer.model().leaders().into_iter().find(|(led, _)| *led == shard.id).map(|(_, leader)| leader.node)
     }
 
     fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
@@ -92,7 +93,7 @@ impl Breakable for World {
     }
 
     async fn kill(&self, node: usize) -> bool {
-        let learners = self.record().observer.learners_on(node);
+        let learners = self.record().observer.model().shards.learners_on(node);
         let was_there = self.kill(node, KillKind::Process).await;
         if was_there {
             self.record().count("learners killed", learners as u64);

@@ -158,7 +158,7 @@ impl BitFlip {
         if let (VALUES, Some(bytes)) = (file, &aim) {
             world.rot(node, bytes.clone());
             if !world.knobs().all_know(ClusterVersion::REPAIRS) {
-                world.record().observer.damage_value(node);
+                world.record().observer.checks().quarantine.damage_value(node);
             }
             return true;
         }
@@ -242,7 +242,10 @@ pub(super) async fn wait_for_all_voters(world: &World) -> bool {
 }
 
 async fn has_all(world: &World) -> bool {
-    let seems_so = || !world.record().observer.is_damaged() && world.nodes_in(State::Up).len() == world.knobs().nodes;
+    let seems_so = || {
+        !world.record().observer.checks().quarantine.is_damaged()
+            && world.nodes_in(State::Up).len() == world.knobs().nodes
+    };
     // Another fault may begin while nodes are asked.
     seems_so() && probe::is_fully_replicated(world).await.is_ok() && seems_so()
 }
@@ -257,7 +260,7 @@ fn at_rest(world: &World, node: usize, group: u64, what: Broken) -> Result<Optio
     let Some(shard) = group.checked_rem(shards.len() as u64).map(|index| shards[index as usize]) else {
         return Ok(None);
     };
-    if !world.record().observer.damage(node, shard) {
+    if !world.record().observer.checks().quarantine.damage(node, shard) {
         return Ok(None);
     }
     let mut batch = Batch::new(view);

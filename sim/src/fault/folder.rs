@@ -138,12 +138,19 @@ impl EmptyFolder {
 
 fn living_shards(world: &World) -> Vec<Shard> {
     let observer = &world.record().observer;
-    observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id)).collect()
+    observer
+        .model()
+        .shards
+        .descriptors()
+        .into_iter()
+        .filter(|shard| !observer.model().shards.is_absorbed(shard.id))
+        .collect()
 }
 
 /// The nodes with a voter of `shard`, other than the `lost` ones.
 fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> {
-    let nodes = shard.voters().filter_map(|peer| world.record().observer.node_of(shard.id, peer.replica));
+    let nodes =
+        shard.voters().filter_map(|peer| world.record().observer.model().shards.node_of(shard.id, peer.replica));
     nodes.filter(|node| !lost.contains(node)).collect()
 }
 
@@ -229,7 +236,7 @@ impl FaultType for EmptyFolder {
             return self.lose_majorities(site).await;
         }
         let store = store_of(world, node).await;
-        let member = world.record().observer.prophet_members().remove(&node);
+        let member = world.record().observer.model().shards.prophet_members().remove(&node);
         let drained = store.filter(|_| self.is_drained);
         let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
         if !world.kill(node, KillKind::Power).await {
@@ -433,7 +440,7 @@ async fn wait_for_a_loss(world: &World) -> bool {
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     let patience = world.now() + MEMBER_MARGIN;
     while world.now() < patience {
-        match world.record().observer.prophet_members().get(&node) {
+        match world.record().observer.model().shards.prophet_members().get(&node) {
             Some(after) if *after == before => {
                 let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");
                 return world.record().violation(Invariant::Ranges, world.now(), message);

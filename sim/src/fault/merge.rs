@@ -35,10 +35,10 @@ async fn choose_border(cluster: &impl Cluster, number: u64) -> Option<String> {
 
 /// Asks for a merge of the shard that begins at `key`. Whether it was done.
 pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
-    let command = cluster.record().observer.may_merge(key, cluster.now());
+    let command = cluster.record().observer.checks().borders.may_merge(key, cluster.now());
     let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
     if is_done {
-        cluster.record().observer.border_changed(command, cluster.now());
+        cluster.record().observer.checks().borders.done(command, cluster.now());
     }
     is_done
 }
@@ -46,12 +46,12 @@ pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> boo
 /// The same, and a merge that was acknowledged has been committed.
 async fn merge_and_judge(site: &Site<World>, number: u64, key: &str) -> bool {
     let (world, observer) = (&site.cluster, &site.cluster.record().observer);
-    let right = observer.descriptors().into_iter().find(|shard| shard.range.start == key.as_bytes());
+    let right = observer.model().shards.descriptors().into_iter().find(|shard| shard.range.start == key.as_bytes());
     if !merge(world, number, key).await {
         return false;
     }
     report(site, key);
-    if let Some(right) = right.filter(|right| !observer.is_absorbed(right.id)) {
+    if let Some(right) = right.filter(|right| !observer.model().shards.is_absorbed(right.id)) {
         world.misleads(format!("a merge is acknowledged, and its shard goes on: {}", show::shard(&right)));
     }
     true

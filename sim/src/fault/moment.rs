@@ -204,7 +204,7 @@ impl FaultType for AtMoment {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(number) = site.cluster.record().observer.next_moment(self.moment).await else {
+        let Some(number) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
             return Injected::Skipped;
         };
         pause(self.delay).await;
@@ -241,7 +241,7 @@ impl FaultType for Rush {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = site.cluster.record().observer.next_moment(self.moment).await else {
+        let Some(node) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
             return Injected::Skipped;
         };
         pause(self.delay).await;

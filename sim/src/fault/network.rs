@@ -350,13 +350,13 @@ impl FaultType for Reset {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let observer = &site.cluster.record().observer;
-        let before = observer.leaders();
+        let before = observer.model().leaders();
         if !site.cluster.reset(self.a, self.b).await {
             return Injected::Skipped;
         }
         site.report(Duration::ZERO, &format!("the connections between node{} and node{} break", self.a, self.b));
         site.cluster.sleep(site.cluster.knobs().election_timeout() * 2).await;
-        let after: BTreeMap<_, _> = observer.leaders().into_iter().collect();
+        let after: BTreeMap<_, _> = observer.model().leaders().into_iter().collect();
         let lost = before.iter().filter(|(shard, leader)| after.get(shard) != Some(leader)).count();
         site.cluster.record().count("leaders that changed after a reset", lost as u64);
         Injected::Yes

@@ -61,7 +61,7 @@ impl FaultType for RemoveVoter {
         let dead = group % world.knobs().nodes;
         let is_whole = wait_for_all_voters(world).await;
         let Some(store) = store_of(world, dead).await.map(StoreId) else { return Injected::Skipped };
-        let mut shards = world.record().observer.descriptors();
+        let mut shards = world.record().observer.model().shards.descriptors();
         shards.retain(|shard| shard.peers.len() == 3 && shard.voters().count() == 3 && shard.peer_on(store).is_some());
         if !is_whole || shards.is_empty() || world.truth().procedure.is_some() {
             return Injected::Skipped;
@@ -77,12 +77,12 @@ impl FaultType for RemoveVoter {
             world.end(dead, KillKind::Process);
             let incarnation = world.incarnation(dead);
             world.sleep(world.knobs().election_timeout() * MISSED_AFTER).await;
-            world.record().observer.may_shrink(shard.id);
+            world.record().observer.checks().members.may_shrink(shard.id);
             let order = json!({ "command": "remove-replica", "shard": shard.id.0, "store": leaving.0 });
             procedure.send(&Call::post("/operators", order)).await;
             world.sleep(ORDER_WATCHED).await;
             let is_still_dead = world.incarnation(dead) == incarnation && world.state(dead) == State::Down;
-            let now = world.record().observer.descriptors().into_iter().find(|now| now.id == shard.id);
+            let now = world.record().observer.model().shards.descriptors().into_iter().find(|now| now.id == shard.id);
             if is_still_dead && now.is_some_and(|now| now.voters().count() == 2 && now.peer_on(store).is_some()) {
                 world.misleads(format!(
                     "{} is left with two voters, and that on node{dead} has long been dead",
@@ -282,7 +282,15 @@ impl Procedure {
 
     async fn empty(&mut self, store: u64) {
         let world = self.world.clone();
-        while world.record().observer.descriptors().iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
+        while world
+            .record()
+            .observer
+            .model()
+            .shards
+            .descriptors()
+            .iter()
+            .any(|shard| shard.peer_on(StoreId(store)).is_some())
+        {
             // Another fault may have ended the drain.
             let drained = self.send(&command("drain", "store", store)).await;
             self.wait(format!("gets {drained} for the drain of {}", StoreId(store))).await;
@@ -310,7 +318,7 @@ impl Procedure {
                 .await;
         }
         world.record().count("stores removed", 1);
-        let shards = world.record().observer.descriptors();
+        let shards = world.record().observer.model().shards.descriptors();
         if let Some(shard) = shards.iter().find(|shard| shard.voters().any(|peer| peer.store.0 == store)) {
             world.misleads(format!("{} is removed, and has a voter of {}", StoreId(store), shard.id));
         }

@@ -77,7 +77,7 @@ impl Configure {
             _ => None,
         };
         if let Some(replicas) = self.replicas() {
-            world.record().observer.want_voters_at_most(replicas);
+            world.record().observer.checks().members.want_at_most(replicas);
         }
         let call = Call::post("/config", json!({ "key": self.key, "value": self.value }));
         let called = call.to_any(world, number).await;

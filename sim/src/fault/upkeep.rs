@@ -96,7 +96,7 @@ impl Upkeep {
     async fn take_down(&self, procedure: &Procedure, node: usize) {
         let world = &procedure.world;
         let text = format!("{}: node{node} goes for {}", self.name(), show::time(self.down));
-        world.record().observer.fault(world.now(), self.down, text);
+        world.record().observer.reporter().fault(world.now(), self.down, text);
         if self.replaces_disks {
             procedure.wipe(node).await;
         } else if world.ask_to_stop(node) {
@@ -130,7 +130,12 @@ impl Procedure {
     async fn wait_until_rejoined(&self, node: usize, lost: Option<u64>) {
         self.wait_until_ready(node, "/ready?strict=true").await;
         let observer = &self.world.record().observer;
-        let mut shards = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id));
+        let mut shards = observer
+            .model()
+            .shards
+            .descriptors()
+            .into_iter()
+            .filter(|shard| !observer.model().shards.is_absorbed(shard.id));
         if let Some(shard) = shards.find(|shard| shard.voters().any(|peer| Some(peer.store.0) == lost)) {
             self.world.misleads(format!("node{node} is strictly ready, and {} has a voter on its lost disk", shard.id));
         }

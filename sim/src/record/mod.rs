@@ -104,7 +104,7 @@ impl Record {
         let lasting = if lasts.is_zero() { String::new() } else { format!(" (for {})", show::time(lasts)) };
         let text = format!("{kind}: {what}{lasting}");
         self.announce(&format!("{:>9.3} s  {text}", at.as_secs_f64()));
-        self.observer.fault(at, lasts, text);
+        self.observer.reporter().fault(at, lasts, text);
     }
 
     /// How often a fault happened so far.
@@ -126,7 +126,7 @@ impl Record {
         let found = lock(&self.look).as_mut().and_then(|look| look(&history));
         if let Some((invariant, finding)) = found {
             let now = Duration::from_nanos(history.last().expect("pushed just now").time);
-            self.observer.finding(invariant, now, finding);
+            self.observer.reporter().finding(invariant, now, finding);
         }
     }
 
@@ -184,7 +184,7 @@ impl Record {
 
     /// Something must not be.
     pub fn violation(&self, invariant: Invariant, at: Duration, message: String) {
-        self.observer.violation(invariant, at, message);
+        self.observer.reporter().violation(invariant, at, message);
     }
 
     /// The counters so far.

@@ -160,20 +160,22 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     });
     let end = match outcome {
         Ok((end, contained)) => {
-            for message in contained.into_iter().filter(|message| !record.observer.is_panic_of_damage(message)) {
+            for message in
+                contained.into_iter().filter(|message| !record.observer.checks().quarantine.explains(message))
+            {
                 record.violation(Invariant::Panic, end.simulated, message);
             }
             end
         }
         Err(message) => {
-            let at = record.observer.last_seen();
+            let at = record.observer.reporter().last_seen();
             record.violation(Invariant::Panic, at, message);
             End { simulated: at }
         }
     };
     record.count_probes(probe::take());
     let history = record.take_history();
-    let is_cut_short = options.until == Until::FirstViolation && record.observer.is_violated();
+    let is_cut_short = options.until == Until::FirstViolation && record.observer.reporter().is_violated();
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };
     if !is_cut_short {
         compare_with_model(&record, &history);
@@ -186,9 +188,8 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     let recorded = trace.take_recording().map(|mut recording| {
         // A page has lanes for the nodes of the cluster only.
         recording.keep_nodes(options.knobs.nodes);
-        Recorded { recording, faults: record.observer.faults(), history, ..Recorded::default() }
+        Recorded { recording, faults: record.observer.reporter().faults(), history, ..Recorded::default() }
     });
-    let reached = record.observer.take_reached();
     record.observer.release();
     Report {
         knobs: options.knobs,
@@ -203,7 +204,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
         asked: record.take_asked(),
         recorded,
         counters: record.counters(),
-        reached,
+        reached: Default::default(),
         trace_hash: Some(trace.hash()),
         simulated: end.simulated,
         wall: began.elapsed(),
@@ -231,17 +232,17 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
     let undecided = match linear::check(history) {
         linear::Judgement::Linearizable => None,
         linear::Judgement::Violated(finding) => {
-            record.observer.finding(Invariant::Linearizable, at, finding);
+            record.observer.reporter().finding(Invariant::Linearizable, at, finding);
             None
         }
         linear::Judgement::Undecided(message) => Some(message),
     };
     if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan)) {
-        record.observer.finding(Invariant::Transactions, seen, finding);
+        record.observer.reporter().finding(Invariant::Transactions, seen, finding);
     }
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
     let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
-    missing.into_iter().for_each(|finding| record.observer.finding(Invariant::Converged, at, finding));
+    missing.into_iter().for_each(|finding| record.observer.reporter().finding(Invariant::Converged, at, finding));
     undecided
 }
 
@@ -254,18 +255,26 @@ fn compare_with_model(record: &Record, history: &[Event]) {
         match (operation.f, &operation.value) {
             (Function::Get, Value::Text(found)) if operation.outcome == Outcome::Done => {
                 let what = format!("the read of client {}", operation.process);
-                record.observer.note_read(Read::of_key(what, asked..=ended, key, found.as_deref().map(str::as_bytes)));
+                record.observer.requests().note_read(Read::of_key(
+                    what,
+                    asked..=ended,
+                    key,
+                    found.as_deref().map(str::as_bytes),
+                ));
             }
             // Each value but the empty one has one write.
             (Function::Set, Value::Text(Some(value))) | (Function::Cas, Value::Pair([_, Some(value)]))
                 if !value.is_empty() =>
             {
-                record.observer.note_write(Write::new(key, value.as_bytes(), operation.outcome, ended));
+                record.observer.requests().note_write(Write::new(key, value.as_bytes(), operation.outcome, ended));
             }
             _ => {}
         }
     }
-    record.observer.judge_requests(&witness_keys());
+    let wrong = record.observer.requests().judge(&record.observer.model(), &witness_keys());
+    for violation in wrong {
+        record.observer.reporter().add(violation);
+    }
 }
 
 /// If a file cannot be written, that is reported but fails nothing: the verdict is about the seed.

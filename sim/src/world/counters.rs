@@ -20,12 +20,12 @@ impl World {
     /// Adds to the record how many stores were declared down so far. Asked before the run itself takes one away for
     /// good.
     pub fn report_stores_down(&self) {
-        self.0.record.count("stores declared down", self.0.record.observer.tally().stores_down);
+        self.0.record.count("stores declared down", self.0.record.observer.model().tally.stores_down);
     }
 
     /// Adds what disks and network counted to the record.
     pub fn report_counters(&self) {
-        let tally = self.0.record.observer.tally();
+        let tally = self.0.record.observer.model().tally.clone();
         self.0.record.count("elections", tally.elections);
         self.0.record.count("leaders that gave up", tally.given_up);
         self.0.record.count("leaders that went quiet", tally.quieted);
@@ -36,14 +36,16 @@ impl World {
         self.0.record.count("replicas destroyed", tally.destroyed);
         self.0.record.count("replicas quarantined", tally.quarantined);
         self.0.record.count("splits applied", tally.splits);
-        self.0.record.count("shards merged", self.0.record.observer.merged() as u64);
+        self.0.record.count("shards merged", self.0.record.observer.model().shards.merged() as u64);
         self.0.record.count("range deletions applied", tally.ranges_deleted);
-        self.0.record.count("replicas where one was destroyed", self.0.record.observer.successors() as u64);
+        self.0
+            .record
+            .count("replicas where one was destroyed", self.0.record.observer.checks().ranges.successors() as u64);
         for (what, times) in tally.stale {
             self.0.record.count(words_of(what), times);
         }
-        self.0.record.count("shards recovered", self.0.record.observer.recovered() as u64);
-        self.0.record.count("shards at the end", self.0.record.observer.shards() as u64);
+        self.0.record.count("shards recovered", self.0.record.observer.model().shards.recovered() as u64);
+        self.0.record.count("shards at the end", self.0.record.observer.model().shards.count() as u64);
         let net = self.0.net.counters();
         self.0.record.count("messages delivered", net.delivered);
         self.0.record.count("messages lost", net.lost + net.cut);

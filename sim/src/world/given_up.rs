@@ -42,7 +42,11 @@ impl World {
     }
 
     pub(super) async fn live_given_up(self, node: usize, disk: SimDisk) {
-        self.0.record.observer.event(self.now(), format!("node{node} starts with the folder that was given up"));
+        self.0
+            .record
+            .observer
+            .reporter()
+            .event(self.now(), format!("node{node} starts with the folder that was given up"));
         let mut config = self.config(node);
         (config.redis_addr, config.etcd_addr) = (None, None);
         let options = NodeOptions { config, http_address: self.hidden_address(node), build: ClusterVersion::BUILD };

@@ -147,16 +147,15 @@ impl World {
         for (a, b) in knobs.distant_pairs() {
             net.set_distance(a, b, knobs.zone_distance);
         }
-        record.observer.keep_history(knobs.sure_history_bytes());
+        let removals = knobs.thresholds.get("remembered-removals").map(|count| *count as usize);
+        record.observer.set_retention(knobs.sure_history_bytes(), removals);
         let nodes = (0..knobs.nodes).map(|node| Node::new(&knobs, node, &trace)).collect();
         let watcher = client_machine(knobs.clients + READERS);
-        record.observer.want_voters(knobs.replicas.min(knobs.nodes));
-        if let Some(count) = knobs.thresholds.get("remembered-removals") {
-            record.observer.remember_removals(*count as usize);
-        }
-        record.observer.bound_pauses(knobs.longest_pause());
+        record.observer.checks().members.want(knobs.replicas.min(knobs.nodes));
+        record.observer.checks().pauses.lasts_max = Some(knobs.longest_pause());
         for key in knobs.split_keys() {
-            record.observer.border_changed(record.observer.may_split(&key, Duration::ZERO), Duration::ZERO);
+            let command = record.observer.checks().borders.may_split(&key, Duration::ZERO);
+            record.observer.checks().borders.done(command, Duration::ZERO);
         }
         let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
         let (rush, flooded_until) = (Notify::new(), Mutex::default());
@@ -298,14 +297,22 @@ impl World {
     /// Whether a lost folder has left a gap: a node that stays out, or a replica that is not replaced. A check that
     /// needs a whole cluster is left out then.
     pub fn is_incomplete(&self) -> bool {
-        let has_gap =
-            || self.nodes_in(State::Up).len() < self.0.knobs.nodes || self.0.record.observer.misses_a_replica();
+        let has_gap = || {
+            self.nodes_in(State::Up).len() < self.0.knobs.nodes
+                || self.0.record.observer.model().shards.misses_a_replica()
+        };
         self.lost_a_folder() && has_gap()
     }
 
     /// Whether a merge waits for a member whose folder is lost, and that no other one has replaced.
     pub fn has_stuck_merge(&self) -> bool {
-        self.lost_a_folder() && self.0.record.observer.has_stuck_merge()
+        self.lost_a_folder() && self.0.record.observer.model().shards.has_stuck_merge()
+    }
+
+    /// A replica that is behind another one of its shard, in words.
+    pub fn laggard(&self) -> Option<String> {
+        let observer = &self.0.record.observer;
+        observer.checks().log.laggard(&observer.model().shards)
     }
 
     /// Whether one more folder may be lost, once everything has all its voters: what was on the last one is rebuilt
@@ -326,7 +333,7 @@ impl World {
 
     /// The node that is meant right now; `None` where the group has no leader yet.
     pub fn resolve(&self, target: Target) -> Option<usize> {
-        let leaders = self.0.record.observer.leaders();
+        let leaders = self.0.record.observer.model().leaders();
         match target {
             Target::Node(node) => Some(node),
             Target::ProphetLeader => {

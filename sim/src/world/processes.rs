@@ -78,7 +78,7 @@ impl World {
         }
         self.notice_files_given_up(node);
         self.0.record.observer.started(node, self.now());
-        self.0.record.observer.event(self.now(), format!("node{node} starts"));
+        self.0.record.observer.reporter().event(self.now(), format!("node{node} starts"));
         self.recording(node, NodeState::Up);
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let (config, http_address, build) =
@@ -157,7 +157,11 @@ impl World {
             }
             Err(NodeError::Damaged { .. }) if slot.spoiled => {
                 slot.gave_up = true;
-                self.0.record.observer.event(self.now(), format!("node{node} starts again, since a file is damaged"));
+                self.0
+                    .record
+                    .observer
+                    .reporter()
+                    .event(self.now(), format!("node{node} starts again, since a file is damaged"));
                 return;
             }
             // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
@@ -172,7 +176,11 @@ impl World {
             Err(NodeError::DiskStalled(limit)) if stall.is_some() || slot.disk.slowest_commit() > limit => {
                 slot.gave_up = true;
                 self.0.record.count("nodes that gave up their disk", 1);
-                self.0.record.observer.event(self.now(), format!("node{node} stops because its disk stalls"));
+                self.0
+                    .record
+                    .observer
+                    .reporter()
+                    .event(self.now(), format!("node{node} stops because its disk stalls"));
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
@@ -182,7 +190,11 @@ impl World {
             }
             Err(NodeError::Dismissed(_)) if slot.is_dismissed => {
                 (slot.was_refused, slot.is_store) = (true, false);
-                self.0.record.observer.event(self.now(), format!("node{node} stops because its store was removed"));
+                self.0
+                    .record
+                    .observer
+                    .reporter()
+                    .event(self.now(), format!("node{node} stops because its store was removed"));
                 return;
             }
             // It came when all others had the new build, or went back when all had it.

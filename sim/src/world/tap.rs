@@ -65,7 +65,7 @@ impl World {
             Err(why) => (Invariant::Election, why),
             Ok(Some(promise)) => {
                 let is_due = self.truth().tapped.is_audit_due(promise.kept, self.now());
-                if !is_due || self.record().observer.is_damaged() {
+                if !is_due || self.record().observer.checks().quarantine.is_damaged() {
                     return;
                 }
                 self.record().count("promises compared with a disk", 1);

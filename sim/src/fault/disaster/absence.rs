@@ -99,7 +99,7 @@ impl Disaster {
             world.record().observer.lost_shard(ShardId::METADATA);
             world.record().count("majorities lost: forgotten", 1);
             let words = format!("lose-majority: {} lose all that was on their disks", show::nodes(&lost));
-            world.record().observer.fault(world.now(), down, words);
+            world.record().observer.reporter().fault(world.now(), down, words);
         }
         world.truth().clients_wait_until = Duration::ZERO;
         world.sleep(down).await;
@@ -157,7 +157,7 @@ impl Disaster {
         let until = world.now() + AWAY;
         while world.now() < until {
             self.find_store(other).await;
-            let mut shards = world.record().observer.descriptors();
+            let mut shards = world.record().observer.model().shards.descriptors();
             shards.retain(|shard| !self.is_kept(shard, &absence.lost));
             for shard in shards.iter().take_while(|_| world.now() < until) {
                 let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[other] });
@@ -165,7 +165,7 @@ impl Disaster {
             }
             let is_moment = || {
                 let are_up = absence.lost.iter().all(|node| world.state(*node) == State::Up);
-                let shards = world.record().observer.descriptors();
+                let shards = world.record().observer.model().shards.descriptors();
                 let has_policy = world.truth().progress.has_policy(other);
                 let has_store = !self.lost_stores.contains(&self.stores[other]);
                 let is_safe = shards.iter().all(|shard| self.is_kept(shard, &absence.lost));

@@ -40,7 +40,7 @@ impl Disaster {
         let ahead = AHEAD * (1 + pick as u32 % 3);
         let words =
             format!("lose-majority: all nodes lose power, and {} return with their old folders", show::nodes(&lost));
-        world.record().observer.fault(world.now(), ahead + PAUSE * (survivors.len() as u32 + 1), words);
+        world.record().observer.reporter().fault(world.now(), ahead + PAUSE * (survivors.len() as u32 + 1), words);
         world.sleep(PAUSE).await;
         for (node, folder) in &self.old_folders {
             world.start_given_up(*node, folder);

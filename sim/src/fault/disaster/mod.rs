@@ -223,10 +223,18 @@ impl Disaster {
 
     /// Whether a shard begins at `key` afterwards.
     async fn split(&self, key: &str) -> bool {
-        let begins =
-            || self.world.record().observer.descriptors().iter().any(|shard| shard.range.start == key.as_bytes());
+        let begins = || {
+            self.world
+                .record()
+                .observer
+                .model()
+                .shards
+                .descriptors()
+                .iter()
+                .any(|shard| shard.range.start == key.as_bytes())
+        };
         if !begins() {
-            self.world.record().observer.may_split(key, self.world.now());
+            self.world.record().observer.checks().borders.may_split(key, self.world.now());
             Call::post("/split", json!({ "key": key })).to_any(&self.world, self.world.now().as_millis() as u64).await;
         }
         begins()
@@ -254,7 +262,7 @@ impl Disaster {
 
     /// The nodes that are to be lost, and the last of the witness's other voters.
     fn choose(&self, pick: usize, loss: Loss) -> Option<(Vec<usize>, usize)> {
-        let shards = self.world.record().observer.descriptors();
+        let shards = self.world.record().observer.model().shards.descriptors();
         let mut voters = self.voters(shards.iter().find(|shard| is_witness(shard))?);
         let count = Some(voters.len()).filter(|count| *count >= 3)?;
         voters.rotate_left(pick % count);
@@ -271,7 +279,7 @@ impl Disaster {
         if lost.iter().any(|node| self.world.state(*node) != State::Up) || self.world.procedure().is_some() {
             return false;
         }
-        let shards = self.world.record().observer.descriptors();
+        let shards = self.world.record().observer.model().shards.descriptors();
         let members = self.world.truth().members.clone();
         members.iter().any(|node| !lost.contains(node) && self.world.truth().progress.has_all(*node, ShardId::METADATA))
             && shards.iter().filter(|shard| needed(shard)).all(|shard| self.is_kept(shard, lost))
@@ -340,7 +348,7 @@ impl Disaster {
     async fn spare_others(&self, pick: usize) {
         let Some((lost, _)) = self.choose(pick, Loss::All) else { return };
         let Some(left) = (0..self.stores.len()).find(|node| !lost.contains(node)) else { return };
-        let mut shards = self.world.record().observer.descriptors();
+        let mut shards = self.world.record().observer.model().shards.descriptors();
         shards.retain(|shard| !is_witness(shard) && self.voters(shard).iter().all(|node| lost.contains(node)));
         for shard in shards {
             let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[left] });
@@ -368,6 +376,8 @@ impl Disaster {
             let half = world
                 .record()
                 .observer
+                .model()
+                .shards
                 .descriptors()
                 .into_iter()
                 .find(|shard| shard.range.contains(KEYS[1].as_bytes()));
@@ -395,7 +405,7 @@ impl Disaster {
     /// replica, if the first half may take the rows of the node that is `behind` before anyone knows of the loss. It
     /// does so with a snapshot if it keeps its majority, or by telling that node of its removal.
     fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
-        let mut shards = self.world.record().observer.descriptors();
+        let mut shards = self.world.record().observer.model().shards.descriptors();
         let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {
             return Vec::new();
         };
@@ -419,7 +429,7 @@ impl Disaster {
             world.replace_folder(*node);
             world.keep_away(*node);
         }
-        let mut shards = world.record().observer.descriptors();
+        let mut shards = world.record().observer.model().shards.descriptors();
         shards.retain(|shard| self.voters(shard).iter().all(|node| lost.contains(node)));
         shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
     }
@@ -477,7 +487,7 @@ impl Disaster {
     /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.
     fn keep_survivor_away(&self, lost: &[usize], renewed: Option<usize>) -> Option<usize> {
         let (world, members) = (&self.world, self.world.truth().members.clone());
-        let shards = world.record().observer.descriptors();
+        let shards = world.record().observer.model().shards.descriptors();
         let mut voters = shards.iter().filter(|shard| is_witness(shard)).flat_map(|shard| self.voters(shard));
         let node = voters.find(|node| !lost.contains(node) && !members.contains(node) && Some(*node) != renewed)?;
         if self.may_lose_half || !world.end(node, KillKind::Process) {

@@ -28,7 +28,7 @@ pub(super) struct Before {
 
 impl Before {
     pub fn now(world: &World) -> Before {
-        Before { at: world.now(), shards: world.record().observer.descriptors() }
+        Before { at: world.now(), shards: world.record().observer.model().shards.descriptors() }
     }
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Preview {
 impl Preview {
     /// The `answer` has just come.
     pub fn new(world: &World, Before { at, mut shards }: Before, answer: Value, lost: &[u64]) -> Preview {
-        let after = world.record().observer.descriptors();
+        let after = world.record().observer.model().shards.descriptors();
         shards.retain(|shard| after.contains(shard));
         Preview { answer, asked_at: at, lost: lost.to_vec(), shards }
     }
@@ -60,7 +60,7 @@ impl Preview {
     pub fn judge(&self, world: &World) {
         let observer = &world.record().observer;
         for shard in &self.shards {
-            let is_recovered = observer.is_recovered_since(shard);
+            let is_recovered = observer.model().shards.is_recovered_since(shard);
             let source = source_of(world, shard);
             let result = match (is_recovered, source) {
                 (false, _) => Fate::Kept,
@@ -75,7 +75,7 @@ impl Preview {
                     "a replica caught up".into()
                 }
                 Some(fate) if self.was_overtaken(world, shard, fate, result) => "the members changed".into(),
-                _ if !is_recovered && observer.is_absorbed(shard.id) => "it was merged".into(),
+                _ if !is_recovered && observer.model().shards.is_absorbed(shard.id) => "it was merged".into(),
                 _ => {
                     let shard = show::shard(shard);
                     world.misleads(format!("the preview of the recovery says {view}, and {result} came true: {shard}"));
@@ -113,7 +113,7 @@ impl Preview {
         let next = |Shard { id, epoch, .. }: &Shard| {
             let epochs =
                 [Epoch { conf_ver: epoch.conf_ver + 1, ..*epoch }, Epoch { version: epoch.version + 1, ..*epoch }];
-            epochs.into_iter().find_map(|epoch| world.record().observer.descriptor(*id, epoch))
+            epochs.into_iter().find_map(|epoch| world.record().observer.model().shards.reported(*id, epoch).cloned())
         };
         self.fate_by_members(shard) == announced
             && std::iter::successors(next(shard), next).any(|later| self.fate_by_members(&later) == result)

@@ -229,12 +229,12 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
         asked: record.take_asked(),
         recorded: Some(Recorded {
             recording: cluster.take_recording(),
-            faults: record.observer.faults(),
+            faults: record.observer.reporter().faults(),
             history,
             ..Recorded::default()
         }),
         counters: record.counters(),
-        reached: record.observer.take_reached(),
+        reached: Default::default(),
         trace_hash: None,
         simulated,
         wall: simulated,

@@ -49,7 +49,7 @@ impl Nemesis for Tasks {
             }
         }
         self.drained.end(cluster).into_iter().for_each(|task| drop(cluster.run(task)));
-        cluster.record().observer.healed(cluster.since());
+        cluster.record().observer.reporter().healed(cluster.since());
         cluster.record().announce(&format!("all faults are healed after {}", show::time(cluster.since())));
     }
 }

@@ -42,7 +42,9 @@ pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: 
     client.count(&answered);
     if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY)) {
         let observer = &client.cluster.record().observer;
-        client.demand_done(asked_at, node, &answered, || format!("an export from {}: {why}", observer.key(&from)));
+        client.demand_done(asked_at, node, &answered, || {
+            format!("an export from {}: {why}", observer.reporter().key(&from))
+        });
     }
     answered
 }
@@ -73,7 +75,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
     // The pages of an export that broke off count too.
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });
-    record.observer.note_read(read);
+    record.observer.requests().note_read(read);
     let end = exact(&end);
     let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));
     for key in keys.take_while(|key| end.is_empty() || key.as_bytes() < &end[..]) {

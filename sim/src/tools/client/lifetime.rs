@@ -59,7 +59,8 @@ fn must_be_gone(
 ) -> bool {
     let timing = client.timing_of(&[key.as_bytes()]);
     let grace = lifetime + lifetime / 4 + GRACE;
-    let is_late = asked_at > written + grace && client.cluster.record().observer.is_calm_since(asked_at - grace);
+    let is_late =
+        asked_at > written + grace && client.cluster.record().observer.model().is_calm_since(asked_at - grace);
     is_late || timing.is_over(written, lifetime, asked_at)
 }
 
@@ -69,7 +70,7 @@ pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_
     let record = client.cluster.record();
     let Some((written, lifetime)) = record.lifetime(found) else { return };
     if must_be_gone(client, key, written, lifetime, asked_at) {
-        let (key, age) = (record.observer.key(key), show::time(asked_at - written));
+        let (key, age) = (record.observer.reporter().key(key), show::time(asked_at - written));
         let message =
             format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
         record.violation(Invariant::Converged, client.cluster.now(), message);

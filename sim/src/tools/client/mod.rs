@@ -221,7 +221,7 @@ impl<G: Cluster> Client<G> {
             Observed::Unknown => "does not know the outcome of",
             Observed::Done(_) | Observed::Unmet => return,
         };
-        if record.observer.is_calm_since(asked_at) && cluster.nodes_up().contains(&node) {
+        if record.observer.model().is_calm_since(asked_at) && cluster.nodes_up().contains(&node) {
             let message = format!("the cluster is fully replicated and calm, and node{node} {how} {}", what());
             record.violation(Invariant::Converged, cluster.now(), message);
         }
@@ -229,12 +229,12 @@ impl<G: Cluster> Client<G> {
 
     /// The bounds of lifetimes, as of now.
     pub fn timing(&self) -> Timing {
-        self.cluster.record().observer.timing(self.clocks.clone())
+        self.cluster.record().observer.model().timing(self.clocks.clone())
     }
 
     /// The same for these keys alone.
     pub fn timing_of(&self, keys: &[&[u8]]) -> Timing {
-        self.cluster.record().observer.timing_of(keys, self.clocks.clone())
+        self.cluster.record().observer.model().timing_of(keys, self.clocks.clone())
     }
 
     /// The connection to `node` for the Redis protocol, if there is one that can be used.
@@ -310,7 +310,7 @@ impl<G: Cluster> Client<G> {
 
     /// The same for requests that ask each shard in turn.
     pub async fn in_time_for_all_shards<T>(&self, answer: impl Future<Output = T>) -> Option<T> {
-        let shards = self.cluster.record().observer.shards() as u32;
+        let shards = self.cluster.record().observer.model().shards.count() as u32;
         within(&self.env, self.cluster.knobs().request_deadline + PATIENCE + PATIENCE / 4 * shards, answer).await
     }
 

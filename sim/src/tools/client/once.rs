@@ -28,14 +28,16 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
     if !matches!(answered, Observed::Done(_)) {
         return (answered, Some(ask));
     }
-    let recoveries = client.cluster.record().observer.recovered();
+    let recoveries = client.cluster.record().observer.model().shards.recovered();
     let other = (node + 1) % client.cluster.knobs().nodes;
     client.cluster.sleep(BACK_OFF.1).await;
     client.exchange(other, &ask).await;
     if acknowledged.is_some() {
         let (late, _) = client.exchange(other, &Ask { id: acknowledged, ..ask.clone() }).await;
         // A recovery in these moments may have lost the write that acknowledged the number.
-        if matches!(late, Observed::Done(_)) && client.cluster.record().observer.recovered() == recoveries {
+        if matches!(late, Observed::Done(_))
+            && client.cluster.record().observer.model().shards.recovered() == recoveries
+        {
             let why = format!("node{other} executes an acknowledged number of client{}", client.number);
             client.cluster.record().violation(Invariant::Answer, client.cluster.now(), why);
         }

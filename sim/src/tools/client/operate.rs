@@ -28,7 +28,7 @@ impl<G: Cluster> Client<G> {
         };
         self.count_call(&format!("{:?}", ask.f).to_lowercase(), &answered);
         self.demand_done(asked_at, node, &answered, || {
-            format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.key(&ask.key))
+            format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.reporter().key(&ask.key))
         });
         lifetime::judge(self, ask, &answered, asked_at);
         let value = match &answered {

@@ -27,7 +27,7 @@ pub async fn delete(client: &mut Client<impl Cluster>, node: usize, body: Json, 
     let asks: Vec<_> = keys.iter().map(|key| Ask::new(Function::Delete, key.clone(), None)).collect();
     let asked = client.cluster.now();
     let answered = write_all(client, node, "/delete-range", body, &asks).await;
-    client.cluster.record().observer.note_deletion(&keys, asked, client.cluster.now(), answered.outcome());
+    client.cluster.record().observer.requests().note_deletion(&keys, asked, client.cluster.now(), answered.outcome());
     client.cluster.record().count("range deletions done", matches!(answered, Observed::Done(_)).into());
     answered
 }

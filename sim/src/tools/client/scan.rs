@@ -87,7 +87,7 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     client.demand_done(asked_at, node, &answered, || {
         format!(
             "a scan from {}: {}",
-            client.cluster.record().observer.key(&start),
+            client.cluster.record().observer.reporter().key(&start),
             found.clone().err().unwrap_or_default()
         )
     });
@@ -117,7 +117,7 @@ impl<G: Cluster> Client<G> {
             let mut read =
                 Read::new(format!("a scan through node{node}"), asked..=cluster.now(), without_reserved(covered));
             page.rows.iter().for_each(|(key, value)| read.found(key, value));
-            cluster.record().observer.note_read(read);
+            cluster.record().observer.requests().note_read(read);
             next = page.next;
         }
     }

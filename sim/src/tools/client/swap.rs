@@ -37,16 +37,16 @@ pub async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, n
         Ok(found) => {
             client.write_down(EventType::Ok, node, &ask, Value::Text(found.value.clone()));
             let observer = &client.cluster.record().observer;
-            found.tag.iter().for_each(|tag| observer.tag(client.process, asked_at, format!("ETag: {tag}")));
+            found.tag.iter().for_each(|tag| observer.reporter().tag(client.process, asked_at, format!("ETag: {tag}")));
             let condition = found.tag.as_ref().map_or("If-None-Match: *".into(), |tag| format!("If-Match: {tag}"));
-            observer.tag(client.process, client.cluster.now(), condition);
+            observer.reporter().tag(client.process, client.cluster.now(), condition);
             let swap = Ask { found: Some(found), ..Ask::new(Function::Cas, ask.key, Some(new)) };
             client.operate(node, &swap).await
         }
         Err(why) => {
             client.write_down(EventType::Fail, node, &ask, Value::Text(None));
             client.demand_done(asked_at, node, &Observed::Refused, || {
-                format!("a versioned read of {}: {why}", client.cluster.record().observer.key(&ask.key))
+                format!("a versioned read of {}: {why}", client.cluster.record().observer.reporter().key(&ask.key))
             });
             Observed::Refused
         }

@@ -45,7 +45,7 @@ async fn drive(world: &World, plan: &Plan) -> End {
     if is_whole && settle(world, plan, &mut workloads).await {
         end(world, plan, &mut workloads).await;
     }
-    if let Some(message) = world.record().observer.needless_election() {
+    if let Some(message) = world.record().observer.checks().election.needless() {
         world.record().violation(Invariant::Converged, world.now(), message);
     }
     diagnosis::note_if_unrecovered(world).await;

@@ -50,7 +50,7 @@ pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Outp
     let record = world.record();
     let mut looks = Looks::new(record.ledger.clone(), fast_clocks(plan));
     record.judge_as_it_grows(Box::new(move |history| looks.look(history)));
-    let violated = record.observer.first_violation();
+    let violated = record.observer.reporter().first_violation();
     match select(pin!(course), violated).await {
         Either::Left((end, _)) => end,
         Either::Right(_) => {

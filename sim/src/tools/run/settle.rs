@@ -40,17 +40,20 @@ pub(super) async fn demand_whole(world: &World) -> bool {
 /// No client writes any more, so every replica gets all that any has. A replica that never catches up serves no
 /// request, and would only show when the others are gone.
 pub(super) async fn demand_equal_replicas(world: &World) -> bool {
-    eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
+    eventually(world, async || world.laggard().map_or(Ok(()), Err)).await
 }
 
 /// No node has a request, a reservation or half a snapshot left that it will never finish, and no key is locked.
 pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
     let observer = &world.record().observer;
     if world.has_stuck_merge() {
-        observer.excuse_merges();
+        observer.checks().idle.excuse_merges();
     }
-    observer.demand_nothing_under_way(&world.nodes_in(State::Up));
-    eventually(world, async || observer.leak().or_else(|| observer.held_key()).map_or(Ok(()), Err)).await
+    observer.checks().idle.ask(&world.nodes_in(State::Up));
+    eventually(world, async || {
+        observer.checks().idle.leak().or_else(|| observer.model().rows.held()).map_or(Ok(()), Err)
+    })
+    .await
 }
 
 /// Shards without requests go quiet, and stay so: for two election time-outs, in which a follower that still ticks

@@ -85,7 +85,7 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
 /// no leader to miss, and they wait for their time-out.
 async fn wait_for_settled_leaders(world: &World) {
     let changes = || {
-        let tally = world.record().observer.tally();
+        let tally = world.record().observer.model().tally.clone();
         tally.elections + tally.transfers + tally.splits + tally.merge_steps
     };
     for _ in 0..SETTLING_TRIES {
@@ -173,9 +173,9 @@ impl Trial {
     /// Reports the fault. Gives the groups that the node leads, with their terms.
     fn begin(&self) -> BTreeMap<ShardId, u64> {
         let (observer, name) = (&self.world.record().observer, self.fault.name());
-        observer.fault(self.world.now(), Duration::ZERO, format!("{name}: node{}, at the end", self.node));
+        observer.reporter().fault(self.world.now(), Duration::ZERO, format!("{name}: node{}, at the end", self.node));
         self.world.record().count(&format!("failovers after {name}"), 1);
-        let led = observer.leaders().into_iter().filter(|(_, leader)| leader.node == self.node);
+        let led = observer.model().leaders().into_iter().filter(|(_, leader)| leader.node == self.node);
         // An administrator may have left Prophet with too few members to spare one.
         let led = led.filter(|(shard, _)| *shard != ShardId::METADATA || self.world.members().len() >= 3);
         led.map(|(shard, leader)| (shard, leader.term)).collect()
@@ -214,7 +214,7 @@ impl Trial {
         terms.remove(&ShardId::METADATA);
         loop {
             sleep(GLANCE).await;
-            for (shard, leader) in self.world.record().observer.leaders() {
+            for (shard, leader) in self.world.record().observer.model().leaders() {
                 if let Some(term) = terms.get_mut(&shard).filter(|term| **term < leader.term) {
                     *term = leader.term;
                     elections.push(self.world.now() - GLANCE);
@@ -230,8 +230,8 @@ impl Trial {
             // A leader that is seen at the next glance was not there now.
             let waited = self.world.now() - began;
             sleep(GLANCE).await;
-            led.retain(|shard, _| !self.world.record().observer.is_absorbed(*shard));
-            for (shard, Leadership { node, term }) in self.world.record().observer.leaders() {
+            led.retain(|shard, _| !self.world.record().observer.model().shards.is_absorbed(*shard));
+            for (shard, Leadership { node, term }) in self.world.record().observer.model().leaders() {
                 let Some(before) = led.get(&shard) else { continue };
                 let has_successor = node != self.node;
                 let terms = if has_successor { (term - before).min(bounds::TERMS_MAX) } else { bounds::TERMS_MAX };

@@ -165,6 +165,6 @@ impl<G: Cluster> Prober<G> {
     }
 
     fn words(&self, key: &str) -> String {
-        self.cluster.record().observer.key(key)
+        self.cluster.record().observer.reporter().key(key)
     }
 }

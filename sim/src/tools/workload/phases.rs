@@ -72,7 +72,7 @@ impl Running {
                 world.record().violation(Invariant::Converged, world.now(), message);
             }
         }
-        !world.record().observer.is_violated()
+        !world.record().observer.reporter().is_violated()
     }
 }
 

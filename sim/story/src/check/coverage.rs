@@ -1,10 +1,8 @@
-//! The coverage of a run: which facts followed each other in a shard, and which came during which faults.
-//! `sim/src/tools/steer` compares runs by it.
+//! The coverage of a story: which facts followed each other in a shard. The explorer compares schedules by it.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{Fact, ShardId};
-use xxhash_rust::xxh3::xxh3_64;
 
 /// One of the things that a run can reach, as a number.
 pub type Feature = u64;
@@ -17,16 +15,14 @@ const IN_A_ROW: usize = 3;
 
 /// Collects what a run reaches.
 #[derive(Default)]
-pub(super) struct Coverage {
+pub(crate) struct Coverage {
     reached: Reached,
     /// The last facts of each shard, by kind, each with its node.
     last: BTreeMap<ShardId, [(u8, usize); IN_A_ROW]>,
-    /// Faults by kind, and when they end.
-    faults: Vec<(u64, Duration)>,
 }
 
 impl Coverage {
-    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+    pub(crate) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         let Some((shard, kind)) = kind(fact) else { return };
         let last = self.last.entry(shard).or_insert([(0, node); IN_A_ROW]);
         last.rotate_left(1);
@@ -36,23 +32,9 @@ impl Coverage {
         let same = [first.1 == second.1, second.1 == third.1, first.1 == third.1].map(u64::from);
         let row = [first.0, second.0, third.0, same[0], same[1], same[2]];
         self.reached.entry(row.into_iter().fold(0, |number, part| number << 8 | part)).or_insert(at);
-        self.faults.retain(|(_, until)| *until >= at);
-        for (fault, _) in &self.faults {
-            self.reached.entry(fault << 8 | u64::from(kind)).or_insert(at);
-        }
     }
 
-    pub(super) fn fault(&mut self, until: Duration, text: &str) {
-        let kind = text.split(':').next().unwrap_or_default();
-        // The highest bit tells these features from the others.
-        self.faults.push((xxh3_64(kind.as_bytes()) >> 8 | 1 << 55, until));
-    }
-
-    pub(super) fn healed(&mut self) {
-        self.faults.clear();
-    }
-
-    pub(super) fn take(&mut self) -> Reached {
+    pub(crate) fn take(&mut self) -> Reached {
         std::mem::take(&mut self.reached)
     }
 }
@@ -91,10 +73,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_the_nodes_and_the_faults_count() {
-        let reached = |facts: &[(usize, u64)], fault: &str| {
+    fn the_order_and_the_nodes_count() {
+        let reached = |facts: &[(usize, u64)]| {
             let mut coverage = Coverage::default();
-            coverage.fault(Duration::from_secs(5), fault);
             for (node, index) in facts {
                 let (shard, replica) = (ShardId(3), ReplicaId(1 + *node as u64));
                 let fact = Fact::Opened { shard, replica, index: *index, rolling: 0, term: 0, vote: ReplicaId::NONE };
@@ -102,13 +83,9 @@ mod tests {
             }
             coverage.take()
         };
-        let one = reached(&[(1, 0), (2, 7)], "kill: node1");
-        assert_eq!(one, reached(&[(0, 0), (3, 9)], "kill: node4"), "the same pattern under other ids");
-        for other in [
-            reached(&[(1, 7), (2, 0)], "kill: node1"),
-            reached(&[(1, 0), (1, 7)], "kill: node1"),
-            reached(&[(1, 0), (2, 7)], "pause: node1"),
-        ] {
+        let one = reached(&[(1, 0), (2, 7)]);
+        assert_eq!(one, reached(&[(0, 0), (3, 9)]), "the same pattern under other ids");
+        for other in [reached(&[(1, 7), (2, 0)]), reached(&[(1, 0), (1, 7)])] {
             assert_ne!(one, other);
         }
     }

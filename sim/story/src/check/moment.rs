@@ -1,9 +1,48 @@
 //! Moments that facts show, for faults that wait for one.
 
-use std::{cmp::Ordering, fmt};
+use std::{cmp::Ordering, fmt, sync::Mutex};
 
+use futures_channel::oneshot;
 use matrixkv::types::{Cause, Fact, Shard, ShardId};
 use serde::{Deserialize, Serialize};
+
+use super::{ClusterModel, lock};
+
+/// The faults that wait for a moment.
+#[derive(Default)]
+pub struct Triggers(Mutex<Vec<(Moment, oneshot::Sender<usize>)>>);
+
+impl Triggers {
+    /// The node at which this moment comes next; `None` where the run ends before.
+    pub async fn next_moment(&self, moment: Moment) -> Option<usize> {
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.0).push((moment, sender));
+        receiver.await.ok()
+    }
+
+    /// Wakes those that wait for the moment of `fact`, which `model` does not have yet.
+    pub(super) fn fact(&self, node: usize, fact: &Fact, model: &ClusterModel) {
+        let Some(now) = Moment::of(fact, |shard| model.shards.newest(shard)) else { return };
+        self.wake(now, node);
+        if let (Moment::ReceivingMore, Fact::Staged { shard, .. }) = (now, fact)
+            && !model.shards.is_absorbed(*shard)
+            && let Some(sender) = model.terms.highest().get(shard)
+        {
+            self.wake(Moment::Sending, sender.node);
+        }
+    }
+
+    pub(super) fn release(&self) {
+        lock(&self.0).clear();
+    }
+
+    fn wake(&self, now: Moment, node: usize) {
+        for (_, waiting) in lock(&self.0).extract_if(.., |(moment, _)| *moment == now) {
+            // The fault no longer waits if all faults were healed meanwhile.
+            let _ = waiting.send(node);
+        }
+    }
+}
 
 /// A moment that facts show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +85,7 @@ pub enum Moment {
 impl Moment {
     /// The moment that this fact shows, if it shows one. A change of a shard counts when its first replica applies it.
     /// `newest` gives the descriptor of a shard before this fact.
-    pub(super) fn of<'a>(fact: &Fact, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
+    fn of<'a>(fact: &Fact, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
         match fact {
             Fact::SplitProposed { .. } => Some(Moment::Proposed),
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),

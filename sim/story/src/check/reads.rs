@@ -1,4 +1,4 @@
-//! L and D, by the [sequential model](super::changes). Each read, scan, export and backup equals the model at some
+//! L and D, by the [sequential model](super::cluster::changes). Each read, scan, export and backup equals the model at some
 //! point within its request. An acknowledged write is in the model once, a refused one never, and any other once at
 //! most.
 //!
@@ -12,8 +12,8 @@ use matrixkv::types::KeyRange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Invariant, Violation,
-    changes::{Applied, Change, Changes, Content},
+    ClusterModel, Invariant, Violation,
+    cluster::changes::{Applied, Change, Changes, Content},
 };
 use crate::{history::Outcome, show};
 
@@ -76,13 +76,13 @@ impl Write {
 
 /// The reads and writes of a run. They are judged at its end, when all changes of transactions are applied.
 #[derive(Default)]
-pub(super) struct Requests {
-    pub reads: Vec<Read>,
-    pub writes: Vec<Write>,
+pub struct Requests {
+    reads: Vec<Read>,
+    writes: Vec<Write>,
     /// For each key of such a request, the times in which a deletion of a range may take effect. A refusal has `None`.
-    pub deletions: BTreeMap<Bytes, Vec<Option<RangeInclusive<Duration>>>>,
+    deletions: BTreeMap<Bytes, Vec<Option<RangeInclusive<Duration>>>>,
     /// The time at which the last of these ended.
-    pub deleted_until: Duration,
+    deleted_until: Duration,
 }
 
 type Spans = Vec<RangeInclusive<Duration>>;
@@ -96,8 +96,26 @@ struct Model<'a> {
 }
 
 impl Requests {
-    /// The requests that the model cannot explain, by time.
-    pub fn judge(&self, changes: &Changes, unknown: &KeyRange) -> Vec<Violation> {
+    /// A client has read some keys.
+    pub fn note_read(&mut self, read: Read) {
+        self.reads.push(read);
+    }
+
+    /// A client has tried to write a key.
+    pub fn note_write(&mut self, write: Write) {
+        self.writes.push(write);
+    }
+
+    /// A client has tried to delete a range with these keys.
+    pub fn note_deletion(&mut self, keys: &[String], asked: Duration, ended: Duration, outcome: Outcome) {
+        use Outcome::{Done, Failed};
+        let during = (outcome != Failed).then_some(asked..=if outcome == Done { ended } else { Duration::MAX });
+        keys.iter().for_each(|key| self.deletions.entry(key.clone().into()).or_default().push(during.clone()));
+        self.deleted_until = ended;
+    }
+
+    /// The requests that the model cannot explain, by time. The keys of `unknown` are not judged.
+    pub fn judge(&self, ClusterModel { changes, .. }: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
         let mut model = Model { changes, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
         for read in &self.reads {
@@ -220,7 +238,7 @@ mod tests {
 
     /// `a` is 1 from second 10 on, 2 from 30 on, and deleted at 50. `b` is 1 from 20 on, and 1 again from 40 on.
     fn judge(requests: Requests) -> Option<String> {
-        let mut changes = Changes::default();
+        let mut model = ClusterModel::default();
         let writes = [("a", Some("1")), ("b", Some("1")), ("a", Some("2")), ("b", Some("1")), ("a", None)];
         for (index, (key, value)) in (1..).zip(writes) {
             let state = |version| RowState { version, ..RowState::default() };
@@ -235,9 +253,9 @@ mod tests {
                 value_hash: value.map(|value| xxh3_64(value.as_bytes())),
             };
             let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, change };
-            changes.fact(0, secs(10 * index), &fact);
+            model.fact(0, secs(10 * index), &fact);
         }
-        requests.judge(&changes, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)
+        requests.judge(&model, &KeyRange::of_key(b"unknown")).pop().map(|violation| violation.message)
     }
 
     fn read(from: u64, until: u64, is_one_moment: bool, rows: &[(&str, &str)]) -> Option<String> {

@@ -14,10 +14,10 @@ use std::{
 use bytes::Bytes;
 use matrixkv::types::KeyRange;
 
-pub use super::changes::Change;
+pub use super::cluster::changes::Change;
 use super::{
-    changes::{Applied, Changes},
-    histories::Histories,
+    ClusterModel,
+    cluster::{changes::Applied, histories::Histories},
 };
 use crate::show;
 
@@ -76,7 +76,8 @@ struct Follower<'a> {
 }
 
 impl Watched {
-    pub(super) fn judge(&self, changes: &Changes, histories: &Histories, due: Duration) -> Result<(), Wrong> {
+    /// The fault in its events, if there is one. It must have all changes that were applied before `due`.
+    pub fn judge(&self, ClusterModel { changes, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
         // The places of the events of each key, and of those that may concern any key.
         let mut of_keys: BTreeMap<_, Vec<usize>> = changes.keys(&self.range).map(|key| (key, Vec::new())).collect();
         let mut of_all = Vec::new();

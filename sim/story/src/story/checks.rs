@@ -1,13 +1,14 @@
 //! The checks of a story with `check`. They are those of a seed: the observer hears every fact, and the answers go to
 //! the linearizability checker.
 
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 
 use matrixkv::{store::inspect, types::Fact};
 
 use super::{Cluster, Verdict, answers};
 use crate::check::{
     Invariant, Observer, Violation,
+    coverage::Coverage,
     linear::{self, Judgement},
     matching::Kept,
 };
@@ -16,17 +17,21 @@ use crate::check::{
 #[derive(Default)]
 pub(super) struct Checks {
     pub observer: Observer,
+    coverage: RefCell<Coverage>,
 }
 
 impl Cluster {
     pub(super) fn observe(&self, id: u64, fact: &Fact) {
-        self.checks.iter().for_each(|checks| checks.observer.fact(id as usize, self.now(), fact));
+        if let Some(Checks { observer, coverage }) = &self.checks {
+            observer.fact(id as usize, self.now(), fact);
+            coverage.borrow_mut().fact(id as usize, self.now(), fact);
+        }
     }
 
     /// Reports a violation, if the story has checks.
     pub(super) fn violation(&self, invariant: Invariant, message: String) {
         if let Some(checks) = &self.checks {
-            checks.observer.violation(invariant, self.now(), message);
+            checks.observer.reporter().violation(invariant, self.now(), message);
         }
     }
 
@@ -58,18 +63,20 @@ impl Cluster {
     /// Ends the story, and judges its answers and its disks.
     pub fn verdict(self) -> Verdict {
         let mut verdict = Verdict::default();
-        if let Some(Checks { observer }) = &self.checks {
+        if let Some(Checks { observer, coverage }) = &self.checks {
             let (history, contradiction) = answers::history(self.requests.all.iter().chain(&self.requests.cuts.scans));
             match linear::check(&history) {
                 Judgement::Linearizable => {}
-                Judgement::Violated(finding) => observer.finding(Invariant::Linearizable, self.now(), finding),
+                Judgement::Violated(finding) => {
+                    observer.reporter().finding(Invariant::Linearizable, self.now(), finding)
+                }
                 Judgement::Undecided(_) => verdict.is_undecided = true,
             }
             contradiction.into_iter().for_each(|why| self.violation(Invariant::Linearizable, why));
             self.judge_watches(Duration::ZERO);
             self.inspect_disks();
             verdict.violations = observer.finish().0;
-            verdict.reached = observer.take_reached();
+            verdict.reached = coverage.borrow_mut().take();
         }
         verdict.violations.extend(self.panic.clone().map(|why| Violation::new(Invariant::Panic, self.now(), why)));
         verdict.violations.extend(self.assertions);

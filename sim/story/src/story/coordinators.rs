@@ -10,7 +10,7 @@ use matrixkv::wire::{
 use matrixkv::{store::Overdue, types::StoreId};
 
 use super::{Cluster, commands::Words, txn};
-use crate::check::keys::ANCHOR;
+use crate::check::online::keys::ANCHOR;
 
 /// A transaction has a coordinator, and another node may end it at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -112,7 +112,7 @@ impl Cluster {
 
     /// Whether a check has failed so far. Answers and assertions are judged only by [`Self::verdict`].
     pub fn is_violated(&self) -> bool {
-        self.panic.is_some() || self.checks.as_ref().is_some_and(|checks| checks.observer.is_violated())
+        self.panic.is_some() || self.checks.as_ref().is_some_and(|checks| checks.observer.reporter().is_violated())
     }
 
     /// The store with this id.

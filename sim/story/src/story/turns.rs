@@ -61,7 +61,7 @@ impl Cluster {
 
     pub(super) fn add(&mut self, id: u64) {
         let history_bytes = self.settings.config.history_bytes_max as u64;
-        self.checks.iter().for_each(|checks| checks.observer.keep_history(history_bytes));
+        self.checks.iter().for_each(|checks| checks.observer.set_retention(history_bytes, None));
         let disk = Disk::new(self.settings.loses_unsynced);
         let store = self.open(id, 1, &disk);
         self.nodes.insert(

@@ -117,7 +117,7 @@ impl ProcessCluster {
         match command.and_then(|command| nodes[node].start(command, &places.log(node))) {
             Ok(()) => {
                 self.tell_reaper(&nodes);
-                self.0.record.observer.event(self.since(), format!("node{node} starts"));
+                self.0.record.observer.reporter().event(self.since(), format!("node{node} starts"));
                 self.record_state(node, NodeState::Up);
             }
             Err(why) => self.0.record.violation(Invariant::Stopped, self.since(), why),

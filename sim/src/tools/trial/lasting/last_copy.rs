@@ -57,7 +57,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
         }
         Keeper::Removed => {
             let shard = shard_of(load, number);
-            world.record().observer.may_shrink(shard);
+            world.record().observer.checks().members.may_shrink(shard);
             let order = json!({ "command": "remove-replica", "shard": shard.0, "store": store });
             load.insist(Call::post("/operators", order)).await?;
             sleep(GRACE).await;
@@ -156,11 +156,14 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     let world = &load.world;
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
     world.kill(node, KillKind::Process).await;
-    assert!(world.record().observer.damage(node, shard_of(load, number)), "no other replica is damaged");
+    assert!(
+        world.record().observer.checks().quarantine.damage(node, shard_of(load, number)),
+        "no other replica is damaged"
+    );
     delete_at_rest(world, node, load.key(number)).expect("the disk was sound");
     world.restart(node);
     let is_rebuilt = probe::eventually(world, async || {
-        if !world.record().observer.is_damaged() {
+        if !world.record().observer.checks().quarantine.is_damaged() {
             return probe::is_fully_replicated(world).await;
         }
         if let Some(trigger) = &trigger {
@@ -186,7 +189,12 @@ fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineE
 
 fn shard_of(load: &Load, number: u64) -> ShardId {
     let (key, observer) = (load.key(number), &load.world.record().observer);
-    let mut shards = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id));
+    let mut shards = observer
+        .model()
+        .shards
+        .descriptors()
+        .into_iter()
+        .filter(|shard| !observer.model().shards.is_absorbed(shard.id));
     shards
         .find(|shard| shard.id != ShardId::METADATA && shard.range.contains(key.as_bytes()))
         .expect("shards cover all keys")

@@ -35,7 +35,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
         return world.record().skip("lasting");
     }
-    let leaders = world.record().observer.leaders();
+    let leaders = world.record().observer.model().leaders();
     let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
         return world.record().violation(Invariant::Converged, world.now(), "no shard has a leader".into());
     };

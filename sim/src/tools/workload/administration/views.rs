@@ -104,7 +104,7 @@ impl Look<'_> {
     }
 
     fn explain_path(&self) -> String {
-        let shards = self.world.record().observer.descriptors();
+        let shards = self.world.record().observer.model().shards.descriptors();
         let place = (self.began.as_micros() as usize).checked_rem(shards.len());
         format!("/explain?shard={}", place.map_or(1, |place| shards[place].id.0))
     }
@@ -168,11 +168,13 @@ impl Look<'_> {
             let (conf_ver, version) = (number(&shown["epoch"]["conf-ver"])?, number(&shown["epoch"]["version"])?);
             let replicas = elements(&shown["replicas"]);
             let leaders: Vec<_> = replicas.iter().filter(|replica| replica["role"] == "L").collect();
-            let winner = observer.winner(id, number(&shown["term"])?);
+            let winner = observer.model().terms.winner(id, number(&shown["term"])?);
             let is_winner = |leader: &&Value| winner.is_none_or(|winner| leader["replica-id"] == winner.0);
             demand(leaders.iter().all(is_winner), &format!("{winner:?} leads {id} in that term"))?;
             // Prophet shows the first shards, and recovered ones, before a store has made them.
-            let Some(shard) = observer.descriptor(id, Epoch { conf_ver, version }) else { continue };
+            let Some(shard) = observer.model().shards.reported(id, Epoch { conf_ver, version }).cloned() else {
+                continue;
+            };
             let mut range = json!({});
             for (name, key) in [("start", &shard.range.start), ("end", &shard.range.end)] {
                 let text = String::from_utf8_lossy(key);

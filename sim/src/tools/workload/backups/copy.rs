@@ -162,7 +162,7 @@ async fn copy(
 /// Whether a try that `began` then may not fail: in a trial, or long after the healing.
 fn must_succeed(world: &World, began: Duration) -> bool {
     let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.truth().is_settled_since(at));
-    is_overdue || world.record().observer.is_calm_since(began)
+    is_overdue || world.record().observer.model().is_calm_since(began)
 }
 
 /// Each key of all workloads is in the chain as it was at some point since the backup `began`.
@@ -174,7 +174,7 @@ fn compare_with_model(world: &World, content: &Content, folder: &str, range: Key
         // An older build exports no TTLs.
         read.found_with_ttl(key, value, world.knobs().all_know(ClusterVersion::REPORTS).then_some(ttl.is_some()));
     }
-    world.record().observer.note_read(read);
+    world.record().observer.requests().note_read(read);
 }
 
 /// Writes a backup of one moment into the ledger. The restore is compared with the backup, so its sum is exact too.

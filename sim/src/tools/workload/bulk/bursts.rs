@@ -99,7 +99,7 @@ impl Burster {
             if let Observed::Done(_) = self.delete_range(node, &numbers).await {
                 let range = KeyRange { start: key(numbers.start).into(), end: key(numbers.end).into() };
                 let what = format!("the deletion of a range through node{node}, as a read,");
-                world.record().observer.note_read(Read::new(what, write.asked..=world.now(), range));
+                world.record().observer.requests().note_read(Read::new(what, write.asked..=world.now(), range));
             }
             return numbers.end;
         }
@@ -145,12 +145,12 @@ impl Burster {
         let (observer, now) = (&world.record().observer, world.now());
         match (&write.value, observed) {
             (Some(value), _) => {
-                observer.note_write(Write::new(key.as_bytes(), value.as_bytes(), observed.outcome(), now))
+                observer.requests().note_write(Write::new(key.as_bytes(), value.as_bytes(), observed.outcome(), now))
             }
             (None, Observed::Done(found)) => {
                 let what =
                     format!("a {} through node{node}", if burst == Burst::Get { "GET" } else { "DEL, as a read," });
-                observer.note_read(Read::of_key(
+                observer.requests().note_read(Read::of_key(
                     what,
                     write.asked..=now,
                     key.as_bytes(),

@@ -70,7 +70,8 @@ impl<G: Cluster> Lane<G> {
     /// A command on a thousand keys is costly, so it is sent only when a fault may break it off.
     fn may_name_too_many(&self) -> bool {
         let cluster = &self.client.cluster;
-        let is_harmed = || cluster.record().observer.faults().iter().any(|(span, _)| span.contains(&self.now()));
+        let is_harmed =
+            || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&self.now()));
         !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
     }
 

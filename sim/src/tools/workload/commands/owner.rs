@@ -77,7 +77,7 @@ impl<G: Cluster> Owner<G> {
             match result {
                 Ok(()) if !is_confused && self.keys[slot].ids < IDS_MAX => continue,
                 Err(Stuck::Wrong(why)) if !is_confused => {
-                    let key = cluster.record().observer.binary_key(&self.keys[slot].name);
+                    let key = cluster.record().observer.reporter().binary_key(&self.keys[slot].name);
                     cluster.record().violation(Invariant::Linearizable, cluster.now(), format!("{key}: {why}"));
                 }
                 _ => cluster.record().count("commands: keys given up", 1),

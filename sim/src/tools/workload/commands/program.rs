@@ -95,7 +95,7 @@ impl<G: Cluster> Lane<G> {
         }
         // With a time-out near the time of a write, many answers are lost after the write has happened. A calm cluster
         // must do every request, so `may_be_broken` ends such a client when the calm begins.
-        let is_calm = cluster.record().observer.is_calm_since(self.now());
+        let is_calm = cluster.record().observer.model().is_calm_since(self.now());
         if !is_calm && self.rng.chance(0.5) {
             let latency = cluster.knobs().latency_max().max(Duration::from_millis(1));
             client = client.with_timeout(self.rng.duration(latency * 2, latency * 8));

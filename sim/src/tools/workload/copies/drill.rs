@@ -37,7 +37,7 @@ pub(super) async fn run(world: &World, plan: &Plan, phases: &Phases) {
     }
     let stop = Raise::new();
     let copies: Vec<_> = (0..world.knobs().nodes).map(|node| start_copy(world, node, &stop)).collect();
-    world.record().observer.event(world.now(), "copies of all disks start".into());
+    world.record().observer.reporter().event(world.now(), "copies of all disks start".into());
     phases.wait_for(Phase::Healed).await;
     for node in 0..world.knobs().nodes {
         probe::eventually(world, async || read_copy(world, node).await).await;

@@ -103,7 +103,7 @@ impl Workload for Copies {
             return;
         }
         phases.wait_for(Phase::Stopped).await;
-        if world.record().observer.is_violated() {
+        if world.record().observer.reporter().is_violated() {
             return;
         }
         let mut rng = seeded_rng(world.knobs().seed, "side cluster");

@@ -59,7 +59,12 @@ fn rows_of(world: &World) -> Rows {
 
 fn shard_of_head(world: &World) -> Option<Shard> {
     let (observer, head) = (&world.record().observer, rows_of(world).head());
-    observer.descriptors().into_iter().find(|shard| shard.range.contains(&head) && !observer.is_absorbed(shard.id))
+    observer
+        .model()
+        .shards
+        .descriptors()
+        .into_iter()
+        .find(|shard| shard.range.contains(&head) && !observer.model().shards.is_absorbed(shard.id))
 }
 
 /// The store that leads the shard of the head, as an administrator sees it.
@@ -91,9 +96,9 @@ async fn command(world: &World, rng: &mut Rng, path: &'static str, body: Value) 
 async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     let Ok(StatusResponse { leader: store, .. }) = caller.call("Maintenance/Status", &Empty {}).await else { return };
     let (world, observer) = (&caller.world, &caller.world.record().observer);
-    let node = observer.descriptors().iter().find_map(|shard| {
+    let node = observer.model().shards.descriptors().iter().find_map(|shard| {
         let peer = shard.peers.iter().find(|peer| peer.store.0 == store)?;
-        observer.node_of(shard.id, peer.replica)
+        observer.model().shards.node_of(shard.id, peer.replica)
     });
     let election = world.knobs().election_timeout();
     let until = world.now() + caller.rng.duration(election, election * 2 + world.knobs().request_deadline);

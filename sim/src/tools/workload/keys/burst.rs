@@ -24,7 +24,7 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 pub async fn bursts(world: World, until: Duration) {
     let (mut rng, observer) = (seeded_rng(world.knobs().seed, "bursts"), &world.record().observer);
     while world.now() < until {
-        let moment = select_all(MOMENTS.map(|moment| observer.next_moment(moment).boxed()));
+        let moment = select_all(MOMENTS.map(|moment| observer.triggers().next_moment(moment).boxed()));
         let counter = if timeout(WAIT_MAX, moment).await.is_ok() { "bursts at a moment" } else { "bursts" };
         pause(draw_soon(&mut rng, 5)).await;
         world.burst(REQUESTS);

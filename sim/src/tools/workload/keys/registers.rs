@@ -307,10 +307,10 @@ impl<G: Cluster> Client<G> {
     async fn echo(&mut self, echo: &mut Echo, node: usize) {
         let cluster = self.cluster.clone();
         let (observer, knobs, now) = (&cluster.record().observer, cluster.knobs(), cluster.now());
-        let tally = observer.tally();
+        let tally = observer.model().tally.clone();
         let changes = tally.splits + tally.merge_steps + tally.snapshots + tally.opened;
         // A recovery may have lost the id.
-        if changes == echo.changes || now < echo.at + ECHO_PERIOD || observer.recovered() > 0 {
+        if changes == echo.changes || now < echo.at + ECHO_PERIOD || observer.model().shards.recovered() > 0 {
             return;
         }
         (echo.changes, echo.at) = (changes, now);
@@ -318,7 +318,7 @@ impl<G: Cluster> Client<G> {
             self.exchange(node, write).await;
             cluster.record().count("writes repeated after a change of shards", 1);
         }
-        let shards = observer.descriptors();
+        let shards = observer.model().shards.descriptors();
         let Some(shard) = (changes as usize).checked_rem(shards.len()).map(|place| &shards[place]) else { return };
         let before = (0..knobs.keys).rfind(|key| knobs.key(*key).as_bytes() < &shard.range.start[..]);
         scan::read_some(self, node, before.unwrap_or(0), 2).await;
@@ -328,7 +328,7 @@ impl<G: Cluster> Client<G> {
     async fn echo_sessions(&mut self, writes: Vec<Ask>, node: usize) {
         for write in writes {
             // A recovery may have lost it, and a node that does not answer would prolong the run.
-            if self.cluster.record().observer.recovered() > 0
+            if self.cluster.record().observer.model().shards.recovered() > 0
                 || self.exchange(node, &write).await.0 == Observed::Unknown
             {
                 return;
@@ -340,7 +340,7 @@ impl<G: Cluster> Client<G> {
     async fn insist(&mut self, node: usize, ask: &Ask, until: Duration) -> Result<(), String> {
         while !matches!(self.operate(node, ask).await, Observed::Done(_)) {
             if self.cluster.now() >= until {
-                let key = self.cluster.record().observer.key(&ask.key);
+                let key = self.cluster.record().observer.reporter().key(&ask.key);
                 return Err(format!("node{node} does not answer for {key}"));
             }
             self.cluster.sleep(BACK_OFF.1).await;

@@ -22,12 +22,12 @@ const TINY_SPLIT_LOAD: u64 = 100;
 pub(super) async fn demand_settled_borders(world: &World) {
     let (knobs, observer) = (world.knobs(), &world.record().observer);
     let merge_after = merge_after(world);
-    if merge_after.is_none() && observer.tally().merge_steps == 0 {
+    if merge_after.is_none() && observer.model().tally.merge_steps == 0 {
         return;
     }
     // A shard is reported as idle, and Prophet decides.
     let round = merge_after.unwrap_or_default() + (knobs.shard_heartbeat + knobs.store_heartbeat) * 2;
-    let changes = || observer.tally().splits + observer.tally().merge_steps;
+    let changes = || observer.model().tally.splits + observer.model().tally.merge_steps;
     let (mut since, mut before) = (world.now(), changes());
     let at_rest = probe::eventually(world, async || {
         if std::mem::replace(&mut before, changes()) != before {
@@ -56,13 +56,14 @@ fn may_keyspaces_stay_busy(world: &World) -> bool {
 
 async fn judge(world: &World, merges: bool) -> Result<(), String> {
     let observer = &world.record().observer;
-    if let Some(shard) = observer.merging().first().filter(|_| !world.has_stuck_merge()) {
+    if let Some(shard) = observer.model().shards.merging().first().filter(|_| !world.has_stuck_merge()) {
         return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));
     }
     // Only shards that have all their replicas are merged, and no busy ones.
     let may_stay_busy = may_keyspaces_stay_busy(world);
     let is_idle = |shard: &Shard| !(may_stay_busy && is_reserved_key(&shard.range.start));
-    if let Some(shard) = observer.needless_shard(is_idle).filter(|_| merges && !world.is_incomplete()) {
+    let needless = observer.checks().borders.needless_shard(&observer.model(), is_idle);
+    if let Some(shard) = needless.filter(|_| merges && !world.is_incomplete()) {
         return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
     }
     let node = *world.nodes_up().last().ok_or("no node is up")?;
@@ -72,7 +73,7 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
     let (counted, shown) = (view("/status").await?["shards"].as_u64(), view("/shards").await?);
     let mut shown: Vec<_> = elements(&shown["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()).collect();
     shown.sort_unstable();
-    let living: Vec<_> = observer.descriptors().iter().map(|shard| shard.id.0).collect();
+    let living: Vec<_> = observer.model().shards.descriptors().iter().map(|shard| shard.id.0).collect();
     if counted != Some(living.len() as u64) || shown != living {
         return Err(format!("node{node} counts {counted:?} shards and shows {shown:?}, and there are {living:?}"));
     }

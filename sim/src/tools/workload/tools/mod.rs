@@ -110,7 +110,7 @@ async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, p
     // The sums do not name the keys that are missing.
     let outcome = if sums.done == KEYS as u64 { Outcome::Done } else { Outcome::Unknown };
     for key in pairs.keys() {
-        world.record().observer.note_write(Write::new(key, &value, outcome, world.now()));
+        world.record().observer.requests().note_write(Write::new(key, &value, outcome, world.now()));
     }
     world.record().count("keys that a tool has loaded", sums.done);
     world.record().count("writes that a tool has repeated", sums.tried_again);

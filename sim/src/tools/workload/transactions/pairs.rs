@@ -71,7 +71,12 @@ async fn write(client: &mut Client<World>, node: usize, pair: usize, reads: bool
     let answer = client.send(node, "POST", "/txn", header, json!({ "then": steps }).to_string().as_bytes()).await;
     let (world, outcome) = (&client.cluster, Observed::of_http(answer.as_ref()).0.outcome());
     for key in &keys {
-        world.record().observer.note_write(Write::new(key.as_bytes(), value.as_bytes(), outcome, world.now()));
+        world.record().observer.requests().note_write(Write::new(
+            key.as_bytes(),
+            value.as_bytes(),
+            outcome,
+            world.now(),
+        ));
     }
     let body = answer.and_then(Result::ok).and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
     if let Some(body) = body.filter(|body| reads && body["results"][0]["value"] != body["results"][1]["value"]) {

@@ -64,7 +64,7 @@ impl<G: Cluster> Teller<G> {
         // A cut needs all its shards to have a leader at once.
         let is_moving = matches!(&end, End::Refused(why) if why.contains("a shard has no leader"))
             && !self.client.timing().is_steady_since(asked)
-            && self.client.cluster.record().observer.is_calm_since(asked);
+            && self.client.cluster.record().observer.model().is_calm_since(asked);
         let may_refuse = is_crowded || is_moving;
         self.judge_end("a scan of one moment", self.node, asked, if may_refuse { End::Unmet } else { end })
     }

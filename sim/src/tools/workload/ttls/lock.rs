@@ -116,7 +116,7 @@ impl<G: Cluster> Locker<G> {
 
     /// Asks for a split at the lock, or for another leader of its shard. A shard that is changing may refuse.
     async fn change_leader(&mut self, node: usize) {
-        let shards = self.client.cluster.record().observer.descriptors();
+        let shards = self.client.cluster.record().observer.model().shards.descriptors();
         let shard = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes()));
         let (path, body) = match shard.filter(|_| self.rng.chance(0.5)) {
             Some(shard) => {
@@ -127,7 +127,7 @@ impl<G: Cluster> Locker<G> {
                 )
             }
             None => {
-                self.client.cluster.record().observer.may_split(KEY, self.client.cluster.now());
+                self.client.cluster.record().observer.checks().borders.may_split(KEY, self.client.cluster.now());
                 ("/split", serde_json::json!({ "key": KEY }))
             }
         };

@@ -79,17 +79,17 @@ impl Workload for Ttls {
         phases.wait_for(Phase::Healed).await;
         // The shards of a cluster that begins old have counted years before the run.
         let begins_old = world.knobs().thresholds.contains_key(FIRST_AGE);
-        if let Some(why) = record.observer.hasty_shard(&fast_clocks(&plan)).filter(|_| !begins_old) {
+        if let Some(why) = record.observer.model().clocks.hasty_shard(&fast_clocks(&plan)).filter(|_| !begins_old) {
             record.violation(Invariant::Keys, world.now(), why);
         }
         // A frozen shard removes no key.
-        eventually(&world, async || match record.observer.expiring_key(AWAITED_MAX, &witness_keys()) {
+        eventually(&world, async || match record.observer.model().expiring_key(AWAITED_MAX, &witness_keys()) {
             Some(key) if !world.has_stuck_merge() => Err(format!("key {key} outlives its TTL")),
             _ => Ok(()),
         })
         .await;
         phases.wait_for(Phase::Read).await;
-        if !record.observer.is_calm_since(world.now()) {
+        if !record.observer.model().is_calm_since(world.now()) {
             return;
         }
         if world.knobs().workloads.contains(&Clients::Leases) {

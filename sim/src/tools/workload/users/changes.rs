@@ -126,7 +126,11 @@ impl Users {
         }
         let Fate::Done(now) = fate else { return };
         world.record().count("users changed", 1);
-        world.record().observer.event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
+        world
+            .record()
+            .observer
+            .reporter()
+            .event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
         // The node answers when it knows the change itself, or at its deadline.
         if now - began < world.knobs().request_deadline / 2 && !world.may_have_forgotten(node) {
             let least = accounts.least(node, user, Duration::ZERO);

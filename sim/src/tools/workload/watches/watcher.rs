@@ -179,7 +179,7 @@ impl Watcher {
             Err(Refusal { why, .. }) => Some(why),
         };
         match ended {
-            Some(why) if is_up && world.record().observer.is_calm_since(asked) => {
+            Some(why) if is_up && world.record().observer.model().is_calm_since(asked) => {
                 Err(format!("the cluster is calm, and it ends with {why}"))
             }
             _ => Ok(()),
@@ -241,7 +241,7 @@ impl Watcher {
             let mut read = Read::new(what, Duration::ZERO..=self.world.now(), KeyRange::of_key(key));
             read.invariant = Invariant::Watch;
             read.found_with_ttl(key, value, Some(ttl_ms.is_some()));
-            self.world.record().observer.note_read(read);
+            self.world.record().observer.requests().note_read(read);
         }
     }
 
@@ -256,7 +256,7 @@ impl Watcher {
         let Some(heard) = watch.apply(event) else { return Ok(()) };
         // The check of the events knows more of each key that has changed.
         if let Heard::ReadAgain(range) = &heard
-            && !record.observer.has_lost_history(range, watch.watched.asked)
+            && !record.observer.model().histories.may_be_lost(range, watch.watched.asked)
         {
             return Err(format!("it must read {} again, although no replica has lost a change", show::range(range)));
         }
@@ -266,14 +266,15 @@ impl Watcher {
 
     /// Whether more has changed since the watch began than its queue holds. It may have been away for all that time.
     fn may_overflow(&self, watch: &Watch) -> bool {
-        let changed = self.world.record().observer.bytes_changed_since(watch.watched.asked);
+        let changed = self.world.record().observer.model().histories.all_bytes_since(watch.watched.asked);
         changed * EVENT_GROWTH > self.queue_bytes
     }
 
     /// Judges the events so far. True if the run is over, and the watch has all its changes.
     async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
         let (world, due) = (&self.world, self.due.get().copied());
-        let behind = match world.record().observer.judge_watch(&watch.watched, due.unwrap_or_default()) {
+        let judged = watch.watched.judge(&world.record().observer.model(), due.unwrap_or_default());
+        let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
             _ if due.is_none() => return Ok(false),
             // A cluster with older builds may never get watches.

@@ -88,7 +88,7 @@ impl SideCluster {
         self.kill(&nodes).await;
         self.state().nodes.clear();
         if let Some(Failure(invariant, why)) = failure {
-            self.world.record().observer.forget_homes();
+            self.world.record().observer.reporter().forget_homes();
             self.world.record().violation(invariant, at, format!("in the side cluster {why}"));
         }
     }
@@ -122,7 +122,7 @@ impl SideCluster {
     /// Adds a line to the story of the run, and to the log of its nodes.
     pub fn note(&self, text: String) {
         tracing::info!(target: "matrixkv", "side cluster: {text}");
-        self.world.record().observer.event(self.now(), text);
+        self.world.record().observer.reporter().event(self.now(), text);
     }
 
     /// Counts a situation for the report.

@@ -8,19 +8,18 @@ use matrixkv::{
     types::{Fact, ReplicaId, ShardId},
 };
 
-use super::{Found, Invariant};
+use super::{Check, Found, Invariant, Seen};
 use crate::show;
 
 /// The ends that the logs of all replicas have had on disk. None is forgotten, since a leader may count on an
 /// acknowledgement that is on its way while the follower loses its folder, or gets the entries of the next leader.
 #[derive(Default)]
-pub(super) struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
+pub struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
 
 type LastIndexByTerm = BTreeMap<u64, u64>;
 
-impl Synced {
-    /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+impl Check for Synced {
+    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
             Fact::Logged { shard, replica, index, term, .. } => {
                 let last = self.0.entry((shard, replica)).or_default().entry(term).or_default();
@@ -43,7 +42,9 @@ impl Synced {
             _ => None,
         }
     }
+}
 
+impl Synced {
     /// One sync may cover the entry and those of a later leader behind it.
     fn has(&self, shard: ShardId, replica: ReplicaId, index: u64, term: u64) -> bool {
         self.0.get(&(shard, replica)).is_some_and(|ends| ends.range(term..).any(|(_, last)| *last >= index))
@@ -53,6 +54,7 @@ impl Synced {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::online::tests::Rig;
 
     #[test]
     fn a_commit_needs_the_entry_of_its_term_on_most_voters() {
@@ -61,7 +63,7 @@ mod tests {
             |replica, index, term| Fact::Logged { shard, replica: ReplicaId(replica), index, term, is_new: true };
         let voters = [1, 2, 3].map(ReplicaId).to_vec();
         let committed = Fact::Committed { shard, replica: ReplicaId(1), index: 8, term: 7, voters };
-        let mut synced = Synced::default();
+        let mut synced = Rig::<Synced>::default();
         // A shorter log, a longer one of an earlier leader, and a learner.
         for fact in [logged(1, 8, 7), logged(2, 7, 7), logged(3, 9, 6), logged(4, 8, 7)] {
             synced.fact(0, &fact);

@@ -10,7 +10,7 @@ const CHANGE_BYTES: u64 = 256;
 
 /// The losses so far.
 #[derive(Default)]
-pub(super) struct Histories {
+pub struct Histories {
     /// The bytes of changes that a store keeps.
     pub bytes_max: u64,
     /// When a replica of these keys began without the history before, ascending.

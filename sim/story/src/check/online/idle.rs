@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use matrixkv::types::{Fact, Part};
 
+use super::{Check, Found, Seen};
+
 /// Names and numbers of pending work.
 type Counts = Vec<(&'static str, u64)>;
 
@@ -19,16 +21,19 @@ pub struct Unfinished {
     excused: &'static [&'static str],
 }
 
-impl Unfinished {
-    /// Hears a fact of `node`. A part that had nothing once has no leak.
-    pub fn fact(&mut self, node: usize, fact: &Fact) {
-        let Fact::Unfinished { part, counts } = fact else { return };
+impl Check for Unfinished {
+    /// A part that had nothing once has no leak.
+    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
+        let Fact::Unfinished { part, counts } = fact else { return None };
         let last = self.last.entry((node, *part)).or_default();
         if last.as_ref().is_none_or(|counts| !counts.is_empty()) {
             *last = Some(counts.iter().copied().filter(|(what, _)| !self.excused.contains(what)).collect());
         }
+        None
     }
+}
 
+impl Unfinished {
     /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [Part::Store, Part::Calls].map(|part| (*node, part)));
@@ -55,19 +60,20 @@ impl Unfinished {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::online::tests::Rig;
 
     #[test]
     fn a_count_that_stays_is_a_leak() {
-        let mut unfinished = Unfinished::default();
+        let mut unfinished = Rig::<Unfinished>::default();
         let mut describe = |part, counts: &[(&'static str, u64)]| {
             unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
-            unfinished.leak()
+            unfinished.check.leak()
         };
         assert_eq!(describe(Part::Store, &[]), None);
-        unfinished.ask(&[2]);
+        unfinished.check.ask(&[2]);
         let mut describe = |part, counts: &[(&'static str, u64)]| {
             unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
-            unfinished.leak()
+            unfinished.check.leak()
         };
         assert!(describe(Part::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
         assert!(describe(Part::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls"));

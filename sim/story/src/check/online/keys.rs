@@ -13,47 +13,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::{Cause, Epoch, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
+use matrixkv::types::{Cause, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
 
-use super::{Found, Invariant};
-use crate::show;
+use super::{Check, Found, Invariant, Seen};
+use crate::{check::cluster::Place, show};
 
 /// For so many milliseconds docs/reference/limits.md promises that a key remembers a write.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
 /// The key of a transaction's anchor has these bytes before its id.
 pub(crate) const ANCHOR: &[u8] = b"!txn.";
-
-/// The place of a change in the chain of its key. Each split, merge and lost majority raises the epoch's version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
-    epoch_version: u64,
-    index: u64,
-    command: u32,
-    /// A command removes an expired or deleted value before its own change of that key.
-    is_own: bool,
-}
-
-impl Place {
-    pub fn of_command(epoch: Epoch, index: u64, command: u32) -> Place {
-        Place { epoch_version: epoch.version, index, command, is_own: true }
-    }
-
-    pub fn of_change(index: u64, command: u32, change: &RowChange) -> Place {
-        let is_own = !matches!(change.cause, Cause::Expiry | Cause::Sweep);
-        Place { is_own, ..Place::of_command(change.epoch, index, command) }
-    }
-}
-
-/// The last change of a key, doubtful ones included.
-struct Last {
-    place: Place,
-    shard: ShardId,
-    is_held: bool,
-    has_row: bool,
-    /// The milliseconds that its TTL had left then.
-    ttl_left: Option<u64>,
-}
 
 /// The commands that concern whole ranges.
 #[derive(Default)]
@@ -102,9 +71,8 @@ struct Chain {
 
 /// The changes of all keys.
 #[derive(Default)]
-pub(super) struct Keys {
+pub struct Keys {
     chains: BTreeMap<Bytes, Chain>,
-    last: BTreeMap<Bytes, Last>,
     commands: RangeCommands,
     /// The versions and shards that a replica has reported as frozen, after all its changes.
     closed: BTreeSet<(u64, ShardId)>,
@@ -112,9 +80,8 @@ pub(super) struct Keys {
     recovered: Vec<(KeyRange, u64)>,
 }
 
-impl Keys {
-    /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+impl Check for Keys {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
             Fact::Recovers { ref range, epoch } => {
                 self.recovered.push((range.clone(), epoch.losses()));
@@ -122,7 +89,6 @@ impl Keys {
             }
             Fact::Wrote { shard, replica, index, command, ref change } => {
                 let place = Place::of_change(index, command, change);
-                self.note_last(shard, place, change);
                 if self.is_doubtful(change) {
                     return None;
                 }
@@ -140,9 +106,7 @@ impl Keys {
                 if self.commands.deletions.insert((place, shard), (range.clone(), epoch.losses())).is_some() {
                     return None;
                 }
-                let is_held = |last: &Last| last.is_held && last.shard == shard && last.place < place;
-                let is_hit = |key: &Bytes| range.contains(key) && !is_anchor(key);
-                let (key, _) = self.last.iter().find(|(key, last)| is_held(last) && is_hit(key))?;
+                let key = model.rows.held_before(shard, place).find(|key| range.contains(key) && !is_anchor(key))?;
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
@@ -154,37 +118,16 @@ impl Keys {
             _ => None,
         }
     }
+}
 
+impl Keys {
     /// No replica can read the row of `key`, so its next change may find none.
-    pub(super) fn lost_value(&mut self, key: &[u8]) {
+    pub fn lost_value(&mut self, key: &[u8]) {
         self.chains.get_mut(key).into_iter().for_each(|chain| chain.links.clear());
-    }
-
-    /// Whether no key of `range` has a row.
-    pub(super) fn is_empty(&self, range: &KeyRange) -> bool {
-        !self.last.iter().any(|(key, last)| last.has_row && range.contains(key))
     }
 
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
         self.recovered.iter().any(|(range, losses)| epoch.losses() <= *losses && range.contains(key))
-    }
-
-    /// A key whose last change has left it held, in words.
-    pub(super) fn held(&self) -> Option<String> {
-        let (key, Last { place, shard, .. }) = self.last.iter().find(|(_, last)| last.is_held)?;
-        Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
-    }
-
-    /// The keys whose last change has left a TTL of at most so many milliseconds.
-    pub(super) fn expiring(&self, millis: u64) -> impl Iterator<Item = &Bytes> {
-        self.last.iter().filter(move |(_, last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, _)| key)
-    }
-
-    fn note_last(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, after, time, .. }: &RowChange) {
-        if self.last.get(key).is_none_or(|last| last.place <= place) {
-            let ttl_left = after.expiry.map(|expiry| expiry.saturating_sub(*time));
-            self.last.insert(key.clone(), Last { place, shard, is_held: *is_held, has_row: after.hash != 0, ttl_left });
-        }
     }
 
     /// The first key of which two replicas have left different rows when they applied this entry.
@@ -331,9 +274,10 @@ fn describe(RowState { hash, version, expiry, .. }: RowState) -> String {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::Shard;
+    use matrixkv::types::{Epoch, Shard};
 
     use super::*;
+    use crate::check::online::tests::Rig;
 
     const WRITE: Cause = Cause::Write { id: None, is_done: true };
     const NONE: RowState = RowState { hash: 0, bytes: 0, version: None, expiry: None };
@@ -346,13 +290,13 @@ mod tests {
         RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after, is_held: false, value_hash: None }
     }
 
-    fn apply(keys: &mut Keys, replica: u64, index: u64, change: RowChange) -> Found {
+    fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
         keys.fact(0, &Fact::Wrote { shard: ShardId(3), replica: ReplicaId(replica), index, command: 0, change })
     }
 
     /// The first violation when one replica applies these changes.
     fn judge<const N: usize>(changes: [RowChange; N]) -> Option<String> {
-        let mut keys = Keys::default();
+        let mut keys = Rig::<Keys>::default();
         (6..).zip(changes).find_map(|(index, change)| apply(&mut keys, 1, index, change)).map(|(_, why)| why)
     }
 
@@ -380,7 +324,7 @@ mod tests {
     fn a_merge_moves_a_lifetime_to_another_clock() {
         let right = Shard { id: ShardId(3), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
         let then = |change| {
-            let mut keys = Keys::default();
+            let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, self::change(WRITE, 400, NONE, value(1)));
             keys.fact(0, &Fact::Frozen { replica: ReplicaId(1), shard: right.clone() });
             apply(&mut keys, 1, 7, change).map(|(_, why)| why)
@@ -397,7 +341,7 @@ mod tests {
     #[test]
     fn only_values_from_before_a_range_deletion_are_swept() {
         let then = |deleted_at, cause| {
-            let (mut keys, shard, replica) = (Keys::default(), ShardId(3), ReplicaId(1));
+            let (mut keys, shard, replica) = (Rig::<Keys>::default(), ShardId(3), ReplicaId(1));
             let (epoch, range) = (Epoch::FIRST, KeyRange::all());
             keys.fact(0, &Fact::RangeDeleted { shard, replica, index: deleted_at, command: 0, epoch, range });
             apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
@@ -417,11 +361,11 @@ mod tests {
         for (cause, is_held) in [(WRITE, false), (Cause::Expiry, false), (Cause::Transaction { id: None }, true)] {
             assert!(then(cause, is_held).unwrap().contains("changes a held key"));
         }
-        let mut keys = Keys::default();
+        let mut keys = Rig::<Keys>::default();
         apply(&mut keys, 1, 6, held());
-        assert!(keys.held().is_some());
+        assert!(keys.model.rows.held().is_some());
         apply(&mut keys, 1, 7, change(Cause::Hold, 0, value(1), value(1)));
-        assert_eq!(keys.held(), None);
+        assert_eq!(keys.model.rows.held(), None);
     }
 
     #[test]
@@ -434,18 +378,18 @@ mod tests {
 
     #[test]
     fn the_replica_that_finds_another_row_is_blamed_even_if_it_reports_first() {
-        let mut keys = Keys::default();
+        let mut keys = Rig::<Keys>::default();
         apply(&mut keys, 1, 6, change(WRITE, 0, value(1), NONE));
         let (invariant, why) = apply(&mut keys, 2, 7, change(WRITE, 0, value(1), value(3))).unwrap();
         assert!(invariant == Invariant::Applied && why.contains("replica-2 on node0 is the odd replica"), "{why}");
         assert_eq!(apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(2))), None);
-        assert_eq!(keys.first_difference(ShardId(3), 7, [1, 2].map(ReplicaId)), Some(&"k".into()));
+        assert_eq!(keys.check.first_difference(ShardId(3), 7, [1, 2].map(ReplicaId)), Some(&"k".into()));
     }
 
     #[test]
     fn a_lost_majority_may_lose_writes_but_repeats_no_version() {
         let after_loss = |version| {
-            let mut keys = Keys::default();
+            let mut keys = Rig::<Keys>::default();
             apply(&mut keys, 1, 6, change(WRITE, 9, NONE, value(7)));
             keys.fact(0, &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
             assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NONE, value(1))), None);

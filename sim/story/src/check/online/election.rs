@@ -16,12 +16,12 @@ use std::{
 
 use matrixkv::types::{Fact, ReplicaId, ShardId};
 
-use super::{Found, Invariant, Leadership, ReplicaKey};
+use super::{Check, Found, Invariant, ReplicaKey, Seen};
+use crate::check::cluster::Terms;
 
-/// The winner of each term, and the vote of each replica.
+/// The vote of each replica, and the elections of a calm cluster.
 #[derive(Default)]
 pub struct Elections {
-    won: BTreeMap<(ShardId, u64), (ReplicaId, usize)>,
     votes: BTreeMap<ReplicaKey, Vote>,
     /// The terms that were won while the cluster was calm.
     won_in_calm: BTreeSet<(ShardId, u64)>,
@@ -30,8 +30,6 @@ pub struct Elections {
     /// Leaders of a calm cluster to which no transfer was reported so far. The old leader reports it after a commit,
     /// which may end after the election.
     unasked: BTreeMap<ShardId, (ReplicaId, u64)>,
-    /// The groups whose merge is committed.
-    absorbed: BTreeSet<ShardId>,
 }
 
 /// A term, and the vote in it.
@@ -42,15 +40,19 @@ struct Vote {
     to: ReplicaId,
 }
 
-impl Elections {
-    /// `node` reports `fact`. `is_calm`: the cluster is fully replicated, and no fault will come.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_calm: bool) -> Found {
+impl Check for Elections {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+        let is_calm = model.is_calm();
         let is_calm = match fact {
-            Fact::BecameLeader { shard, .. } | Fact::GaveUp { shard, .. } => is_calm && !self.absorbed.contains(shard),
+            Fact::BecameLeader { shard, .. } | Fact::GaveUp { shard, .. } => {
+                is_calm && !model.shards.is_absorbed(*shard)
+            }
             _ => is_calm,
         };
         match *fact {
-            Fact::Absorbing { ref right, .. } | Fact::Merged { ref right, .. } if self.absorbed.insert(right.id) => {
+            Fact::Absorbing { ref right, .. } | Fact::Merged { ref right, .. }
+                if !model.shards.is_absorbed(right.id) =>
+            {
                 // A leader that is destroyed does not report the transfer that it has just made.
                 self.unasked.remove(&right.id);
             }
@@ -66,7 +68,7 @@ impl Elections {
         }
         let needless = self.follow_transfers(fact, is_calm);
         let found = match *fact {
-            Fact::BecameLeader { shard, replica, term } => self.won(node, shard, replica, term),
+            Fact::BecameLeader { shard, replica, term } => second_winner(&model.terms, node, shard, replica, term),
             Fact::Opened { shard, replica, term, vote, .. } | Fact::Voted { shard, replica, term, vote } => {
                 self.votes((node, shard, replica), Vote { term, to: vote })
             }
@@ -75,6 +77,12 @@ impl Elections {
         found.map(|message| (Invariant::Election, message)).or(needless)
     }
 
+    fn lost_folder(&mut self, node: usize) {
+        self.votes.retain(|(home, _, _), _| *home != node);
+    }
+}
+
+impl Elections {
     /// Finds an election that no leader asked for, when the next one of its group shows that no report will come.
     fn follow_transfers(&mut self, fact: &Fact, is_calm: bool) -> Found {
         match *fact {
@@ -95,42 +103,8 @@ impl Elections {
     }
 
     /// At the end of a run: an election that no leader asked for.
-    pub(super) fn needless(&mut self) -> Option<String> {
+    pub fn needless(&mut self) -> Option<String> {
         self.unasked.pop_first().map(unasked)
-    }
-
-    /// Nothing that `node` had on disk is there.
-    pub(super) fn lost_folder(&mut self, node: usize) {
-        self.votes.retain(|(home, _, _), _| *home != node);
-    }
-
-    /// All replicas of `shard` are lost, and it begins with the first term again.
-    pub(super) fn lost_shard(&mut self, shard: ShardId) {
-        self.won.retain(|(of, _), _| *of != shard);
-    }
-
-    /// The winner of the highest term of each group that is not merged.
-    pub(super) fn leaders(&self) -> impl Iterator<Item = (ShardId, Leadership)> {
-        let mut last = BTreeMap::new();
-        for ((shard, term), (_, node)) in self.won.iter().filter(|((shard, _), _)| !self.absorbed.contains(shard)) {
-            last.insert(*shard, Leadership { node: *node, term: *term });
-        }
-        last.into_iter()
-    }
-
-    /// The winner of one term.
-    pub(super) fn winner(&self, shard: ShardId, term: u64) -> Option<ReplicaId> {
-        self.won.get(&(shard, term)).map(|(replica, _)| *replica)
-    }
-
-    fn won(&mut self, node: usize, shard: ShardId, replica: ReplicaId, term: u64) -> Option<String> {
-        let (first, first_node) = self.won.insert((shard, term), (replica, node))?;
-        Some(match (first, first_node) == (replica, node) {
-            true => format!("{shard}: {replica} on node{node} becomes leader of term {term} a second time"),
-            false => {
-                format!("{shard}: two leaders in term {term}, {first} on node{first_node} and {replica} on node{node}")
-            }
-        })
     }
 
     fn votes(&mut self, key: ReplicaKey, now: Vote) -> Option<String> {
@@ -141,6 +115,16 @@ impl Elections {
         let (node, shard, replica) = key;
         Some(format!("{shard}: {replica} on node{node} had {before} on disk, and goes back to {now}"))
     }
+}
+
+fn second_winner(terms: &Terms, node: usize, shard: ShardId, replica: ReplicaId, term: u64) -> Option<String> {
+    let (first, first_node) = terms.winner_and_node(shard, term)?;
+    Some(match (first, first_node) == (replica, node) {
+        true => format!("{shard}: {replica} on node{node} becomes leader of term {term} a second time"),
+        false => {
+            format!("{shard}: two leaders in term {term}, {first} on node{first_node} and {replica} on node{node}")
+        }
+    })
 }
 
 fn unasked((shard, (replica, term)): (ShardId, (ReplicaId, u64))) -> String {
@@ -166,6 +150,7 @@ impl Vote {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::{Leadership, online::tests::Rig};
 
     fn won(shard: u64, replica: u64, term: u64) -> Fact {
         Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
@@ -186,57 +171,57 @@ mod tests {
 
     #[test]
     fn a_term_is_won_once_in_each_group() {
-        let mut elections = Elections::default();
-        assert!(elections.fact(0, &won(1, 1, 5), false).is_none());
-        assert!(elections.fact(1, &won(2, 2, 5), false).is_none());
-        assert!(elections.fact(1, &won(1, 2, 6), false).is_none());
-        assert_eq!(elections.leaders().collect::<Vec<_>>()[0].1, Leadership { node: 1, term: 6 });
-        let (invariant, message) = elections.fact(2, &won(1, 3, 5), false).expect("twice");
+        let mut elections = Rig::<Elections>::default();
+        assert!(elections.calm(false).fact(0, &won(1, 1, 5)).is_none());
+        assert!(elections.calm(false).fact(1, &won(2, 2, 5)).is_none());
+        assert!(elections.calm(false).fact(1, &won(1, 2, 6)).is_none());
+        assert_eq!(elections.model.leaders()[0].1, Leadership { node: 1, term: 6 });
+        let (invariant, message) = elections.calm(false).fact(2, &won(1, 3, 5)).expect("twice");
         assert_eq!(invariant, Invariant::Election);
         assert_eq!(message, "shard-1: two leaders in term 5, replica-1 on node0 and replica-3 on node2");
     }
 
     #[test]
     fn a_vote_is_kept_across_restarts_and_given_once_a_term() {
-        let mut elections = Elections::default();
+        let mut elections = Rig::<Elections>::default();
         for fact in [opened(5, 0), voted(6, 0), voted(6, 2), opened(6, 2), voted(7, 3), voted(9, 0)] {
-            assert_eq!(elections.fact(0, &fact, false), None, "{fact:?}");
+            assert_eq!(elections.calm(false).fact(0, &fact), None, "{fact:?}");
         }
-        assert!(elections.fact(0, &opened(7, 3), false).is_some(), "the term goes back");
-        assert_eq!(elections.fact(0, &voted(9, 1), false), None);
-        assert!(elections.fact(0, &voted(9, 2), false).is_some(), "a second vote in one term");
-        assert!(elections.fact(0, &opened(9, 0), false).is_some(), "a vote is forgotten");
+        assert!(elections.calm(false).fact(0, &opened(7, 3)).is_some(), "the term goes back");
+        assert_eq!(elections.calm(false).fact(0, &voted(9, 1)), None);
+        assert!(elections.calm(false).fact(0, &voted(9, 2)).is_some(), "a second vote in one term");
+        assert!(elections.calm(false).fact(0, &opened(9, 0)).is_some(), "a vote is forgotten");
     }
 
     #[test]
     fn a_leader_of_a_calm_cluster_does_not_give_up() {
-        let mut elections = Elections::default();
+        let mut elections = Rig::<Elections>::default();
         let gave_up = |term| Fact::GaveUp { shard: ShardId(1), replica: ReplicaId(1), term };
-        assert_eq!(elections.fact(0, &won(1, 1, 5), false), None);
-        assert_eq!(elections.fact(0, &gave_up(5), true), None, "it may have been cut off when it was elected");
-        assert_eq!(elections.fact(0, &won(1, 1, 6), true), None);
-        assert_eq!(elections.fact(0, &gave_up(6), false), None);
-        assert!(elections.fact(0, &gave_up(6), true).is_some());
+        assert_eq!(elections.calm(false).fact(0, &won(1, 1, 5)), None);
+        assert_eq!(elections.calm(true).fact(0, &gave_up(5)), None, "it may have been cut off when it was elected");
+        assert_eq!(elections.calm(true).fact(0, &won(1, 1, 6)), None);
+        assert_eq!(elections.calm(false).fact(0, &gave_up(6)), None);
+        assert!(elections.calm(true).fact(0, &gave_up(6)).is_some());
     }
 
     #[test]
     fn a_calm_group_changes_its_leader_only_by_a_transfer() {
-        let mut elections = Elections::default();
+        let mut elections = Rig::<Elections>::default();
         for fact in [won(1, 1, 5), transferring(2), won(1, 2, 6), won(1, 3, 7), transferring(3)] {
-            assert_eq!(elections.fact(0, &fact, true), None, "{fact:?}");
+            assert_eq!(elections.calm(true).fact(0, &fact), None, "{fact:?}");
         }
-        assert_eq!(elections.fact(0, &won(1, 2, 8), false), None);
-        assert_eq!(elections.needless(), None);
-        assert_eq!(elections.fact(0, &won(1, 1, 9), true), None);
-        assert!(elections.fact(0, &won(1, 2, 10), true).is_some_and(|(_, message)| message.contains("term 9")));
-        assert!(elections.needless().is_some_and(|message| message.contains("term 10")));
+        assert_eq!(elections.calm(false).fact(0, &won(1, 2, 8)), None);
+        assert_eq!(elections.check.needless(), None);
+        assert_eq!(elections.calm(true).fact(0, &won(1, 1, 9)), None);
+        assert!(elections.calm(true).fact(0, &won(1, 2, 10)).is_some_and(|(_, message)| message.contains("term 9")));
+        assert!(elections.check.needless().is_some_and(|message| message.contains("term 10")));
     }
 
     #[test]
     fn an_empty_folder_remembers_nothing() {
-        let mut elections = Elections::default();
-        assert_eq!(elections.fact(0, &voted(6, 2), false), None);
+        let mut elections = Rig::<Elections>::default();
+        assert_eq!(elections.calm(false).fact(0, &voted(6, 2)), None);
         elections.lost_folder(0);
-        assert_eq!(elections.fact(0, &opened(0, 0), false), None);
+        assert_eq!(elections.calm(false).fact(0, &opened(0, 0)), None);
     }
 }

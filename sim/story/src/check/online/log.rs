@@ -11,12 +11,15 @@
 //!
 //! Two replicas that differ do not show which is wrong. So the odd one is named at the end, when more have reported.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
-use matrixkv::types::{Fact, Peer, Shard, ShardId};
+use matrixkv::types::{Fact, Peer, ShardId};
 
-use super::{Found, Invariant, ReplicaKey, keys::Keys};
-use crate::show;
+use super::{Check, Found, Invariant, ReplicaKey, Seen, keys::Keys};
+use crate::{check::cluster::Shards, show};
 
 /// The state of a group after an index, and its first reporter.
 #[derive(Clone, Copy, Debug)]
@@ -49,25 +52,8 @@ pub struct Logs {
     recovering: BTreeSet<ReplicaKey>,
 }
 
-impl Logs {
-    /// `node` starts a new incarnation.
-    pub(super) fn started(&mut self, node: usize) {
-        self.applied.retain(|(survives, _, _), _| *survives != node);
-    }
-
-    /// All replicas of `shard` are lost, and it begins with another log.
-    pub(super) fn lost_shard(&mut self, shard: ShardId) {
-        self.steps.retain(|(of, _), _| *of != shard);
-        self.of_lost_logs.extend(self.applied.keys().filter(|(_, of, _)| *of == shard));
-    }
-
-    /// Nothing that `node` had on disk is there.
-    pub(super) fn lost_folder(&mut self, node: usize) {
-        self.installing.retain(|(survives, _, _), _| *survives != node);
-    }
-
-    /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+impl Check for Logs {
+    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
             Fact::Opened { shard, replica, index, rolling, .. } => {
                 let key = (node, shard, replica);
@@ -81,13 +67,15 @@ impl Logs {
             Fact::Applied { shard, replica, index, term, rolling, data } => {
                 let key = (node, shard, replica);
                 let step = Step::new(Some(term), rolling, Some(data), key);
-                let found =
-                    self.during_install(key, &format!("applied index {index}")).or_else(|| self.advances(key, index));
+                let found = self
+                    .during_install(key, format_args!("applied index {index}"))
+                    .or_else(|| self.advances(key, index));
                 found.or_else(|| self.stands(key, index, step))
             }
             Fact::Installing { shard, replica, index } => {
                 let key = (node, shard, replica);
-                let found = self.during_install(key, &format!("begins to install another snapshot, at index {index},"));
+                let found =
+                    self.during_install(key, format_args!("begins to install another snapshot, at index {index},"));
                 self.installing.insert(key, index);
                 found
             }
@@ -114,8 +102,24 @@ impl Logs {
         }
     }
 
+    fn started(&mut self, node: usize) {
+        self.applied.retain(|(survives, _, _), _| *survives != node);
+    }
+
+    fn lost_folder(&mut self, node: usize) {
+        self.installing.retain(|(survives, _, _), _| *survives != node);
+    }
+
+    /// All replicas of `shard` are lost, and it begins with another log.
+    fn lost_shard(&mut self, shard: ShardId) {
+        self.steps.retain(|(of, _), _| *of != shard);
+        self.of_lost_logs.extend(self.applied.keys().filter(|(_, of, _)| *of == shard));
+    }
+}
+
+impl Logs {
     /// A violation if the replica does `what` while it is still installing a snapshot.
-    fn during_install(&self, key: ReplicaKey, what: &str) -> Found {
+    fn during_install(&self, key: ReplicaKey, what: fmt::Arguments) -> Found {
         let index = self.installing.get(&key)?;
         let (node, shard, replica) = key;
         let message =
@@ -123,19 +127,15 @@ impl Logs {
         Some((Invariant::Applied, message))
     }
 
-    /// A member of one of `shards` that has not applied all that another one has, unless it `is_lost`.
-    pub(super) fn laggard<'a>(
-        &self,
-        shards: impl Iterator<Item = &'a Shard>,
-        is_lost: impl Fn(&Shard, &Peer) -> bool,
-    ) -> Option<String> {
+    /// A replica that has not applied all that another one of its shard has, and has not gone with its folder.
+    pub fn laggard(&self, shards: &Shards) -> Option<String> {
         let mut applied = BTreeMap::new();
         for ((node, shard, replica), index) in &self.applied {
             applied.insert((*shard, *replica), (*node, *index));
         }
-        shards.into_iter().find_map(|shard| {
+        shards.iter().find_map(|shard| {
             let member = |peer: &Peer| applied.get(&(shard.id, peer.replica)).copied();
-            let peers = || shard.peers.iter().filter(|peer| !is_lost(shard, peer));
+            let peers = || shard.peers.iter().filter(|peer| !shards.is_lost(shard, peer));
             let most = peers().filter_map(member).map(|(_, index)| index).max()?;
             let behind = |peer: &&Peer| member(peer).is_none_or(|(_, index)| index < most);
             let peer = peers().find(behind)?;
@@ -178,7 +178,7 @@ impl Logs {
     }
 
     /// If `message` says that replicas differ, puts the odd replica and the first key that differs before it.
-    pub(super) fn blame(&self, message: &mut String, keys: &Keys) {
+    pub fn blame(&self, message: &mut String, keys: &Keys) {
         let Some(&(shard, index)) = self.disputes.get(message) else { return };
         let Some((_, reports)) = self.steps.get(&(shard, index)) else { return };
         let by_rolling = sides(reports, |step| Some(step.rolling));
@@ -236,9 +236,10 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Epoch, KeyRange, ReplicaId};
+    use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard};
 
     use super::*;
+    use crate::check::online::tests::Rig;
 
     const SHARD: ShardId = ShardId(3);
 
@@ -256,7 +257,7 @@ mod tests {
 
     #[test]
     fn replicas_that_agree_are_fine() {
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         for node in 0..3 {
             assert!(logs.fact(node, &opened(node as u64, 5, 50)).is_none());
             assert!(logs.fact(node, &applied(node as u64, 6, 1, 60, 600)).is_none());
@@ -266,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_different_term_breaks_log_matching_and_a_different_hash_breaks_applied() {
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         assert_eq!(invariant(logs.fact(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
         assert_eq!(invariant(logs.fact(2, &applied(3, 6, 1, 61, 600))), Some(Invariant::Applied));
@@ -276,7 +277,7 @@ mod tests {
     #[test]
     fn only_the_source_of_a_recovery_may_apply_an_entry_that_was_replaced() {
         let after_recovery_on = |node, entry: Fact| {
-            let (mut logs, range, epoch) = (Logs::default(), KeyRange::all(), Epoch::FIRST);
+            let (mut logs, range, epoch) = (Rig::<Logs>::default(), KeyRange::all(), Epoch::FIRST);
             let shard = Shard { id: SHARD, range: range.clone(), epoch, peers: Vec::new() };
             logs.fact(0, &applied(1, 6, 2, 60, 600));
             logs.fact(1, &Fact::Described { replica: ReplicaId(2), shard, voters: None });
@@ -290,17 +291,17 @@ mod tests {
 
     #[test]
     fn the_odd_replica_is_the_one_against_the_majority_even_if_it_reports_first() {
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         logs.fact(0, &applied(1, 6, 1, 60, 601));
         let (_, mut message) = logs.fact(1, &applied(2, 6, 1, 60, 600)).unwrap();
         logs.fact(2, &applied(3, 6, 1, 60, 600));
-        logs.blame(&mut message, &Keys::default());
+        logs.check.blame(&mut message, &Keys::default());
         assert!(message.starts_with("replica-1 on node0 is the odd replica, against replica-2"), "{message}");
     }
 
     #[test]
     fn an_index_is_applied_once_per_incarnation() {
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         logs.fact(0, &opened(1, 5, 50));
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         assert_eq!(invariant(logs.fact(0, &applied(1, 6, 1, 60, 600))), Some(Invariant::Applied));
@@ -311,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_lies_about_its_index_is_seen() {
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         logs.fact(0, &applied(1, 7, 1, 70, 700));
         assert_eq!(invariant(logs.fact(0, &opened(1, 6, 70))), Some(Invariant::Applied));
@@ -320,7 +321,7 @@ mod tests {
     #[test]
     fn an_installation_ends_before_anything_else() {
         let installing = |index| Fact::Installing { shard: SHARD, replica: ReplicaId(1), index };
-        let mut logs = Logs::default();
+        let mut logs = Rig::<Logs>::default();
         assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
         assert_eq!(logs.fact(0, &installing(9)), None);
         logs.started(0);

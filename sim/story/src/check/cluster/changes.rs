@@ -1,12 +1,13 @@
 //! The sequential model: the committed changes of all keys in their order, according to the facts of the replicas that
-//! applied them. [`super::reads`] compares what clients read and wrote with it, and [`super::watch`] what they heard.
+//! applied them. [`crate::check::reads`] compares what clients read and wrote with it, and [`crate::check::watch`]
+//! what they heard.
 
 use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::types::{Cause, Fact, KeyRange, RowChange, ShardId};
 
-use super::keys::Place;
+use super::rows::Place;
 
 /// A change of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub enum Change {
 
 /// A change, and when a replica applied it first.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Applied {
+pub(crate) struct Applied {
     pub change: Change,
     pub at: Duration,
     /// Whether it may have been lost with a majority.
@@ -33,7 +34,7 @@ pub(super) struct Applied {
 
 /// The content that a change leaves.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Content {
+pub(crate) struct Content {
     /// The hash of the value, if there is one.
     pub hash: Option<u64>,
     pub has_ttl: bool,
@@ -52,7 +53,7 @@ struct Reports {
 
 /// All changes.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     of_keys: BTreeMap<Bytes, BTreeMap<Place, (Change, Reports)>>,
     of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
     /// The keys that went on with the replica of one node, and the losses of its shard until then.

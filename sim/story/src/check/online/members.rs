@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{Epoch, Fact, Shard, ShardId};
 
-use super::{Found, Invariant};
+use super::{Check, Found, Invariant, Seen};
 use crate::show;
 
 /// How many voters each shard has, by its newest descriptor.
@@ -19,23 +19,8 @@ pub struct Members {
     may_shrink: BTreeSet<ShardId>,
 }
 
-impl Members {
-    /// Each shard is to have so many voters.
-    pub(super) fn want(&mut self, voters: usize) {
-        self.wanted = voters;
-    }
-
-    /// The number may be lowered to this one. An operator that was begun then may outlast a higher number.
-    pub(super) fn want_at_most(&mut self, voters: usize) {
-        self.wanted = self.wanted.min(voters);
-    }
-
-    /// An administrator asks to remove a replica of this shard.
-    pub(super) fn may_shrink(&mut self, shard: ShardId) {
-        self.may_shrink.insert(shard);
-    }
-
-    pub(super) fn fact(&mut self, fact: &Fact) -> Found {
+impl Check for Members {
+    fn fact(&mut self, Seen { fact, .. }: Seen) -> Found {
         match fact {
             Fact::Described { shard, .. } => self.described(shard),
             Fact::Quarantined { shard, .. } => {
@@ -51,6 +36,23 @@ impl Members {
             Fact::Merged { left, .. } => self.described(left),
             _ => None,
         }
+    }
+}
+
+impl Members {
+    /// Each shard is to have so many voters.
+    pub fn want(&mut self, voters: usize) {
+        self.wanted = voters;
+    }
+
+    /// The number may be lowered to this one. An operator that was begun then may outlast a higher number.
+    pub fn want_at_most(&mut self, voters: usize) {
+        self.wanted = self.wanted.min(voters);
+    }
+
+    /// An administrator asks to remove a replica of this shard.
+    pub fn may_shrink(&mut self, shard: ShardId) {
+        self.may_shrink.insert(shard);
     }
 
     fn described(&mut self, shard: &Shard) -> Found {
@@ -77,6 +79,7 @@ mod tests {
     use matrixkv::types::{KeyRange, Peer, PeerRole, ReplicaId, StoreId};
 
     use super::*;
+    use crate::check::online::tests::Rig;
 
     fn described(conf_ver: u64, voters: u64) -> Fact {
         let peer = |n| Peer { replica: ReplicaId(n), store: StoreId(n), role: PeerRole::Voter };
@@ -88,15 +91,15 @@ mod tests {
 
     #[test]
     fn a_fully_replicated_shard_stays_so() {
-        let mut members = Members::default();
-        members.want(3);
+        let mut members = Rig::<Members>::default();
+        members.check.want(3);
         for (conf_ver, voters) in [(1, 1), (2, 2), (1, 1), (3, 3), (4, 4), (5, 3)] {
-            assert_eq!(members.fact(&described(conf_ver, voters)), None);
+            assert_eq!(members.fact(0, &described(conf_ver, voters)), None);
         }
-        assert_eq!(members.fact(&described(2, 2)), None, "a stale descriptor is ignored");
-        assert!(members.fact(&described(6, 2)).is_some());
-        members.fact(&described(7, 3));
-        members.may_shrink(ShardId(1));
-        assert_eq!(members.fact(&described(8, 2)), None, "an administrator asked for it");
+        assert_eq!(members.fact(0, &described(2, 2)), None, "a stale descriptor is ignored");
+        assert!(members.fact(0, &described(6, 2)).is_some());
+        members.fact(0, &described(7, 3));
+        members.check.may_shrink(ShardId(1));
+        assert_eq!(members.fact(0, &described(8, 2)), None, "an administrator asked for it");
     }
 }

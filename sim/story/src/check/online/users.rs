@@ -6,25 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{Fact, User};
 
-use super::{Found, Invariant};
+use super::{Check, Found, Invariant, Seen};
 
 /// The lists that Prophet has sent, and how far each node has come.
 #[derive(Default)]
-pub(super) struct Users {
+pub struct Users {
     /// By the hash of a list: the applied indexes at which it was sent.
     sent: BTreeMap<u64, BTreeSet<u64>>,
     /// By node: the lowest index that its list can be of.
     known: BTreeMap<usize, u64>,
 }
 
-impl Users {
-    /// `node` has lost its folder, or has an old copy.
-    pub(super) fn lost_folder(&mut self, node: usize) {
-        self.known.remove(&node);
-    }
-
-    /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+impl Check for Users {
+    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
             Fact::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
             Fact::UsersKnown { hash } => return self.learn(node, hash),
@@ -33,6 +27,12 @@ impl Users {
         None
     }
 
+    fn lost_folder(&mut self, node: usize) {
+        self.known.remove(&node);
+    }
+}
+
+impl Users {
     fn learn(&mut self, node: usize, hash: u64) -> Found {
         let indexes = self.sent.entry(hash).or_default();
         // A node of a cluster that is too old for users knows without asking that there are none.
@@ -52,15 +52,16 @@ impl Users {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::online::tests::Rig;
 
-    fn learns(users: &mut Users, term: u64, applied: u64, hash: u64) -> Found {
+    fn learns(users: &mut Rig<Users>, term: u64, applied: u64, hash: u64) -> Found {
         users.fact(0, &Fact::UsersSent { term, applied, hash });
         users.fact(1, &Fact::UsersKnown { hash })
     }
 
     #[test]
     fn a_list_may_be_decided_again_but_a_node_does_not_go_back_to_it() {
-        let mut users = Users::default();
+        let mut users = Rig::<Users>::default();
         for (applied, hash) in [(10, 1), (20, 2), (30, 1)] {
             assert_eq!(learns(&mut users, 6, applied, hash), None);
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{Fact, Instant};
 
-use super::{Found, Invariant};
+use super::{Check, Found, Invariant, Seen};
 use crate::show;
 
 /// Writes go on for this many times the length of a pause.
@@ -16,20 +16,20 @@ const COUNTED_MAX: Duration = Duration::from_secs(1);
 
 /// The pauses of all stores.
 #[derive(Default)]
-pub(super) struct Pauses {
+pub struct Pauses {
     /// The longest pause in a calm cluster, if the run has such a bound.
     pub lasts_max: Option<Duration>,
     /// The end and the length of each node's last pause, by the clock of its present incarnation.
     last: BTreeMap<usize, (Instant, Duration)>,
 }
 
-impl Pauses {
-    /// `node` reports `fact`. `is_calm` says whether the cluster has been calm during the last so much time.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_calm: impl Fn(Duration) -> bool) -> Found {
+impl Check for Pauses {
+    fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
         let Fact::Resumed { since, lasted } = *fact else { return None };
         let before = self.last.insert(node, (since + lasted, lasted));
         let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
-        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && is_calm(lasted)) {
+        let was_calm = at.checked_sub(lasted).is_some_and(|began| model.is_calm_since(began));
+        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && was_calm) {
             return wrong(format!("for {}, and may for {}", show::time(lasted), show::time(max)));
         }
         let (rested, earlier) = before.map(|(end, earlier)| (since.since(end), earlier))?;
@@ -40,7 +40,7 @@ impl Pauses {
     }
 
     /// `node` begins a new incarnation, whose clock is a new one.
-    pub(super) fn started(&mut self, node: usize) {
+    fn started(&mut self, node: usize) {
         self.last.remove(&node);
     }
 }
@@ -48,14 +48,16 @@ impl Pauses {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::online::tests::Rig;
 
     #[test]
     fn a_pause_is_short_and_followed_by_a_rest() {
         let millis = Duration::from_millis;
-        let mut pauses = Pauses { lasts_max: Some(millis(50)), ..Pauses::default() };
+        let mut pauses = Rig::<Pauses>::default();
+        pauses.check.lasts_max = Some(millis(50));
         let mut is_wrong = |since, lasted, is_calm| {
             let fact = Fact::Resumed { since: Instant::default() + millis(since), lasted: millis(lasted) };
-            pauses.fact(0, &fact, |_| is_calm).is_some()
+            pauses.calm(is_calm).fact(0, &fact).is_some()
         };
         assert!(!is_wrong(0, 50, true) && !is_wrong(500, 10, true));
         assert!(is_wrong(599, 1, true));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use matrixkv::types::{Fact, ShardId};
 
-use super::{Found, Invariant};
+use super::{Check, Found, Invariant, Seen};
 
 /// The highest commit index of a shard, and the node whose leader has reported it.
 #[derive(Clone, Copy, Default)]
@@ -20,7 +20,7 @@ struct Commit {
 
 /// The reads that wait, with the commit index that each must see.
 #[derive(Default)]
-pub(super) struct Reads {
+pub struct Reads {
     commits: BTreeMap<ShardId, Commit>,
     /// How often each shard has lost its majority for good.
     losses: BTreeMap<ShardId, u64>,
@@ -28,9 +28,8 @@ pub(super) struct Reads {
     waiting: BTreeMap<(usize, u64), Commit>,
 }
 
-impl Reads {
-    /// `node` reports `fact`.
-    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+impl Check for Reads {
+    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
             Fact::Committed { shard, index, .. } if self.commit(shard).index < index => {
                 self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
@@ -60,7 +59,9 @@ impl Reads {
         }
         None
     }
+}
 
+impl Reads {
     fn commit(&self, shard: ShardId) -> Commit {
         self.commits.get(&shard).copied().unwrap_or_default()
     }
@@ -71,13 +72,14 @@ mod tests {
     use matrixkv::types::ReplicaId;
 
     use super::*;
+    use crate::check::online::tests::Rig;
 
     #[test]
     fn a_read_must_see_what_was_committed_before_it_and_nothing_later() {
         let (shard, replica) = (ShardId(3), ReplicaId(1));
         let committed = |index| Fact::Committed { shard, replica, index, term: 6, voters: Vec::new() };
         let answered = |token, applied| Fact::ReadAnswered { shard, replica, token, applied };
-        let mut reads = Reads::default();
+        let mut reads = Rig::<Reads>::default();
         reads.fact(0, &committed(8));
         reads.fact(1, &Fact::ReadTaken { shard, token: 1 });
         reads.fact(2, &committed(9));

@@ -1,0 +1,377 @@
+//! R, on the facts of every replica.
+//!
+//! - the newest descriptors of all shards never overlap, and cover the key space from the time on when they first do;
+//! - all descriptors of one shard and epoch are equal. A replica's epoch only grows;
+//! - a shard has at most one replica on a store, in its descriptors and on the node. A replica id is used for one shard
+//!   on one store, once;
+//! - a replica is destroyed only if a newer membership lacks it, or a merge of its shard is committed. It never comes
+//!   back, and neither does an earlier one;
+//! - a shard takes the keys of another one only by a merge, and with a higher version. That one has ended for good;
+//! - raft's voters are the descriptor's.
+//!
+//! A removed replica, or one of a shard that has ended, may exist for a while during the run. V demands that there is
+//! none at the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, StoreId};
+
+use super::{Check, Found, Invariant, ReplicaKey, Seen};
+use crate::{check::cluster::Shards, show};
+
+/// The past of replicas and ranges, which the model does not keep.
+#[derive(Default)]
+pub struct Ranges {
+    homes: BTreeMap<ReplicaId, (ShardId, StoreId)>,
+    destroyed: BTreeSet<ReplicaKey>,
+    /// Replicas that were opened where an earlier one had been destroyed.
+    successors: BTreeSet<ReplicaKey>,
+    /// Replicas that a later membership of their shard was without.
+    removed: BTreeSet<ReplicaId>,
+    /// The node, epoch and keys of each replica whose rows a recovery has taken.
+    sources: Vec<(usize, Epoch, KeyRange)>,
+    /// The number of changes of ranges that are judged.
+    judged: u64,
+    covered: bool,
+    /// A gap in the key space, as of now.
+    gap: Option<String>,
+}
+
+impl Check for Ranges {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+        let shards = &model.shards;
+        let found = match fact {
+            Fact::Opened { shard, replica, .. } => self.opened(shards, (node, *shard, *replica)),
+            Fact::Described { replica, shard, voters } => {
+                let found = self.described(shards, node, *replica, shard);
+                found.or_else(|| counts_others(*replica, shard, voters.as_deref()?))
+            }
+            Fact::Split { replica, left, right, .. } => {
+                self.described(shards, node, *replica, left).or_else(|| self.judge_descriptor(shards, right))
+            }
+            Fact::Frozen { replica, shard } => self.described(shards, node, *replica, shard),
+            Fact::Wrote { shard, change, .. } => {
+                let ended = shards.ended(*shard).filter(|ended| ended.epoch.version < change.epoch.version);
+                ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
+            }
+            Fact::Absorbing { right, .. } => self.judge_descriptor(shards, right),
+            Fact::Merged { replica, left, right, .. } => {
+                self.judge_descriptor(shards, right).or_else(|| self.described(shards, node, *replica, left))
+            }
+            Fact::Recovers { range, epoch } => {
+                self.sources.push((node, *epoch, range.clone()));
+                None
+            }
+            Fact::Destroyed { shard, replica } => self.destroy(shards, (node, *shard, *replica)),
+            _ => None,
+        };
+        found.map(|message| (Invariant::Ranges, message))
+    }
+
+    fn after_fact(&mut self, Seen { fact, model, .. }: Seen) -> Found {
+        if !matches!(fact, Fact::Described { .. } | Fact::Split { .. } | Fact::Frozen { .. } | Fact::Merged { .. }) {
+            return None;
+        }
+        self.judge_ranges(&model.shards).map(|message| (Invariant::Ranges, message))
+    }
+
+    /// A restarted node reports its replicas one by one, and may have applied a split that
+    /// no fact has named. So a gap counts only if it is still there afterwards.
+    fn time_passes(&mut self) -> Found {
+        let gap = std::mem::take(&mut self.gap)?;
+        Some((Invariant::Ranges, gap))
+    }
+
+    /// An old copy of a folder may have replicas that were destroyed since.
+    fn lost_folder(&mut self, node: usize) {
+        self.destroyed.retain(|(home, _, _)| *home != node);
+    }
+}
+
+impl Ranges {
+    /// How many replicas were opened where an earlier one of their shard had been destroyed.
+    pub fn successors(&self) -> usize {
+        self.successors.len()
+    }
+
+    fn opened(&mut self, shards: &Shards, key: ReplicaKey) -> Option<String> {
+        let (node, shard, replica) = key;
+        let other = shards.living().get(&(node, shard)).copied().filter(|other| *other != replica);
+        if let Some(replaced) = other.filter(|other| shard == ShardId::METADATA && *other < replica) {
+            // A member of Prophet has joined again, in the batch that erases its old replica.
+            self.destroyed.insert((node, shard, replaced));
+        } else if let Some(other) = other {
+            return Some(format!("{replica} of {shard} is opened on node{node}, which has {other} of it already"));
+        }
+        let before = (node, shard, ReplicaId(0))..key;
+        if self.destroyed.range(before).next().is_some() {
+            self.successors.insert(key);
+        }
+        self.destroyed
+            .contains(&key)
+            .then(|| format!("{replica} of {shard} comes back on node{node} after it was destroyed"))
+    }
+
+    fn destroy(&mut self, shards: &Shards, key: ReplicaKey) -> Option<String> {
+        let (node, shard, replica) = key;
+        self.destroyed.insert(key);
+        let newest = shards.newest(shard).filter(|_| !shards.is_absorbed(shard))?;
+        // A store that could not read the id of its replica reports the last one that it may have had. That one may be
+        // on another node.
+        let is_elsewhere =
+            shards.living().iter().any(|((home, id), other)| *home != node && (*id, *other) == (shard, replica));
+        let is_member = newest.peer(replica).is_some() && !is_elsewhere && !self.saves_other_half(shards, key, newest);
+        is_member.then(|| format!("{replica} on node{node} is destroyed, and is a member: {}", show::shard(newest)))
+    }
+
+    /// Whether `shard` has lost its majority, and a recovery takes a replica that has missed its split. That one goes
+    /// first, for the keys that were split off, and then the shard goes on with another one.
+    fn saves_other_half(&self, shards: &Shards, key: ReplicaKey, shard: &Shard) -> bool {
+        let lost = shards.lost_voters(shard);
+        let is_source = |(node, epoch, range): &(usize, Epoch, KeyRange)| {
+            *node == key.0
+                && shards.epoch_of(key) == Some(*epoch)
+                && range.covers(&shard.range)
+                && *range != shard.range
+        };
+        2 * lost >= shard.voters().count() && self.sources.iter().any(is_source)
+    }
+
+    fn described(&mut self, shards: &Shards, node: usize, replica: ReplicaId, shard: &Shard) -> Option<String> {
+        let Shard { id, epoch, .. } = *shard;
+        if let Some(before) = shards.epoch_of((node, id, replica)).filter(|before| epoch.is_older_than(*before)) {
+            return Some(format!("{id}: {replica} on node{node} goes back from epoch {before:?} to {epoch:?}"));
+        }
+        self.judge_descriptor(shards, shard)
+    }
+
+    fn judge_descriptor(&mut self, shards: &Shards, shard: &Shard) -> Option<String> {
+        if let Some(first) = shards.reported(shard.id, shard.epoch).filter(|first| *first != shard) {
+            return Some(format!("two descriptors of one epoch: {}; and {}", show::shard(first), show::shard(shard)));
+        }
+        if !shards.is_newer(shard) {
+            return None;
+        }
+        let members = shards.newest(shard.id).into_iter().flat_map(|before| &before.peers).map(|peer| peer.replica);
+        self.removed.extend(members.filter(|replica| shard.peer(*replica).is_none()));
+        self.judge_placement(shard)
+    }
+
+    /// Whether its replicas are on the stores where they may be.
+    fn judge_placement(&mut self, shard: &Shard) -> Option<String> {
+        let stores: BTreeSet<_> = shard.peers.iter().map(|peer| peer.store).collect();
+        if stores.len() < shard.peers.len() {
+            return Some(format!("two replicas on one store: {}", show::shard(shard)));
+        }
+        if let Some(back) = shard.peers.iter().find(|peer| self.removed.contains(&peer.replica)) {
+            let shard = show::shard(shard);
+            return Some(format!("{} was removed before, and is a member again: {shard}", back.replica));
+        }
+        shard.peers.iter().find_map(|peer| {
+            let home = (shard.id, peer.store);
+            let known = *self.homes.entry(peer.replica).or_insert(home);
+            let describe = |(shard, store)| format!("{shard} on {store}");
+            (known != home).then(|| {
+                format!("the id of {} is used twice: for {} and for {}", peer.replica, describe(known), describe(home))
+            })
+        })
+    }
+
+    fn judge_ranges(&mut self, shards: &Shards) -> Option<String> {
+        if self.judged == shards.range_changes() {
+            return None;
+        }
+        self.judged = shards.range_changes();
+        let mut shards: Vec<_> = shards.iter().collect();
+        shards.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        let mut gap = shards.first().is_some_and(|first| !first.range.start.is_empty());
+        gap |= shards.last().is_some_and(|last| !last.range.end.is_empty());
+        for pair in shards.windows(2) {
+            if pair[0].range.overlaps(&pair[1].range) {
+                return Some(format!("{} overlaps {}", show::shard(pair[0]), show::shard(pair[1])));
+            }
+            gap |= pair[0].range.end != pair[1].range.start;
+        }
+        self.covered |= !gap;
+        let describe = |shard: &&Shard| format!("{} with {}", shard.id, show::range(&shard.range));
+        self.gap = (gap && self.covered)
+            .then(|| format!("some keys are in no shard; there are {}", show::list(shards.iter().map(describe))));
+        None
+    }
+}
+
+/// Whether raft's own membership is another one than the descriptor.
+fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Option<String> {
+    let described: BTreeSet<_> = shard.voters().map(|peer| peer.replica).collect();
+    let counted = voters.iter().copied().collect();
+    (described != counted).then(|| {
+        let (counted, shard) = (show::list(counted.iter().map(ReplicaId::to_string)), show::shard(shard));
+        format!("{replica} counts the votes of {counted}, and its shard has other voters: {shard}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Cause, Peer, PeerRole, RowChange, RowState};
+
+    use super::*;
+    use crate::check::online::tests::Rig;
+
+    fn shard(id: u64, start: &str, end: &str, conf_ver: u64, version: u64, replicas: &[u64]) -> Shard {
+        let peer =
+            |replica: &u64| Peer { replica: ReplicaId(*replica), store: StoreId(*replica % 10), role: PeerRole::Voter };
+        Shard {
+            id: ShardId(id),
+            range: KeyRange { start: start.into(), end: end.into() },
+            epoch: Epoch { conf_ver, version },
+            peers: replicas.iter().map(peer).collect(),
+        }
+    }
+
+    fn described(shard: Shard) -> Fact {
+        let voters = Some(shard.peers.iter().map(|peer| peer.replica).collect());
+        Fact::Described { replica: shard.peers[0].replica, shard, voters }
+    }
+
+    #[test]
+    fn a_removed_replica_that_is_a_member_again_and_a_phantom_voter_are_reported() {
+        let mut ranges = Rig::<Ranges>::default();
+        for (conf_ver, replicas) in [(1, &[11, 12][..]), (2, &[12])] {
+            assert_eq!(ranges.fact(0, &described(shard(1, "", "", conf_ver, 1, replicas))), None);
+        }
+        assert!(ranges.fact(0, &described(shard(1, "", "", 3, 1, &[11, 12]))).is_some(), "it is back");
+        let mut ranges = Rig::<Ranges>::default();
+        let shard = shard(1, "", "", 1, 1, &[11, 12]);
+        let voters = Some([11, 12, 13].map(ReplicaId).to_vec());
+        assert!(ranges.fact(0, &Fact::Described { replica: ReplicaId(11), shard, voters }).is_some(), "13 is no voter");
+    }
+
+    #[test]
+    fn a_member_goes_only_to_recover_the_other_half_of_a_shard_without_a_majority() {
+        for (lost, recovers, is_fine) in [(2, true, true), (1, true, false), (2, false, false)] {
+            let (mut ranges, whole) = (Rig::<Ranges>::default(), shard(1, "", "", 1, 1, &[10, 11, 12, 13]));
+            for (node, &Peer { replica, .. }) in whole.peers.iter().enumerate() {
+                assert_eq!(ranges.fact(node, &Fact::Described { replica, shard: whole.clone(), voters: None }), None);
+            }
+            let (left, right) = (shard(1, "", "m", 1, 2, &[10, 11, 12, 13]), shard(2, "m", "", 1, 2, &[20, 21]));
+            assert_eq!(ranges.fact(0, &Fact::Split { replica: ReplicaId(10), left, right, leads: true }), None);
+            (0..lost).for_each(|node| ranges.lost_folder(node));
+            if recovers {
+                ranges.fact(3, &Fact::Recovers { range: whole.range.clone(), epoch: whole.epoch });
+            }
+            let found = ranges.fact(3, &Fact::Destroyed { shard: whole.id, replica: ReplicaId(13) });
+            assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_split_and_a_move_are_fine() {
+        let mut ranges = Rig::<Ranges>::default();
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21]));
+        let replica = ReplicaId(11);
+        assert_eq!(ranges.fact(0, &Fact::Split { replica, left, right, leads: true }), None);
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 2, 2, &[11, 12]))), None);
+        assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
+        assert_eq!(ranges.fact(0, &Fact::Destroyed { shard: ShardId(1), replica }), None);
+        assert_eq!(ranges.model.shards.count(), 2);
+    }
+
+    #[test]
+    fn a_merge_ends_the_right_shard_and_no_other() {
+        let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 5, &[21, 22]));
+        let halves = || {
+            let mut ranges = Rig::<Ranges>::default();
+            ranges.fact(0, &opened(left.id, ReplicaId(11)));
+            ranges.fact(1, &opened(right.id, ReplicaId(22)));
+            for half in [&left, &right] {
+                assert_eq!(ranges.fact(0, &described(half.clone())), None);
+            }
+            ranges
+        };
+        let merged = |version| Fact::Merged {
+            leads: true,
+            replica: ReplicaId(11),
+            left: shard(1, "", "", 1, version, &[11]),
+            right: right.clone(),
+        };
+        let destroyed = |shard, replica| Fact::Destroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
+        assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
+        assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
+        let mut ranges = halves();
+        for fact in [Fact::Absorbing { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
+            assert_eq!(ranges.fact(0, &fact), None);
+        }
+        assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
+        assert!(ranges.model.shards.count() == 1 && ranges.model.shards.lingering().is_some());
+        let (epoch, row) = (right.epoch.after_loss(), RowState::default());
+        let change = RowChange {
+            key: "x".into(),
+            epoch,
+            time: 0,
+            cause: Cause::Hold,
+            before: row,
+            after: row,
+            is_held: true,
+            value_hash: None,
+        };
+        let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, change };
+        assert!(ranges.fact(1, &wrote).is_some(), "it is back");
+        assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
+    }
+
+    fn opened(shard: ShardId, replica: ReplicaId) -> Fact {
+        Fact::Opened { shard, replica, index: 5, rolling: 0, term: 5, vote: ReplicaId::NONE }
+    }
+
+    #[test]
+    fn a_replica_that_was_removed_lingers_until_it_is_destroyed() {
+        let mut ranges = Rig::<Ranges>::default();
+        let (shard_id, replica) = (ShardId(1), ReplicaId(11));
+        ranges.fact(0, &opened(shard_id, replica));
+        ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11, 12])));
+        assert_eq!(ranges.model.shards.lingering(), None);
+        ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
+        assert!(ranges.model.shards.lingering().is_some());
+        ranges.fact(0, &Fact::Destroyed { shard: shard_id, replica });
+        assert_eq!(ranges.model.shards.lingering(), None);
+    }
+
+    #[test]
+    fn a_replica_whose_destruction_was_never_reported_does_not_linger() {
+        let mut ranges = Rig::<Ranges>::default();
+        let (shard_id, replica) = (ShardId(1), ReplicaId(11));
+        ranges.fact(0, &opened(shard_id, replica));
+        ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
+        assert!(ranges.model.shards.lingering().is_some());
+        ranges.started(0);
+        assert_eq!(ranges.model.shards.lingering(), None, "it is not on the disk");
+        ranges.fact(0, &opened(shard_id, replica));
+        assert!(ranges.model.shards.lingering().is_some(), "it is on the disk");
+        ranges.started(0);
+        ranges.fact(0, &Fact::Quarantined { shard: shard_id, replica, why: String::new() });
+        assert!(ranges.model.shards.lingering().is_some(), "it is on the disk, but unreadable");
+    }
+
+    #[test]
+    fn overlaps_gaps_and_ghosts_are_reported() {
+        let mut ranges = Rig::<Ranges>::default();
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert!(ranges.fact(0, &described(shard(2, "m", "", 1, 2, &[22]))).is_some(), "an overlap");
+        let mut ranges = Rig::<Ranges>::default();
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "m", 1, 2, &[11]))), None, "the rest may come");
+        assert!(ranges.check.time_passes().is_some(), "a gap");
+        let mut ranges = Rig::<Ranges>::default();
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        for half in [shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21])] {
+            assert_eq!(ranges.fact(0, &described(half)), None);
+        }
+        assert_eq!(ranges.check.time_passes(), None, "both halves were reported");
+        let mut ranges = Rig::<Ranges>::default();
+        assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
+        let (shard, replica) = (ShardId(1), ReplicaId(11));
+        assert!(ranges.fact(0, &Fact::Destroyed { shard, replica }).is_some(), "a member is destroyed");
+        assert!(ranges.fact(0, &opened(shard, replica)).is_some(), "it comes back");
+    }
+}
