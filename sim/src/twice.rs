@@ -1,4 +1,4 @@
-//! P: the same seed gives the same trace, byte for byte, in another process, in another build, or as one of many in one
+//! The same seed gives the same trace, byte for byte, in another process, in another build, or as one of many in one
 //! process. Traces are compared by hash, and line by line where those of two processes differ.
 
 use std::{

@@ -1,4 +1,4 @@
-//! V: after healing, every shard has min(`max-replicas`, live stores) voters on different live stores, in as many zones
+//! After healing, every shard has min(`max-replicas`, live stores) voters on different live stores, in as many zones
 //! as there are for them, and one leader. Each node must show that over HTTP.
 //!
 //! If a plan loses a folder and the down-times are longer than the run, replicas on that store are never replaced. Then

@@ -1,7 +1,7 @@
 //! E and D by what nodes send and what their disks hold, since a node that is wrong may report wrong facts too.
 //!
-//! - E: one replica of a group sends heartbeats in a term, and each replica supports one candidate in a term.
-//! - D: a vote or an acknowledgement of entries leaves a node only when a power cut could not take it back. A sample of
+//! - One replica of a group sends heartbeats in a term, and each replica supports one candidate in a term.
+//! - A vote or an acknowledgement of entries leaves a node only when a power cut could not take it back. A sample of
 //!   them is compared with the synced bytes of the node's disk.
 
 use std::{

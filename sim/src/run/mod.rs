@@ -226,7 +226,7 @@ fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -
     end
 }
 
-/// The checks that need the complete history: L, T, and the progress that the plan demands.
+/// The checks that need the complete history: linearizability, serializability, and the progress that the plan demands.
 pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], end: End) -> Option<String> {
     let at = end.simulated;
     let undecided = match linear::check(history) {

@@ -1,4 +1,4 @@
-//! T: the transactions of the clients are strictly serializable, and one that was refused has not happened. The
+//! The transactions of the clients are strictly serializable, and one that was refused has not happened. The
 //! *ledger* has every request on the keys of the workload `transactions`, plain ones and backups included.
 //!
 //! One transaction may use all three kinds of keys. `lists` searches for a serial order. The two other kinds are

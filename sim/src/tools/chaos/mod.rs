@@ -187,7 +187,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), Strin
     Ok(())
 }
 
-/// V, third part, as in the simulator: with a leader gone, every key still answers from every other node. Shards with
+/// As in the simulator: with a leader gone, every key still answers from every other node. Shards with
 /// fewer than three replicas cannot spare one.
 async fn lose_a_leader(cluster: &ProcessCluster) {
     if cluster.knobs().replicas < 3 {

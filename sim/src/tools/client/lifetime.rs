@@ -64,7 +64,7 @@ fn must_be_gone(
     is_late || timing.is_over(written, lifetime, asked_at)
 }
 
-/// V: in the calm cluster of a trial a value is gone 20 ms after its lifetime, and little later if its
+/// In the calm cluster of a trial a value is gone 20 ms after its lifetime, and little later if its
 /// leader changes.
 pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
     let record = client.cluster.record();

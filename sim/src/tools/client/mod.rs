@@ -213,7 +213,7 @@ impl<G: Cluster> Client<G> {
         self.cluster.record().count_call(function, matches!(answered, Observed::Done(_) | Observed::Unmet));
     }
 
-    /// V: the calm cluster of a trial does every request.
+    /// The calm cluster of a trial does every request.
     pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Observed, what: impl Fn() -> String) {
         let (cluster, record) = (&self.cluster, self.cluster.record());
         let how = match answered {

@@ -43,7 +43,7 @@ pub(crate) async fn under_faults<N: Nemesis, T>(
     Ok(result)
 }
 
-/// V: every node comes to report that every shard has its voters and a leader.
+/// Every node comes to report that every shard has its voters and a leader.
 pub(crate) async fn demand_full_replication(cluster: &impl Cluster) -> bool {
     let healed = cluster.now();
     let look =
@@ -53,7 +53,7 @@ pub(crate) async fn demand_full_replication(cluster: &impl Cluster) -> bool {
     is_whole
 }
 
-/// V: every key answers from every node that is up. Whether all were answered.
+/// Every key answers from every node that is up. Whether all were answered.
 pub(crate) async fn read_all<G: Cluster>(cluster: &G, reader: usize, when: &str) -> bool {
     let (number, until) = (cluster.knobs().clients + reader, cluster.now() + G::SETTLES_WITHIN);
     let reads = cluster.spawn(number, workload::read_all(cluster.clone(), number, until));

@@ -20,7 +20,7 @@ pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liven
     converged
 }
 
-/// V, while it lasts.
+/// The cluster serves while its minority is faulty.
 pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
     let (from, patience) = (cluster.now(), Liveness::patience(cluster.knobs()));
     let (number, nodes) = (cluster.knobs().prober(), liveness.healthy(cluster.knobs()));

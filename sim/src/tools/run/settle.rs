@@ -88,7 +88,7 @@ pub(super) async fn stop_nodes(world: &World) {
     }
 }
 
-/// A, R and M, by the disks: every row can be read, what each replica has counted is what its rows add up to, every row
+/// Inspects the disks: every row can be read, what each replica has counted is what its rows add up to, every row
 /// has an owner, and logs match. So a verification that has passed over damage is found out.
 pub(super) fn recount(world: &World) {
     // A cluster with older builds cannot verify, so a bit that flipped may be read here for the first time.

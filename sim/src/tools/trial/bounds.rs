@@ -1,5 +1,5 @@
-//! V, in time: after one fault in a whole and calm cluster, each group that the node led has another leader within a
-//! bound, and every key is served soon after.
+//! Failover in time: after one fault in a whole and calm cluster, each group that the node led has another leader
+//! within a bound, and every key is served soon after.
 //!
 //! Votes may split, so no bound holds for every election. But each election that fails uses up a term. So the first
 //! term has a tight bound, each further one adds to it, and only the number of terms is a matter of chance.

@@ -1,4 +1,4 @@
-//! V, for connections and routes: the cluster heals by itself within [`BOUND`]. If the fault of a
+//! Recovery of connections and routes: the cluster heals by itself within [`BOUND`]. If the fault of a
 //! trial is one of names, of an address or of one link, it comes once more at the end.
 //!
 //! A cut link and a slow name server stay, and the bound counts from their beginning. For the other faults it counts

@@ -1,4 +1,4 @@
-//! V, during the run: no store is held for Down before its down-time is over. Prophet's leader counts from its own
+//! No store is held for Down before its down-time is over. Prophet's leader counts from its own
 //! election at the earliest, since the whole cluster, or Prophet alone, may have been away before.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! L: every key is a linearizable register over set, get and delete. The checker itself is [`crate::linear`]; here its
+//! Every key is a linearizable register over set, get and delete. The checker itself is [`crate::linear`]; here its
 //! verdict becomes part of a run's.
 
 use super::Finding;

@@ -1,6 +1,6 @@
-//! L and D, by the [sequential model](super::cluster::changes). Each read, scan, export and backup equals the model at some
-//! point within its request. An acknowledged write is in the model once, a refused one never, and any other once at
-//! most.
+//! Linearizability and durability, by the [sequential model](super::cluster::changes). Each read, scan, export and
+//! backup equals the model at some point within its request. An acknowledged write is in the model once, a refused one
+//! never, and any other once at most.
 //!
 //! The model comes from the nodes' facts, so the clients' history stays as the witness that believes none of them. That
 //! history also judges the keys of a shard that has lost its majority, which the model leaves out.

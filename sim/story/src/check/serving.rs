@@ -1,4 +1,4 @@
-//! V, under way: where a plan demands progress although faults go on, every key is read and written meanwhile.
+//! Where a plan demands progress although faults go on, every key is read and written meanwhile.
 
 use std::time::Duration;
 

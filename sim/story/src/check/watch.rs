@@ -1,4 +1,4 @@
-//! W: the events of each key are exactly its applied changes, once and in order.
+//! The events of each key are exactly its applied changes, once and in order.
 //!
 //! A watch has a *beginning* for each key: its own, and another one after each `read-again`. From there on it has no
 //! gap, however often it is resumed. A beginning lies after all changes that were applied before it was asked for, and

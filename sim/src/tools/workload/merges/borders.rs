@@ -1,4 +1,4 @@
-//! V: once the clients have stopped, the borders of the shards come to rest. Emptied shards are merged, no shard is
+//! Once the clients have stopped, the borders of the shards come to rest. Emptied shards are merged, no shard is
 //! split and merged in turn, none is frozen or left over, and Prophet counts only those that live.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! R: a border that an administrator has made stays, until an administrator merges its shards. No border is
+//! A border that an administrator has made stays, until an administrator merges its shards. No border is
 //! made at the anchor of a transaction.
 
 use std::{collections::BTreeMap, time::Duration};

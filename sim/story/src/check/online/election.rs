@@ -1,11 +1,11 @@
-//! E, on the facts of every replica.
+//! Election safety, on the facts of every replica.
 //!
 //! - Each raft group has at most one leader in a term. A second one means that a vote was given twice.
 //! - A replica's term never goes back, and it votes for one replica in a term, also over restarts (the persistent state
 //!   of figure 2 in the raft paper). A forgotten vote does harm only if a candidate asks for it again, which is rare.
 //!   This check sees it at once.
 //!
-//! V: a leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
+//! A leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
 //! And in such a cluster a group gets another leader only if the last one hands over. A shard that is merged into its
 //! neighbour is excepted from both, since its replicas go one by one.
 

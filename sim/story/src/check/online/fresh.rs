@@ -1,5 +1,6 @@
-//! L, at its cause: a read is answered from a view that has all entries which any leader had committed when the read
-//! arrived. A stale view is found even if the key has not changed meanwhile, or no client has heard of the change.
+//! Linearizability, at its cause: a read is answered from a view that has all entries which any leader had committed
+//! when the read arrived. A stale view is found even if the key has not changed meanwhile, or no client has heard of
+//! the change.
 //!
 //! A frozen shard answers no read that arrives later, since its neighbour may have changed the keys by then.
 

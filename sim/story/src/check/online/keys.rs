@@ -1,14 +1,14 @@
-//! K and A, on each change of a key that a replica applies. The changes of a key form one chain, over splits, merges,
-//! snapshots and restarts.
+//! Versions, TTLs and locks, on each change of a key that a replica applies. The changes of a key form one chain, over
+//! splits, merges, snapshots and restarts.
 //!
-//! - A: each replica finds the row that the change before has left. Otherwise it is the odd replica.
-//! - K: a version is higher than all earlier ones of its key, also after a delete and after a lost majority.
-//! - K: the time of a key's shard never goes back, and a value is removed only after its expiry.
-//! - K: a merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard
+//! - Each replica finds the row that the change before has left. Otherwise it is the odd replica.
+//! - A version is higher than all earlier ones of its key, also after a delete and after a lost majority.
+//! - The time of a key's shard never goes back, and a value is removed only after its expiry.
+//! - A merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard
 //!   changes no key.
-//! - K: a value that a range deletion has covered is never found again, and no other one is swept.
-//! - K: a write with an id is applied once in ten minutes of that time.
-//! - T: while a transaction holds a key, nothing else changes its content.
+//! - A value that a range deletion has covered is never found again, and no other one is swept.
+//! - A write with an id is applied once in ten minutes of that time.
+//! - While a transaction holds a key, nothing else changes its content.
 
 use std::collections::{BTreeMap, BTreeSet};
 

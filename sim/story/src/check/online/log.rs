@@ -1,8 +1,8 @@
-//! M and A, on the facts of every replica.
+//! Log matching and state machine safety, on the facts of every replica.
 //!
-//! - M: the committed entry at an index of a group has the same term on all replicas. The one from which a shard is
+//! - The committed entry at an index of a group has the same term on all replicas. The one from which a shard is
 //!   recovered also applies entries that were never committed.
-//! - A: replicas with the same applied index have the same hash of data and descriptor, and the same rolling hash of
+//! - Replicas with the same applied index have the same hash of data and descriptor, and the same rolling hash of
 //!   all entries. The rolling hash shows an entry that was applied twice, or not at all, even if the data agree.
 //! - A replica that is opened again stands where some replica stood at that index. It never applies an entry that its
 //!   disk already had, and between restarts its index only grows.

@@ -1,4 +1,4 @@
-//! R, what Prophet does to memberships: it adds before it removes. A shard that has had as many voters as it is to have
+//! Prophet adds a voter before it removes one. A shard that has had as many voters as it is to have
 //! never has fewer again, unless an administrator asked for that, or one of its replicas is out of service: that one
 //! may have to go before its own store can take the next one.
 

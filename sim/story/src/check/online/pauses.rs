@@ -1,5 +1,5 @@
-//! V, for cuts: a store keeps writes waiting for no longer than `limits.cut-pause-max`, and for a tenth of its time at
-//! most.
+//! For consistent snapshots, a store keeps writes waiting for no longer than `limits.cut-pause-max`, and for a tenth of
+//! its time at most.
 
 use std::{collections::BTreeMap, time::Duration};
 

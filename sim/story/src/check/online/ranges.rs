@@ -1,4 +1,4 @@
-//! R, on the facts of every replica.
+//! Key ranges and memberships, on the facts of every replica.
 //!
 //! - the newest descriptors of all shards never overlap, and cover the key space from the time on when they first do;
 //! - all descriptors of one shard and epoch are equal. A replica's epoch only grows;
@@ -9,7 +9,7 @@
 //! - a shard takes the keys of another one only by a merge, and with a higher version. That one has ended for good;
 //! - raft's voters are the descriptor's.
 //!
-//! A removed replica, or one of a shard that has ended, may exist for a while during the run. V demands that there is
+//! A removed replica, or one of a shard that has ended, may exist for a while during the run. A settled cluster has
 //! none at the end.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
-//! D, at its cause: when a leader counts an entry as committed, and so answers its writes, a majority of the voters has
-//! synced it. A missing sync is found without the power cut that would lose the write.
+//! Durability, at its cause: when a leader counts an entry as committed, and so answers its writes, a majority of the
+//! voters has synced it. A missing sync is found without the power cut that would lose the write.
 
 use std::collections::BTreeMap;
 
