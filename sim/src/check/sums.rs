@@ -1,5 +1,5 @@
 //! The size and content that a replica has counted as entries were applied, through splits and
-//! snapshots, are what its rows add up to; R, second part: no two replicas of a store overlap, and every row has an
+//! snapshots, are what its rows add up to. No two replicas of a store overlap, and every row has an
 //! owner. Looked at on the disks of nodes that have stopped, with the eyes of `matrixkv inspect`.
 
 use std::{collections::BTreeMap, path::Path};

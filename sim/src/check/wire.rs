@@ -1,4 +1,5 @@
-//! E and D by what nodes send and what their disks hold, since a node that is wrong may report wrong facts too.
+//! Election safety and durability, by what nodes send and what their disks hold, since a node that is wrong may report
+//! wrong facts too.
 //!
 //! - One replica of a group sends heartbeats in a term, and each replica supports one candidate in a term.
 //! - A vote or an acknowledgement of entries leaves a node only when a power cut could not take it back. A sample of
@@ -60,7 +61,7 @@ fn is_of_type(message: &[u8], types: &[MessageType]) -> bool {
 }
 
 impl Wire {
-    /// `node` sends `sent`. Gives the promise in it, or the reason why it breaks E.
+    /// `node` sends `sent`. Gives the promise in it, or the reason why it breaks election safety.
     pub fn send(&mut self, node: usize, sent: &RaftMessage) -> Result<Option<Promise>, String> {
         use MessageType::{MsgAppendResponse, MsgHeartbeat, MsgRequestVote, MsgRequestVoteResponse, MsgTimeoutNow};
         let judged = [MsgHeartbeat, MsgTimeoutNow, MsgRequestVote, MsgRequestVoteResponse, MsgAppendResponse];

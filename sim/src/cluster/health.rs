@@ -30,24 +30,18 @@ impl Voters {
 
 fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
     let observer = &world.record().observer;
-    let groups = observer
-        .model()
-        .shards
-        .descriptors()
-        .into_iter()
-        .filter(|shard| !observer.model().shards.is_absorbed(shard.id))
-        .map(|shard| {
-            let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
-            for peer in shard.voters() {
-                let home = observer.model().shards.node_of(shard.id, peer.replica);
-                let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
-                match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
-                    Some(node) => voters.serving.push(node),
-                    None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
-                }
+    let groups = observer.model().shards.unabsorbed().into_iter().map(|shard| {
+        let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
+        for peer in shard.voters() {
+            let home = observer.model().shards.node_of(shard.id, peer.replica);
+            let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
+            match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
+                Some(node) => voters.serving.push(node),
+                None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
             }
-            (shard.id, voters)
-        });
+        }
+        (shard.id, voters)
+    });
     groups.collect()
 }
 

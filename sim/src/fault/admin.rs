@@ -132,7 +132,7 @@ impl FaultType for SplitAt {
         let observer = &world.record().observer;
         if injected == Injected::Yes
             && observer.checks().borders.is_pinned(&key)
-            && !observer.model().shards.descriptors().iter().any(begins_there)
+            && !observer.model().shards.iter().any(begins_there)
         {
             world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
         }

@@ -138,13 +138,7 @@ impl EmptyFolder {
 
 fn living_shards(world: &World) -> Vec<Shard> {
     let observer = &world.record().observer;
-    observer
-        .model()
-        .shards
-        .descriptors()
-        .into_iter()
-        .filter(|shard| !observer.model().shards.is_absorbed(shard.id))
-        .collect()
+    observer.model().shards.unabsorbed()
 }
 
 /// The nodes with a voter of `shard`, other than the `lost` ones.
@@ -436,11 +430,12 @@ async fn wait_for_a_loss(world: &World) -> bool {
     }
 }
 
-/// A member of Prophet that forgot its votes is another replica. V demands that it comes to be one.
+/// A member of Prophet that forgot its votes is another replica. It must come to be one.
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     let patience = world.now() + MEMBER_MARGIN;
     while world.now() < patience {
-        match world.record().observer.model().shards.prophet_members().get(&node) {
+        let members = world.record().observer.model().shards.prophet_members();
+        match members.get(&node) {
             Some(after) if *after == before => {
                 let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");
                 return world.record().violation(Invariant::Ranges, world.now(), message);
@@ -456,7 +451,7 @@ async fn demand_another(world: &World, node: usize, before: Option<u64>) {
     let message = match store_of(world, node).await {
         Some(after) if Some(after) == before => format!("is store {after} again"),
         Some(_) => return world.record().count("stores that came back as another one", 1),
-        // V demands that it starts, and an end by itself is reported.
+        // Settling demands that it starts, and an end by itself is reported.
         None => return,
     };
     let message = format!("node{node} came back with an empty folder, and {message}");

@@ -282,15 +282,7 @@ impl Procedure {
 
     async fn empty(&mut self, store: u64) {
         let world = self.world.clone();
-        while world
-            .record()
-            .observer
-            .model()
-            .shards
-            .descriptors()
-            .iter()
-            .any(|shard| shard.peer_on(StoreId(store)).is_some())
-        {
+        while world.record().observer.model().shards.iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
             // Another fault may have ended the drain.
             let drained = self.send(&command("drain", "store", store)).await;
             self.wait(format!("gets {drained} for the drain of {}", StoreId(store))).await;

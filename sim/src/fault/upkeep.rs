@@ -130,12 +130,7 @@ impl Procedure {
     async fn wait_until_rejoined(&self, node: usize, lost: Option<u64>) {
         self.wait_until_ready(node, "/ready?strict=true").await;
         let observer = &self.world.record().observer;
-        let mut shards = observer
-            .model()
-            .shards
-            .descriptors()
-            .into_iter()
-            .filter(|shard| !observer.model().shards.is_absorbed(shard.id));
+        let mut shards = observer.model().shards.unabsorbed().into_iter();
         if let Some(shard) = shards.find(|shard| shard.voters().any(|peer| Some(peer.store.0) == lost)) {
             self.world.misleads(format!("node{node} is strictly ready, and {} has a voter on its lost disk", shard.id));
         }

@@ -152,7 +152,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     let live_record = options.bug.is_none().then(|| record.clone());
     let report = move |message: &str| {
         if let Some(record) = &live_record {
-            record.violation(Invariant::Assertion, record.observer.last_seen(), message.to_owned());
+            record.violation(Invariant::Assertion, record.observer.reporter().last_seen(), message.to_owned());
         }
     };
     let (outcome, assertions) = matrixkv::invariant::checked(report, || {

@@ -223,16 +223,8 @@ impl Disaster {
 
     /// Whether a shard begins at `key` afterwards.
     async fn split(&self, key: &str) -> bool {
-        let begins = || {
-            self.world
-                .record()
-                .observer
-                .model()
-                .shards
-                .descriptors()
-                .iter()
-                .any(|shard| shard.range.start == key.as_bytes())
-        };
+        let begins =
+            || self.world.record().observer.model().shards.iter().any(|shard| shard.range.start == key.as_bytes());
         if !begins() {
             self.world.record().observer.checks().borders.may_split(key, self.world.now());
             Call::post("/split", json!({ "key": key })).to_any(&self.world, self.world.now().as_millis() as u64).await;

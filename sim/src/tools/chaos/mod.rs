@@ -1,7 +1,8 @@
 //! Chaos: a plan against real processes on loopback, each the server itself on the real disk and the real clock. The
 //! clients, the checkers and the page are those of the simulator; what is recorded is what clients saw, so of the
-//! invariants only those are checked that a history or the admin API can show: L, T, V, and that no node
-//! stops or panics. [`mirror`] judges watches. [`foreign`] runs other stores in the same way.
+//! invariants only those are checked that a history or the admin API can show: linearizability, serializability,
+//! recovery, and that no node stops or panics. [`mirror`] judges watches. [`foreign`] runs other stores in the
+//! same way.
 //!
 //! Invariants:
 //! - every process is stopped by its own pid, also where the run fails or is interrupted;

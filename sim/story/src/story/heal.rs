@@ -1,4 +1,4 @@
-//! The command `heal`: all faults end, and V is demanded of the stores.
+//! The command `heal`: all faults end, and the stores must recover.
 
 use std::collections::BTreeSet;
 

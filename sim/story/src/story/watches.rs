@@ -1,4 +1,5 @@
-//! The command `follow`: a watch of one key from the start of the story, which polls any store and is judged by W.
+//! The command `follow`: a watch of one key from the start of the story, which polls any store. Its events are
+//! judged as those of a seed are.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -189,12 +189,7 @@ fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineE
 
 fn shard_of(load: &Load, number: u64) -> ShardId {
     let (key, observer) = (load.key(number), &load.world.record().observer);
-    let mut shards = observer
-        .model()
-        .shards
-        .descriptors()
-        .into_iter()
-        .filter(|shard| !observer.model().shards.is_absorbed(shard.id));
+    let mut shards = observer.model().shards.unabsorbed().into_iter();
     shards
         .find(|shard| shard.id != ShardId::METADATA && shard.range.contains(key.as_bytes()))
         .expect("shards cover all keys")

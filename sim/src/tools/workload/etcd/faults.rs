@@ -96,7 +96,7 @@ async fn command(world: &World, rng: &mut Rng, path: &'static str, body: Value) 
 async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     let Ok(StatusResponse { leader: store, .. }) = caller.call("Maintenance/Status", &Empty {}).await else { return };
     let (world, observer) = (&caller.world, &caller.world.record().observer);
-    let node = observer.model().shards.descriptors().iter().find_map(|shard| {
+    let node = observer.model().shards.iter().find_map(|shard| {
         let peer = shard.peers.iter().find(|peer| peer.store.0 == store)?;
         observer.model().shards.node_of(shard.id, peer.replica)
     });

@@ -73,7 +73,7 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
     let (counted, shown) = (view("/status").await?["shards"].as_u64(), view("/shards").await?);
     let mut shown: Vec<_> = elements(&shown["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()).collect();
     shown.sort_unstable();
-    let living: Vec<_> = observer.model().shards.descriptors().iter().map(|shard| shard.id.0).collect();
+    let living: Vec<_> = observer.model().shards.iter().map(|shard| shard.id.0).collect();
     if counted != Some(living.len() as u64) || shown != living {
         return Err(format!("node{node} counts {counted:?} shards and shows {shown:?}, and there are {living:?}"));
     }

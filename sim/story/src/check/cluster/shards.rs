@@ -142,6 +142,11 @@ impl Shards {
         self.iter().cloned().collect()
     }
 
+    /// Those descriptors, without the shards whose merge is committed.
+    pub fn unabsorbed(&self) -> Vec<Shard> {
+        self.iter().filter(|shard| !self.is_absorbed(shard.id)).cloned().collect()
+    }
+
     /// Whether a member of some shard has gone with its folder, and is not replaced yet.
     pub fn misses_a_replica(&self) -> bool {
         self.iter().any(|shard| shard.peers.iter().any(|peer| self.is_lost(shard, peer)))
