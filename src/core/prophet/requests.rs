@@ -302,12 +302,10 @@ impl Prophet {
             if replica.is_none() {
                 return self.removed_all(node, heard?);
             }
-            let Some(known) = heard.or_else(|| self.meta()?.shards().get(&shard)) else {
-                planted!(ObeyUnknown, {
-                    return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
-                });
-                return None;
-            };
+            planted!(ObeyUnknown if heard.is_none() && !self.meta()?.shards().contains_key(&shard), {
+                return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
+            });
+            let known = heard.or_else(|| self.meta()?.shards().get(&shard))?;
             let is_removed =
                 known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);
             probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");

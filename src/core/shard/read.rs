@@ -101,8 +101,11 @@ pub(crate) fn scan(
         return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
     }
     let page = current_page(shard, range, limits, since, detail, |content| content.value)?;
-    Ok(page.map(|Page { rows, next, end }| {
-        planted!(EndAtEmptyPage, let next = next.filter(|next| !rows.is_empty() || *next != end));
+    Ok(page.map(|page| {
+        planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
+            Page { next: page.next.filter(|next| *next != page.end), ..page }
+        });
+        let Page { rows, next, .. } = page;
         match detail {
             ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
             ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
