@@ -205,7 +205,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 /// The code of a file, without its comments and its tests.
 fn code(path: &Path) -> String {
     let text = fs::read_to_string(path).unwrap();
-    let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+    let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     product.lines().filter(|line| comment(line).is_none()).collect()
 }
 
