@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use madsim::task::NodeId;
 use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
@@ -57,6 +58,8 @@ pub struct Truth {
     pub row_sources: Vec<(Duration, usize, Fact)>,
     /// Since when the cluster is fully replicated and without faults, if it is.
     pub settled_since: Option<Duration>,
+    /// The key whose row a replica has changed last.
+    pub last_written: Option<Bytes>,
     /// Until when clients begin no request.
     pub clients_wait_until: Duration,
     /// The node of a side cluster that runs, or has run, on each machine.
@@ -84,6 +87,7 @@ impl Truth {
             has_files_aside: None,
             row_sources: Vec::new(),
             settled_since: None,
+            last_written: None,
             clients_wait_until: Duration::ZERO,
             side_nodes: BTreeMap::new(),
             tapped: Tapped::new(knobs.seed),
@@ -141,6 +145,9 @@ impl World {
         }
         truth.progress.fact(node, fact);
         truth.folders.fact(node, fact);
+        if let Fact::Wrote { change, .. } = fact {
+            truth.last_written = Some(change.key.clone());
+        }
         if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = fact {
             truth.opens_member(node, *replica);
         }

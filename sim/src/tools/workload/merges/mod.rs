@@ -1,6 +1,7 @@
 //! Splits and merges lose nothing, and the boundaries come to rest when the load does.
 
 mod borders;
+mod reshape;
 mod tide;
 
 use std::time::Duration;
@@ -28,10 +29,14 @@ use crate::{
     world::World,
 };
 
-/// The clients `tide`, which have no further knobs.
+/// The knobs of splits and merges, beside the clients `tide`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
-pub struct Merges {}
+pub struct Merges {
+    /// Whether an administrator keeps splitting, merging and moving the shard of the latest write. That does not happen in
+    /// a trial, beside a lost folder, or in a plan with `[liveness]`.
+    pub reshapes: bool,
+}
 
 impl Workload for Merges {
     const FAMILIES: &[Family] = &[Family {
@@ -50,7 +55,10 @@ impl Workload for Merges {
         read_group(reader, Clients::Tide, until).await
     }
 
-    async fn simulate(self, world: World, _: Plan, phases: Phases) {
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if self.reshapes && plan.allows_more_faults(world.knobs()) {
+            reshape::reshape(&world, plan.heal_at).await;
+        }
         phases.wait_for(Phase::Healed).await;
         borders::demand_settled_borders(&world).await;
     }
