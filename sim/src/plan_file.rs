@@ -238,6 +238,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("clients", knobs.clients, 1, CLIENTS_MAX)?;
     within("keys", knobs.keys, 1, 1000)?;
     within("shards", knobs.shards, 1, knobs.keys)?;
+    within("load-factor", knobs.load_factor as usize, 1, 100)?;
     within("skew", knobs.skew as usize, 1, 100)?;
     let millis = |time: Duration| usize::try_from(time.as_millis()).unwrap_or(usize::MAX);
     crate::workload::check(knobs)?;

@@ -166,6 +166,7 @@ impl Knobs {
             ),
             skew,
             think_max: if sparse { think_max.max(sparse_pause(clients)) } else { think_max },
+            load_factor: 1,
             request_deadline: millis(pick(&mut load, &[500, 1000, 2000, 5000])),
             requests_max: pick(
                 &mut seeded_rng(seed, "requests"),

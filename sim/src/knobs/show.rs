@@ -79,6 +79,9 @@ impl Knobs {
         if !self.workloads.is_empty() {
             write!(f, "; beside them {}", list(self.workloads.iter().map(|workload| workload.name().to_owned())))?;
         }
+        if self.load_factor > 1 {
+            write!(f, "; other clients ask {} times as often", self.load_factor)?;
+        }
         if self.has_etcd() {
             write!(
                 f,

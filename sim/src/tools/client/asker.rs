@@ -67,7 +67,7 @@ impl<G: Cluster> Asking<G> {
         let cluster = self.client.cluster.clone();
         cluster.sleep(self.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX)).await;
         loop {
-            cluster.think(self.rng.duration(Duration::ZERO, self.pause_max)).await;
+            cluster.think(self.rng.duration(Duration::ZERO, self.pause_max / cluster.knobs().load_factor)).await;
             if cluster.now() >= until {
                 return;
             }

@@ -75,7 +75,7 @@ async fn run(world: World, plan: Plan) {
     let mut tasks: Vec<_> = (0..TASKS).map(|number| Task::new(number, rng.fork())).collect();
     let mut is_split = !plan.allows_more_faults(knobs);
     loop {
-        world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+        world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX / knobs.load_factor)).await;
         if world.now() >= plan.end_at {
             return;
         }

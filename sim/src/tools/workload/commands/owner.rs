@@ -46,7 +46,7 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, mut rng: R
     cluster.sleep(owner.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX)).await;
     while cluster.now() < until {
         owner.round().await;
-        cluster.think(owner.rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+        cluster.think(owner.rng.duration(Duration::ZERO, PAUSE_MAX / cluster.knobs().load_factor)).await;
     }
 }
 

@@ -115,7 +115,7 @@ impl Workload for Copies {
 
 impl PutBack {
     /// Snapshots of all nodes get most seeds, since their outcome depends most on timing.
-    fn draw(rng: &mut Rng) -> PutBack {
+    pub(crate) fn draw(rng: &mut Rng) -> PutBack {
         use PutBack::*;
         match rng.below(20) {
             0..8 => Snapshots,

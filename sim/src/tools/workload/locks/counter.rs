@@ -31,7 +31,7 @@ pub async fn count(world: World, plan: Plan) {
         let id = once::session_number(&client).map_or(format!("sum-{round}"), |number| format!("sum {number}"));
         let (began, mut answers) = (world.now(), Vec::new());
         while answers.len() < 2 {
-            world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+            world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX / knobs.load_factor)).await;
             if world.now() >= plan.end_at {
                 return;
             }

@@ -33,7 +33,7 @@ pub async fn write_all(world: World, plan: Plan) {
     let (mut clients, mut rng) =
         (Vec::from_iter((0..CLIENTS).map(|nth| client.twin(nth))), seeded_rng(knobs.seed, "pairs"));
     loop {
-        world.think(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+        world.think(rng.duration(Duration::ZERO, PAUSE_MAX / world.knobs().load_factor)).await;
         if world.now() >= plan.end_at {
             return;
         }

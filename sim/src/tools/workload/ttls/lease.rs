@@ -35,7 +35,7 @@ pub fn pause_max(knobs: &Knobs) -> Duration {
 pub fn askers(knobs: &Knobs) -> Vec<Box<dyn Asker>> {
     // A few long keys fill the entry that removes them.
     let padding = if knobs.key_shape == KeyShape::Longest { 4000 } else { 0 };
-    vec![Box::new(Lessee { written: 0, count: leases(knobs), padding })]
+    vec![Box::new(Lessee { written: 0, count: leases(knobs) * u64::from(knobs.load_factor), padding })]
 }
 
 struct Lessee {

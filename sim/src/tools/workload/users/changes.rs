@@ -102,7 +102,7 @@ impl Users {
                 self.list(pick(&mut rng, &up)).await;
             }
             if number >= NAMES.len() {
-                self.world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+                self.world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX / self.world.knobs().load_factor)).await;
             }
         }
     }

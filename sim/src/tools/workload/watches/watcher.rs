@@ -130,7 +130,8 @@ impl Watcher {
     async fn work(mut self, end_at: Duration) {
         self.world.sleep(self.rng.duration(Duration::ZERO, end_at / 8)).await;
         loop {
-            let until = self.world.now() + self.rng.duration(Duration::ZERO, WATCH_MAX);
+            let until =
+                self.world.now() + self.rng.duration(Duration::ZERO, WATCH_MAX / self.world.knobs().load_factor);
             let until = if until < end_at && self.rng.chance(0.7) { until } else { Duration::MAX };
             let mut watch = Watch::new(Subject::draw(self.world.knobs(), &mut self.rng));
             if let Err(why) = self.follow(&mut watch, until).await {
