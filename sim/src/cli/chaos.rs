@@ -89,6 +89,9 @@ pub struct Chaos {
 
 /// Runs it; whether nothing was violated.
 pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
+    if arguments.profile().is_focused() {
+        return Err("real processes cannot have focused runs: use `run`, `sweep` or `hunt`".into());
+    }
     let own = std::env::temp_dir().join(format!("matrixkv-chaos-{}", std::process::id()));
     let folder = arguments.dir.clone().unwrap_or(own);
     // Commands of a target file run in another folder.

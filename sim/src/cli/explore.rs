@@ -1,13 +1,14 @@
 //! The schedule explorer, and the stories that it writes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
-    explore::{Options, ROUND, Search, shrink},
+    explore::{Failure, Options, ROUND, Search, shrink},
     interrupt::is_interrupted,
     run::simulator,
+    show::shell_word,
     story,
 };
 
@@ -88,18 +89,29 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
         println!("{}: none of {} schedules failed", super::verdict(true), search.schedules);
         return Ok(true);
     };
-    println!("schedule {} FAILED after {} commands: {}", failure.number, failure.lines.len(), failure.violation);
-    let file = shrink(&failure, bug);
     let path = arguments.keep.clone().unwrap_or_else(|| format!("failed-schedule-{seed}.txt").into());
-    plans::write(&path, &file)?;
-    println!("\n{file}");
-    let simulator = simulator(if bug.is_some() { " --features planted" } else { "" });
-    let planted = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
-    println!("kept as a story: {simulator} story {}{planted}", matrixkv_sim::show::shell_word(&path.to_string_lossy()));
+    keep(&failure, bug, &path)?;
     let steering = if arguments.unsteered { " --unsteered" } else { "" };
     let schedules = failure.number.next_multiple_of(ROUND);
-    println!("again: {simulator} explore --seed {seed} --schedules {schedules}{steering}{planted}");
+    println!("again: {}", command(&format!("explore --seed {seed} --schedules {schedules}{steering}"), bug));
     Ok(false)
+}
+
+/// Shrinks a failing schedule to a story, prints it, and saves it at `path`.
+pub fn keep(failure: &Failure, bug: Option<Bug>, path: &Path) -> Result<(), String> {
+    println!("schedule {} FAILED after {} commands: {}", failure.number, failure.lines.len(), failure.violation);
+    let file = shrink(failure, bug);
+    println!("\n{file}");
+    plans::write(path, &file)?;
+    println!("kept as a story: {}", command(&format!("story {}", shell_word(&path.to_string_lossy())), bug));
+    Ok(())
+}
+
+fn command(arguments: &str, bug: Option<Bug>) -> String {
+    match bug {
+        Some(bug) => format!("{} {arguments} --bug {}", simulator(" --features planted"), bug.name()),
+        None => format!("{} {arguments}", simulator("")),
+    }
 }
 
 /// Prints a story with the output of this build; whether it passes its checks.

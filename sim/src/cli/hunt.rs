@@ -2,104 +2,195 @@
 //! the raw material of a regression: `cargo test` fails until it names the reversal of its fix, or is deleted.
 
 use std::{
-    ops::Range,
-    path::{Path, PathBuf},
+    path::PathBuf,
+    sync::{Mutex, MutexGuard},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use clap::Args;
 use matrixkv_sim::{
+    explore::{self, Search},
+    focus::{Gaps, Situation},
     interrupt::{is_interrupted, unless_interrupted},
+    plan::Profile,
     plan_file::PlanFile,
-    run::{LENGTH, Report, Verdict, run},
-    steer::Source,
-    sweep::for_each,
+    record::Counters,
+    run::{LENGTH, Options, Report, Verdict, run},
 };
 
 use super::plans::{self, REGRESSIONS};
 
-/// Seeds of one profile, before the next one has its turn. A run is steered by those of earlier rounds.
-const ROUND: u64 = 10;
+/// By default two focused runs follow each round of the explorer, and a mixed seed comes after so many rounds. The
+/// focused runs then get about three quarters of the time, since a mixed seed costs as much as three of them.
+const ROUNDS_PER_MIXED_SEED: usize = 10;
 
 #[derive(Args)]
 pub struct Hunt {
     /// After how many minutes to stop; Ctrl-C does so at any time, and keeps the failures so far
     #[arg(long, default_value_t = 60)]
     minutes: u64,
-    /// How many seeds at a time
+    /// How many runs at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Fault profiles, used in turn: steered (guided by the coverage of earlier runs), episodes (the same without
-    /// steering), all, calm, storm, disk, membership, or a file like those in cfg/profiles/
-    #[arg(long, value_delimiter = ',', default_values = ["steered"])]
-    profile: Vec<Source>,
+    /// Run only seeds of these profiles, in turn: focused, all, calm, storm, disk, membership, limits, or a file like
+    /// those in cfg/profiles/ [default: focused seeds, mixed seeds and the explorer]
+    #[arg(long, value_delimiter = ',')]
+    profile: Vec<Profile>,
+    /// The first seed, to repeat a hunt [default: a fresh one]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..1 << 62))]
+    seed: Option<u64>,
     /// Where failures are kept
     #[arg(long, default_value = REGRESSIONS)]
     keep: PathBuf,
 }
 
+/// Where a run comes from.
+#[derive(Clone, PartialEq)]
+enum Source {
+    Seeds(Profile),
+    Explorer,
+}
+
+/// A hunt under way, which its jobs share.
+struct Hunter<'a> {
+    arguments: &'a Hunt,
+    first_seed: u64,
+    /// The sources take their turns in this order, again and again.
+    turns: Vec<Source>,
+    explorer: Mutex<Search>,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default)]
+struct Totals {
+    turns: usize,
+    seeds: u64,
+    failed_seeds: u64,
+    failed_schedules: u64,
+    counters: Counters,
+    /// A failure could not be saved, which ends the hunt.
+    error: Option<String>,
+}
+
 /// Hunts; whether nothing failed.
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
-    if arguments.minutes == 0 {
+    let Hunt { minutes, jobs, .. } = *arguments;
+    if minutes == 0 {
         return Err("--minutes 0 would run no seed; give at least 1".into());
     }
-    let began = Instant::now();
-    let time = Duration::from_secs(arguments.minutes.saturating_mul(60));
-    println!("fresh seeds for {} min, {} at a time", arguments.minutes, arguments.jobs);
-    let (mut seeds, mut failed) = (0, 0);
-    let mut sources = arguments.profile.clone();
-    for (turn, round) in fresh_rounds().enumerate() {
-        if began.elapsed() >= time || is_interrupted() {
-            break;
+    let hunter = Hunter::new(arguments);
+    println!("seeds from {} for {minutes} min, {jobs} at a time", hunter.first_seed);
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| hunter.work(Duration::from_secs(minutes.saturating_mul(60))));
         }
-        let turn = turn % sources.len();
-        let source = &mut sources[turn];
-        let reports = run_round(source, &round, arguments)?;
-        source.learn(&reports);
-        seeds += reports.len();
-        failed += reports.iter().filter(|report| report.verdict() != Verdict::Passed).count();
-        println!("{seeds} seeds in {:.0} min, {failed} failed", began.elapsed().as_secs_f64() / 60.0);
-    }
-    println!("{}: {} of {seeds} seeds passed", super::verdict(failed == 0), seeds - failed);
-    Ok(failed == 0)
-}
-
-/// Seeds that no run had before: the clock counts them up, and a millisecond is shorter than a round.
-fn fresh_rounds() -> impl Iterator<Item = Range<u64>> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64);
-    (now..).step_by(ROUND as usize).map(|first| first..first + ROUND)
-}
-
-/// The reports of the seeds that have finished. Each failure is saved at once, since no seed repeats a steered run.
-fn run_round(source: &Source, seeds: &Range<u64>, arguments: &Hunt) -> Result<Vec<Report>, String> {
-    let reports = std::sync::Mutex::new(Vec::new());
-    for_each(seeds, arguments.jobs, |seed| {
-        let options = source.options(seed, LENGTH);
-        let Some(report) = unless_interrupted(|| run(options)) else { return };
-        let report = report_failure(report, source.name(), &arguments.keep);
-        reports.lock().expect("no worker panics").push(report);
     });
-    reports.into_inner().expect("no worker panics").into_iter().collect()
+    hunter.conclude()
 }
 
-/// Saves and prints a run, unless it has passed.
-fn report_failure(mut report: Report, name: &str, folder: &Path) -> Result<Report, String> {
-    if report.verdict() != Verdict::Passed {
-        let kept = keep(&report, name, folder);
+/// A seed that no run had before: the clock counts them up, and a millisecond is shorter than a run.
+fn fresh_seed() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
+}
+
+impl<'a> Hunter<'a> {
+    fn new(arguments: &'a Hunt) -> Self {
+        let mut turns: Vec<_> = arguments.profile.iter().cloned().map(Source::Seeds).collect();
+        if turns.is_empty() {
+            let focused = Source::Seeds(Profile::focused());
+            for _ in 0..ROUNDS_PER_MIXED_SEED {
+                turns.extend([Source::Explorer, focused.clone(), focused.clone()]);
+            }
+            turns.push(Source::Seeds(Profile::all()));
+        }
+        let first_seed = arguments.seed.unwrap_or_else(fresh_seed);
+        let explorer = Search::new(explore::Options { seed: first_seed, bug: None, jobs: 1, is_steered: true });
+        Hunter { arguments, first_seed, turns, explorer: Mutex::new(explorer), totals: Mutex::default() }
+    }
+
+    fn totals(&self) -> MutexGuard<'_, Totals> {
+        self.totals.lock().expect("no job panics")
+    }
+
+    fn work(&self, time: Duration) {
+        let began = Instant::now();
+        while began.elapsed() < time && !is_interrupted() && self.totals().error.is_none() {
+            let saved = match self.next_turn() {
+                (Source::Seeds(profile), seed) => self.run_seed(profile, seed),
+                (Source::Explorer, _) => self.explore(),
+            };
+            if let Err(why) = saved {
+                self.totals().error = Some(why);
+            }
+        }
+    }
+
+    /// Each source gets consecutive seeds, which focused runs need for their shares.
+    fn next_turn(&self) -> (&Source, u64) {
+        let mut totals = self.totals();
+        let rounds = totals.turns / self.turns.len();
+        let place = totals.turns % self.turns.len();
+        totals.turns += 1;
+        let source = &self.turns[place];
+        let own = |turns: &[Source]| turns.iter().filter(|other| *other == source).count();
+        (source, self.first_seed + (rounds * own(&self.turns) + own(&self.turns[..place])) as u64)
+    }
+
+    fn run_seed(&self, profile: &Profile, seed: u64) -> Result<(), String> {
+        let options = Options::of_profile(seed, LENGTH, profile);
+        let Some(mut report) = unless_interrupted(|| run(options)) else { return Ok(()) };
+        let mut totals = self.totals();
+        totals.seeds += 1;
+        totals.counters.add_all(&report.counters);
+        if report.verdict() == Verdict::Passed {
+            let name = if profile.is_focused() { Situation::of(seed).name } else { profile.name() };
+            println!("{} ({name})", report.summary());
+            return Ok(());
+        }
+        totals.failed_seeds += 1;
+        let kept = self.keep(&report, profile);
         // Without a file the report prints the plan itself.
         report.plan_file = kept.as_ref().ok().cloned();
         println!("{report}");
         println!("kept as {}", kept?.display());
+        Ok(())
     }
-    Ok(report)
-}
 
-fn keep(report: &Report, name: &str, folder: &Path) -> Result<PathBuf, String> {
-    let seed = report.knobs.seed;
-    let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
-    let about = Some(format!("seed {seed} under {name}: {why}"));
-    let path = folder.join(format!("{name}-{seed}.toml"));
-    let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
-    plans::write(&path, &file.text()?)?;
-    Ok(path)
+    fn keep(&self, report: &Report, profile: &Profile) -> Result<PathBuf, String> {
+        let seed = report.knobs.seed;
+        // The name of a user's profile is a path, which would lead out of the folder.
+        let name = profile.name().rsplit('/').next().unwrap_or_default();
+        let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
+        let about = Some(format!("seed {seed} under {name}: {why}"));
+        let path = self.arguments.keep.join(format!("{name}-{seed}.toml"));
+        let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
+        plans::write(&path, &file.text()?)?;
+        Ok(path)
+    }
+
+    /// A round goes on from the rounds before it. With many jobs the last one may still run, and this turn is left out.
+    fn explore(&self) -> Result<(), String> {
+        let Some(failure) = self.explorer.try_lock().ok().and_then(|mut search| search.round()) else { return Ok(()) };
+        self.totals().failed_schedules += 1;
+        let path = self.arguments.keep.join(format!("schedule-{}-{}.txt", self.first_seed, failure.number));
+        super::explore::keep(&failure, None, &path)
+    }
+
+    fn conclude(self) -> Result<bool, String> {
+        let explorer = self.explorer.into_inner().expect("no job panics");
+        let totals = self.totals.into_inner().expect("no job panics");
+        let Totals { seeds, failed_seeds, failed_schedules, counters, error, .. } = totals;
+        let mut gaps = Gaps::of(&counters);
+        gaps.probes.retain(|probe| !explorer.probes.contains_key(probe));
+        print!("{gaps}");
+        if explorer.schedules > 0 {
+            let Search { schedules, undecided, .. } = explorer;
+            println!("the explorer ran {schedules} schedules: {failed_schedules} failed, {undecided} undecided");
+        }
+        let hollow = counters.never_worked();
+        hollow.iter().for_each(|why| println!("{why}"));
+        let is_good = failed_seeds + failed_schedules == 0 && hollow.is_none();
+        println!("{}: {} of {seeds} seeds passed", super::verdict(is_good), seeds - failed_seeds);
+        error.map_or(Ok(is_good), Err)
+    }
 }

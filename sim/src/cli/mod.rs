@@ -23,11 +23,11 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use matrixkv_sim::{
     interrupt,
+    plan::Profile,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
     seed::Length,
     show::shell_word,
-    steer::Source,
 };
 
 use self::output::Output;
@@ -60,7 +60,7 @@ enum Command {
     Shrink(plans::Shrink),
     /// Run many seeds; exit status 1 if one fails
     Sweep(sweep::Arguments),
-    /// Run fresh seeds, and save the plan of each one that fails
+    /// Run fresh seeds and the explorer, save each failure, and list what was never reached
     Hunt(hunt::Hunt),
     /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
     Explore(explore::Explore),
@@ -160,8 +160,8 @@ struct Mutants {
     #[arg(long)]
     seconds: Option<u64>,
     /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
-    #[arg(long, value_delimiter = ',', default_values = ["all", "steered"])]
-    profile: Vec<Source>,
+    #[arg(long, value_delimiter = ',', default_values = ["all", "focused"])]
+    profile: Vec<Profile>,
     /// How many at a time
     #[arg(long, default_value_t = cores())]
     jobs: usize,
@@ -313,8 +313,8 @@ fn mutants(options: Mutants) -> Result<bool, String> {
         Some(_) => vec![one],
         None => Bug::ALL.to_vec(),
     };
-    let Mutants { seeds, seconds, profile: sources, jobs, .. } = options;
-    let cluster = Hunt { seeds, length: Length::of_flag(seconds), sources, jobs };
+    let Mutants { seeds, seconds, profile: profiles, jobs, .. } = options;
+    let cluster = Hunt { seeds, length: Length::of_flag(seconds), profiles, jobs };
     let mut mutants = Vec::new();
     for bug in bugs {
         let mut mutant = hunt(bug, &cluster);

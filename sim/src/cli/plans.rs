@@ -49,7 +49,7 @@ struct Expand {
     /// Simulated seconds of the seed. Without it a seed takes up to 60
     #[arg(long)]
     seconds: Option<u64>,
-    /// The seed's faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
+    /// The seed's faults: all, focused, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
     profile: Profile,
 }

@@ -99,6 +99,15 @@ pub struct AtProbe {
     pub lasts: Duration,
 }
 
+impl AtProbe {
+    /// Lets it wait for a probe of one of these `areas`.
+    pub(crate) fn aim(&mut self, areas: &[probe::Area], rng: &mut Rng) {
+        let mut probes = probe::declared();
+        probes.retain(|probe| areas.contains(&probe.area));
+        self.probe = pick(rng, &probes).situation.into();
+    }
+}
+
 impl FaultType for AtProbe {
     const NAMES: &'static [&'static str] = &["at-probe"];
     const WAITS: bool = true;

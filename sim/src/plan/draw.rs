@@ -14,7 +14,7 @@ use crate::{
         BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, InnerCalls, Isolate, Kill, Kind, Pause, Upkeep,
         WrongAddress, needs_no_link,
     },
-    knobs::{Knobs, pick, seeded_rng},
+    knobs::{Knobs, seeded_rng},
     target::Target,
 };
 
@@ -27,19 +27,25 @@ const PROGRAM_ROUND: Duration = Duration::from_secs(20);
 /// The share of its kinds that a sparse plan keeps.
 const SPARSE_KINDS: f64 = 0.25;
 
-/// Whether a fault of this kind can find something to harm in a run with these knobs.
-fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
-    let fits = match kind.name {
-        // In a large journal no value is flushed.
-        "bit-rot" => {
-            knobs.replicas >= 3 && knobs.all_know(ClusterVersion::REPAIRS) && knobs.journal_bytes_max <= 128 << 10
-        }
-        "read-errors" => knobs.all_know(ClusterVersion::REPAIRS),
-        "add-replica" => knobs.nodes > knobs.replicas,
-        "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
-        _ => true,
-    };
-    fits && (knobs.nodes > 1 || needs_no_link(kind.name))
+/// The kinds whose healing only a trial can judge.
+pub(crate) const OF_CONNECTIONS: [&str; 6] =
+    ["cut-link", "names-lag", "names-swap", "names-fail", "names-slow", "wrong-address"];
+
+impl Kind {
+    /// Whether a fault of this kind can find something to harm in a run with these knobs.
+    pub(crate) fn is_possible(&self, knobs: &Knobs) -> bool {
+        let fits = match self.name {
+            // In a large journal no value is flushed.
+            "bit-rot" => {
+                knobs.replicas >= 3 && knobs.all_know(ClusterVersion::REPAIRS) && knobs.journal_bytes_max <= 128 << 10
+            }
+            "read-errors" => knobs.all_know(ClusterVersion::REPAIRS),
+            "add-replica" => knobs.nodes > knobs.replicas,
+            "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
+            _ => true,
+        };
+        fits && (knobs.nodes > 1 || needs_no_link(self.name))
+    }
 }
 
 impl Plan {
@@ -56,7 +62,7 @@ impl Plan {
         // Among many faults hardly any shard is steady, so that nearly every request may fail.
         let mut sparse = seeded_rng(knobs.seed, "sparse faults");
         let kept = if sparse.chance(profile.sparse()) { SPARSE_KINDS } else { 1.0 };
-        let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && is_possible(kind, knobs));
+        let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && kind.is_possible(knobs));
         let kinds = kinds.filter(|kind| kind.name != InnerCalls::NAME);
         // Before a minority fails for good, no voter may be lost: each group must be able to spare the minority.
         for kind in kinds.filter(|kind| faulty.is_none() || !kind.takes_a_voter) {
@@ -73,23 +79,38 @@ impl Plan {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
         }
-        plan.keep_health_in_reach();
-        plan.drop_beside("old-folder", &["empty-folder"]);
-        plan.keep_names_right();
-        plan.make_quiet(knobs);
-        if knobs.replicas < 3 {
-            // These two take a voter only after its data are safe.
-            let is_removal = |fault: &Fault| matches!(fault, Fault::RemoveMember(_) | Fault::RemoveStore(_));
-            plan.faults.retain(|timed| !timed.fault.takes_a_voter() || is_removal(&timed.fault));
-        }
-        plan.keep_majorities();
-        plan.keep_replicas(knobs);
-        plan.make_calm_before_damage();
+        plan.keep_bearable(knobs);
         let chance = profile.frequency(InnerCalls::NAME).map_or(0.0, |frequency| frequency.chance);
         if seeded_rng(knobs.seed, "has faults at inner calls").chance(chance) {
             plan = plan.with_inner_calls(knobs, profile.areas());
         }
         plan
+    }
+
+    /// One fault of `kind`, when the cluster has formed. The second half of the run is calm.
+    pub(crate) fn draw_trial(knobs: &Knobs, length: Duration, profile: &Profile, kind: &str) -> Self {
+        let mut plan = Plan { heal_at: length / 2, ..Plan::empty(length) };
+        if profile.frequency(kind).is_some() {
+            plan = plan.with_drawn_faults(knobs, &profile.only(kind));
+        }
+        plan.faults.iter_mut().for_each(|timed| timed.at = timed.at.max(length / 6));
+        plan
+    }
+
+    /// Leaves out the faults that break the [rules for plans](super) together with others.
+    pub(crate) fn keep_bearable(&mut self, knobs: &Knobs) {
+        self.keep_health_in_reach();
+        self.drop_beside("old-folder", &["empty-folder"]);
+        self.keep_names_right();
+        self.make_quiet(knobs);
+        if knobs.replicas < 3 {
+            // These two take a voter only after its data are safe.
+            let is_removal = |fault: &Fault| matches!(fault, Fault::RemoveMember(_) | Fault::RemoveStore(_));
+            self.faults.retain(|timed| !timed.fault.takes_a_voter() || is_removal(&timed.fault));
+        }
+        self.keep_majorities();
+        self.keep_replicas(knobs);
+        self.make_calm_before_damage();
     }
 
     /// This plan with one fault at inner calls, at most sites of `areas` and at a quarter of the others. The fault lasts
@@ -152,14 +173,13 @@ impl Plan {
 
     /// Most probes of a run's faults are to be those that its families exist to reach.
     fn aim_at_probes(&mut self, knobs: &Knobs, areas: &[probe::Area]) {
-        let (mut rng, mut probes) = (seeded_rng(knobs.seed, "aimed probes"), probe::declared());
-        probes.retain(|probe| areas.contains(&probe.area));
+        let mut rng = seeded_rng(knobs.seed, "aimed probes");
         for timed in &mut self.faults {
             if let Fault::AtProbe(fault) = &mut timed.fault
-                && !probes.is_empty()
+                && !areas.is_empty()
                 && rng.chance(0.8)
             {
-                fault.probe = pick(&mut rng, &probes).situation.into();
+                fault.aim(areas, &mut rng);
                 // A rare situation may not come twice.
                 timed.at /= 2;
             }

@@ -31,6 +31,7 @@
 mod clocks;
 mod draw;
 pub mod kinds;
+mod length;
 mod liveness;
 pub mod profile;
 mod timed;
@@ -43,6 +44,8 @@ use serde::{Deserialize, Serialize};
 use crate::{check::serving::Serving, fault::Fault, knobs::Knobs, script::Script, span};
 
 pub use clocks::fast_clocks;
+pub(crate) use draw::OF_CONNECTIONS;
+pub use length::{LENGTH, Length};
 pub use liveness::{Failing, Liveness};
 pub use profile::Profile;
 pub use timed::Timed;

@@ -26,6 +26,9 @@ const KNOWN: [(&str, &str); 9] = [
     ("program", include_str!("../../profiles/program.toml")),
 ];
 
+/// The name of the profile of focused runs, and the names that earlier releases had for their aimed runs.
+const FOCUSED: [&str; 3] = ["focused", "steered", "episodes"];
+
 /// A profile.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -77,6 +80,16 @@ impl Profile {
         "all".parse().expect("the built-in profiles are valid")
     }
 
+    /// The profile that gives each promise a fixed share of the seeds.
+    pub fn focused() -> Self {
+        FOCUSED[0].parse().expect("the built-in profiles are valid")
+    }
+
+    /// Whether each seed gets its cluster and its faults from a situation, and not by chances.
+    pub fn is_focused(&self) -> bool {
+        FOCUSED.contains(&self.name())
+    }
+
     /// The default profile for real processes.
     pub fn chaos() -> Self {
         "chaos".parse().expect("the built-in profiles are valid")
@@ -94,7 +107,7 @@ impl Profile {
 
     /// The names of those that come with the simulator.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        KNOWN.iter().map(|(name, _)| *name)
+        KNOWN.iter().map(|(name, _)| *name).chain([FOCUSED[0]])
     }
 
     /// Its name, or where it was read.
@@ -196,6 +209,11 @@ impl Profile {
         profile
     }
 
+    /// This profile with no other fault than a minority that fails for good.
+    pub(crate) fn only_minority(&self) -> Profile {
+        Profile { faults: BTreeMap::new(), liveness: 1.0, ..self.clone() }
+    }
+
     /// See [`Self::aimed_at`].
     pub(super) fn areas(&self) -> &[Area] {
         &self.areas
@@ -246,6 +264,10 @@ impl FromStr for Profile {
 
     /// A name, or else the path of a file.
     fn from_str(text: &str) -> Result<Self, String> {
+        if FOCUSED.contains(&text) {
+            let about = "each promise in turn, in a small and busy cluster".into();
+            return Ok(Profile { name: text.into(), about, ..Profile::all() });
+        }
         if let Some((name, known)) = KNOWN.iter().find(|(name, _)| *name == text) {
             return Self::parse(name, known);
         }
@@ -268,7 +290,7 @@ mod tests {
 
     #[test]
     fn all_profiles_are_sound_and_together_have_every_kind() {
-        let profiles: Vec<Profile> = Profile::names().map(|name| name.parse().unwrap()).collect();
+        let profiles: Vec<Profile> = KNOWN.iter().map(|(name, _)| name.parse().unwrap()).collect();
         for Kind { name: kind, is_for_programs, .. } in Fault::kinds() {
             let usual = if is_for_programs { Profile::program() } else { Profile::all() };
             assert!(usual.frequency(kind).is_some(), "{kind} is not in the usual profile");

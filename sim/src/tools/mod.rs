@@ -5,6 +5,7 @@
 pub mod chaos;
 pub(crate) mod client;
 pub mod explore;
+pub mod focus;
 pub mod foreign;
 pub mod interrupt;
 pub mod mutants;
@@ -13,7 +14,6 @@ pub(crate) mod run;
 pub mod scale;
 pub mod seed;
 pub mod shrink;
-pub mod steer;
 pub mod sweep;
 pub(crate) mod trial;
 pub mod workload;

@@ -8,17 +8,14 @@ use matrixkv::planted::Bug;
 
 use crate::{
     check::{Invariant, Violation},
+    plan::Profile,
     run::{Options, Report, Until, run},
     seed::Length,
     shrink::{self, Case, Progress, Shrunk, shrink},
-    steer::Source,
     sweep::for_each,
 };
 
 pub use crate::bugs::expected;
-
-/// Seeds that run before a source learns from them. It is fixed, so that the number of jobs changes no result.
-const ROUND: u64 = 4;
 
 /// Whether `bug` may violate this invariant. A wrong register also means wrong transactions and backups.
 pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
@@ -32,10 +29,10 @@ pub struct Mutant {
     /// The bug.
     pub bug: Bug,
     /// The run that found it, and where it came from.
-    pub found_by: Option<(Report, Source)>,
-    /// Seeds that were run, from all sources.
+    pub found_by: Option<(Report, Profile)>,
+    /// Seeds that were run, from all profiles.
     pub tried: u64,
-    /// Sources and seeds that failed for another reason than this bug can have.
+    /// Profiles and seeds that failed for another reason than this bug can have.
     pub misfires: Vec<(String, u64)>,
     /// The run after shrinking, if it was shrunk.
     pub left: Option<Shrunk>,
@@ -49,15 +46,19 @@ pub struct Hunt {
     /// Simulated time of each.
     pub length: Length,
     /// Where the runs come from: what is not found in those of the first is hunted in those of the next.
-    pub sources: Vec<Source>,
+    pub profiles: Vec<Profile>,
     /// How many seeds are run at a time. It does not change which one is found.
     pub jobs: usize,
 }
 
 impl Hunt {
-    fn runs(&self, bug: Bug, source: &Source, seeds: Range<u64>) -> Vec<Report> {
+    fn runs(&self, bug: Bug, profile: &Profile, seeds: Range<u64>) -> Vec<Report> {
         let run_one = |seed| {
-            let options = Options { bug: Some(bug), until: Until::FirstViolation, ..source.options(seed, self.length) };
+            let options = Options {
+                bug: Some(bug),
+                until: Until::FirstViolation,
+                ..Options::of_profile(seed, self.length, profile)
+            };
             let report = run(options.clone());
             if expected(bug).contains(&Invariant::Repeatable) { demand_the_same(report, options) } else { report }
         };
@@ -83,8 +84,8 @@ fn demand_the_same(mut report: Report, options: Options) -> Report {
 /// Hunts `bug`.
 pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
     let mut mutant = Mutant { bug, found_by: None, tried: 0, misfires: Vec::new(), left: None };
-    for mut source in setup.sources.clone() {
-        mutant.found_by = mutant.hunt_in(&mut source, setup).map(|report| (report, source));
+    for profile in setup.profiles.clone() {
+        mutant.found_by = mutant.hunt_in(&profile, setup).map(|report| (report, profile));
         if mutant.found_by.is_some() {
             break;
         }
@@ -93,17 +94,17 @@ pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
 }
 
 impl Mutant {
-    fn hunt_in(&mut self, source: &mut Source, setup: &Hunt) -> Option<Report> {
-        for first in setup.seeds.clone().step_by(ROUND as usize) {
-            let reports = setup.runs(self.bug, source, first..(first + ROUND).min(setup.seeds.end));
-            source.learn(&reports);
+    fn hunt_in(&mut self, profile: &Profile, setup: &Hunt) -> Option<Report> {
+        let jobs = setup.jobs.max(1);
+        for first in setup.seeds.clone().step_by(jobs) {
+            let reports = setup.runs(self.bug, profile, first..(first + jobs as u64).min(setup.seeds.end));
             for report in reports {
                 self.tried += 1;
                 match report.violations.first() {
                     Some(violation) if may_break(self.bug, violation.invariant) => return Some(report),
                     // The bug has run, but has not reached its own check.
                     Some(violation) if violation.invariant == Invariant::Assertion => {}
-                    Some(_) => self.misfires.push((source.name().to_owned(), report.knobs.seed)),
+                    Some(_) => self.misfires.push((profile.name().to_owned(), report.knobs.seed)),
                     None => {}
                 }
             }
@@ -138,11 +139,12 @@ pub fn table(mutants: &[Mutant]) -> impl fmt::Display {
     let header = ["bug", "found by seed", "profile", "seeds tried", "invariant", "may break", "left after shrinking"];
     table.load_style(ASCII_MARKDOWN).set_header(header);
     for mutant in mutants {
-        let first = mutant.found_by.as_ref().map(|(report, source)| (report.knobs.seed, source, &report.violations[0]));
+        let first =
+            mutant.found_by.as_ref().map(|(report, profile)| (report.knobs.seed, profile, &report.violations[0]));
         table.add_row([
             mutant.bug.name().to_owned(),
             first.map_or("never".into(), |(seed, ..)| seed.to_string()),
-            first.map_or(String::new(), |(_, source, _)| source.name().to_owned()),
+            first.map_or(String::new(), |(_, profile, _)| profile.name().to_owned()),
             mutant.tried.to_string(),
             first.map_or(String::new(), |(.., violation)| violation.invariant.letter().to_owned()),
             expected(mutant.bug).iter().map(|invariant| invariant.letter()).collect::<Vec<_>>().join(" "),

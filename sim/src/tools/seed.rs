@@ -1,21 +1,17 @@
 //! The knobs and the plan of a seed.
 //!
-//! A seed belongs to two [families](crate::workload::Family). Each shapes the cluster for a rare situation, and names
+//! A [focused](crate::focus) seed has one situation. A mixed seed belongs to two [families](crate::workload::Family). Each shapes the cluster for a rare situation, and names
 //! the faults that lead there. Random faults in a cluster with all features would seldom do so.
-
-use std::{fmt, time::Duration};
 
 use matrixkv::types::Rng;
 
+pub use crate::plan::{LENGTH, Length};
 use crate::{
+    focus::Situation,
     knobs::{Knobs, pick, seeded_rng},
-    plan::{Plan, Profile},
-    show,
+    plan::{OF_CONNECTIONS, Plan, Profile},
     workload::{self, Family, Workload},
 };
-
-/// The simulated time of the longest seeds by default.
-pub const LENGTH: Duration = Duration::from_secs(60);
 
 /// The families of most seeds, and of the few in which many features meet.
 const FAMILIES: usize = 2;
@@ -26,56 +22,12 @@ const MANY: f64 = 0.03;
 const SHORT: u32 = 2;
 const BEFORE_LASTING_FAULT: u32 = 8;
 
-/// The kinds whose healing only a trial can judge.
-const OF_CONNECTIONS: [&str; 6] = ["cut-link", "names-lag", "names-swap", "names-fail", "names-slow", "wrong-address"];
-
-/// The simulated time of a seed's plan.
-#[derive(Clone, Copy, Debug)]
-pub enum Length {
-    /// The seed takes this time or a part of it, since many short runs find more bugs than a few long ones.
-    AtMost(Duration),
-    /// Every seed takes this time, for example to reach a slow timer.
-    Exactly(Duration),
-}
-
-impl Length {
-    /// The meaning of `--seconds`, and of its absence.
-    pub fn of_flag(seconds: Option<u64>) -> Length {
-        seconds.map_or(Length::AtMost(LENGTH), |seconds| Length::Exactly(Duration::from_secs(seconds)))
-    }
-
-    /// The time of the longest seeds.
-    pub fn longest(self) -> Duration {
-        self.part(1)
-    }
-
-    /// The time of a seed that would divide the longest one by `divisor`.
-    fn part(self, divisor: u32) -> Duration {
-        match self {
-            Length::AtMost(longest) => longest / divisor,
-            Length::Exactly(length) => length,
-        }
-    }
-}
-
-impl From<Duration> for Length {
-    fn from(longest: Duration) -> Length {
-        Length::AtMost(longest)
-    }
-}
-
-impl fmt::Display for Length {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Length::AtMost(longest) => write!(f, "up to {}", show::time(longest)),
-            Length::Exactly(length) => write!(f, "{}", show::time(length)),
-        }
-    }
-}
-
 /// The run of `seed`. A plain duration is the longest time that it may take.
 pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, Plan) {
     let length = length.into();
+    if profile.is_focused() {
+        return Situation::of(seed).draw(seed, length);
+    }
     if let Some(knobs) = profile.lasting_knobs(seed) {
         // The checks of a lasting fault need a cluster that other faults have left whole.
         let plan = match profile.has_lasting_fault() {
@@ -95,7 +47,9 @@ pub fn draw(seed: u64, length: impl Into<Length>, profile: &Profile) -> (Knobs, 
     let areas = families.iter().flat_map(|family| family.areas).copied().collect();
     if rng.chance(profile.trial()) && !knobs.old_builds && !is_dense {
         let kinds = if rng.chance(0.3) { &OF_CONNECTIONS[..] } else { &kinds };
-        return draw_trial(knobs.for_trial(), length.part(SHORT), profile, pick(&mut rng, kinds));
+        let knobs = knobs.for_trial();
+        let plan = Plan::draw_trial(&knobs, length.part(SHORT), profile, pick(&mut rng, kinds));
+        return (knobs, plan);
     }
     let divisor = if rng.chance(profile.short()) { SHORT } else { 1 };
     let (length, density) = (length.part(divisor), 1.0 / f64::from(divisor));
@@ -124,18 +78,10 @@ fn draw_families(rng: &mut Rng) -> Vec<&'static Family> {
     places.into_iter().map(|place| all[place]).collect()
 }
 
-/// One fault, when the cluster has formed. The second half of the run is calm.
-fn draw_trial(knobs: Knobs, length: Duration, profile: &Profile, kind: &str) -> (Knobs, Plan) {
-    let mut plan = Plan { heal_at: length / 2, ..Plan::empty(length) };
-    if profile.frequency(kind).is_some() {
-        plan = plan.with_drawn_faults(&knobs, &profile.only(kind));
-    }
-    plan.faults.iter_mut().for_each(|timed| timed.at = timed.at.max(length / 6));
-    (knobs, plan)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::fault::Fault;
 

@@ -18,6 +18,7 @@ mod etcd;
 mod explorer;
 mod files;
 mod flushes;
+mod focus;
 mod histories;
 mod inner_calls;
 mod lasting;

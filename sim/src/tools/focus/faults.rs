@@ -1,0 +1,127 @@
+//! The faults of a focused run. They come one after the other and last about as long as an election, so that most
+//! requests are done although each second has a fault.
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+
+use super::Situation;
+use crate::{
+    check::Moment,
+    fault::{AtMoment, Fault, Harm, Kind},
+    knobs::{Knobs, millis, pick, seeded_rng},
+    plan::{Length, Plan, Profile, Timed},
+    target::Target,
+    workload::Etcd,
+};
+
+/// The time for a new cluster to replicate its shards.
+const FORMED: Duration = Duration::from_millis(2500);
+
+/// The length of a storm.
+const STORM: Duration = Duration::from_secs(18);
+
+/// When the long fault of a run comes. By then the clients have written rows for it to harm.
+const LONG_FAULT_AT: Duration = Duration::from_secs(7);
+
+/// The shortest and the longest time that a run gives to its long fault.
+const LONG_FAULT_TIME: (Duration, Duration) = (Duration::from_secs(9), Duration::from_secs(30));
+
+/// The kinds that every promise must bear, since they wipe a node's memory or leave two leaders.
+const ALWAYS: [&str; 6] = ["at-probe", "at-probe", "at-moment", "kill-leader", "cut-leader", "power-loss-all"];
+
+/// The kinds that cannot come again and again, although they take no voter away.
+const ONCE_IN_A_PLAN: [&str; 3] = ["bit-rot", "new-ports", "inner-calls"];
+
+/// The further kinds of a run, which no family of it names.
+const FURTHER_KINDS: usize = 3;
+
+/// Of so many draws of a fault the first is taken that ends within three election timeouts, or else the last.
+const DRAWS: usize = 4;
+
+/// Steps of moves and merges, which take milliseconds. Reshaping brings them about.
+const STEPS: [Moment; 6] =
+    [Moment::Promoted, Moment::Removed, Moment::Transferring, Moment::Frozen, Moment::Absorbing, Moment::Merged];
+
+/// A plan of short faults.
+pub(super) fn storm(situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
+    let mut plan = short_faults(situation, knobs, length.or(STORM), millis(800));
+    if knobs.has_etcd() {
+        Etcd::aim(&mut plan, knobs, &Profile::all());
+    }
+    plan.keep_bearable(knobs);
+    plan
+}
+
+/// A plan with one fault of the kind `name`, and with the short faults that the cluster can bear beside it.
+pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
+    let fault = kind(name).draw(knobs, &mut seeded_rng(knobs.seed, name));
+    let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
+    // `--seconds` repeats a run, and takes no fraction.
+    let length = length.or(Duration::from_secs(needed.as_secs()));
+    let mut plan = short_faults(situation, knobs, length, millis(4000)).with(LONG_FAULT_AT.min(length / 2), fault);
+    plan.keep_bearable(knobs);
+    plan
+}
+
+fn short_faults(situation: &Situation, knobs: &Knobs, length: Duration, pause_max: Duration) -> Plan {
+    let rng = &mut seeded_rng(knobs.seed, "short faults");
+    let mut plan = Plan { heal_at: length * 19 / 20, ..Plan::empty(length) };
+    let kinds = kinds(situation, knobs);
+    let mut left = Vec::new();
+    let mut at = FORMED;
+    while at < plan.heal_at {
+        // Each kind comes once before any comes again.
+        if left.is_empty() {
+            left.clone_from(&kinds);
+        }
+        let kind = left.swap_remove(rng.below(left.len() as u64) as usize);
+        let fault = draw_short(kind, situation, knobs, rng);
+        // The next fault often begins before this one has ended.
+        let overlap = fault.lasts().min(knobs.election_timeout() * 3) / 2;
+        plan.faults.push(Timed::new(at, fault));
+        at += overlap + rng.duration(Duration::ZERO, pause_max);
+    }
+    plan
+}
+
+fn kinds(situation: &Situation, knobs: &Knobs) -> Vec<Kind> {
+    let is_short = |kind: &Kind| !kind.takes_a_voter && !ONCE_IN_A_PLAN.contains(&kind.name);
+    let fits = |kind: &Kind| is_short(kind) && !kind.is_for_programs && kind.is_possible(knobs);
+    let all: Vec<_> = Fault::kinds().into_iter().filter(fits).collect();
+    // Consecutive seeds go through all kinds.
+    let further = (0..FURTHER_KINDS).map(|nth| all[(knobs.seed as usize % all.len() + nth * 17) % all.len()]);
+    let own = situation.families().flat_map(|family| family.faults).chain(&ALWAYS);
+    own.map(|name| kind(name)).filter(fits).chain(further).collect()
+}
+
+fn kind(name: &str) -> Kind {
+    Fault::kinds().into_iter().find(|kind| kind.name == name).expect("situations name faults that exist")
+}
+
+fn draw_short(kind: Kind, situation: &Situation, knobs: &Knobs, rng: &mut Rng) -> Fault {
+    let is_short = |fault: &Fault| fault.lasts() <= knobs.election_timeout() * 3;
+    let short = (1..DRAWS).map(|_| kind.draw(knobs, rng)).find(is_short);
+    let mut fault = short.unwrap_or_else(|| kind.draw(knobs, rng));
+    match &mut fault {
+        Fault::AtProbe(fault) => {
+            fault.aim(&situation.areas(), rng);
+            fault.patience = millis(1000);
+        }
+        Fault::AtMoment(fault) if kind.name == "at-moment" => vary(fault, knobs, rng),
+        _ => {}
+    }
+    fault
+}
+
+/// Lets the fault wait for more kinds of steps, and harm other nodes than the one that makes the step.
+fn vary(fault: &mut AtMoment, knobs: &Knobs, rng: &mut Rng) {
+    if rng.chance(0.4) {
+        fault.moment = pick(rng, &STEPS);
+    }
+    let any = Target::Node(rng.below(knobs.nodes as u64) as usize);
+    fault.victim = pick(rng, &[None, None, Some(Target::ProphetLeader), Some(any)]);
+    if rng.chance(0.15) {
+        fault.harm = Harm::Deaf;
+    }
+}

@@ -1,0 +1,155 @@
+//! Focused runs, the profile `focused`. Each promise has a fixed share of them, and each run is a small cluster that
+//! begins in one [`Situation`] of its promise, with busy clients and a fault about every second.
+//!
+//! Consecutive seeds take the situations in turn, so any [`cycle`] of seeds has them all. In mixed seeds a new family
+//! makes each other one rarer, and chance may leave one out for hundreds of seeds.
+
+mod faults;
+mod gaps;
+mod situations;
+
+use std::time::Duration;
+
+use matrixkv::{probe::Area, types::Rng};
+
+pub use self::{gaps::Gaps, situations::SITUATIONS};
+use crate::{
+    knobs::{Knobs, LastingFault, Mix, PROPHET_NODES, millis, pick, seeded_rng},
+    plan::{Length, Plan, Profile},
+    workload::{self, Copies, Family, Merges},
+};
+
+/// How many times as often as in a mixed seed the clients of a workload ask.
+const LOAD_FACTOR: u32 = 5;
+
+/// The share of the runs with faults at inner calls, and of the storms in which the busy shards are reshaped.
+const WITH_INNER_FAULTS: f64 = 0.75;
+const WITH_RESHAPING: f64 = 0.75;
+
+/// The start of a focused run.
+pub struct Situation {
+    /// Its name in reports.
+    pub name: &'static str,
+    /// Its runs in each cycle.
+    pub share: u32,
+    /// The families that shape its cluster and name its faults.
+    pub families: &'static [&'static str],
+    /// Changes the knobs after those families.
+    knobs: fn(&mut Knobs, &mut Rng),
+    course: Course,
+    /// The counters that show that its clients got their work done, and that its audits came to a verdict.
+    pub audits: &'static [&'static str],
+}
+
+/// The faults of a situation.
+#[derive(Clone, Copy)]
+enum Course {
+    /// Short faults follow each other closely.
+    Storm,
+    /// One of these faults, which need a whole cluster and take long, amid a few short ones.
+    Around(&'static [&'static str]),
+    /// One of these faults alone, with tight bounds in time.
+    Trial(&'static [&'static str]),
+    /// A minority fails for good.
+    Minority,
+    /// A fault that is never healed.
+    Lasting(fn(u64) -> LastingFault),
+    /// No fault. The situation begins in an audit.
+    Calm,
+}
+
+/// The situations of consecutive seeds. The runs of each are spread evenly, so a part of a cycle keeps the shares too.
+pub fn cycle() -> Vec<&'static Situation> {
+    let mut turns = Vec::new();
+    for (place, situation) in (0..).zip(SITUATIONS) {
+        // The golden ratio keeps neighbours in the list apart, which are of one promise and cost about the same.
+        let offset = (f64::from(place) * 0.618).fract();
+        let share = f64::from(situation.share);
+        turns.extend((0..situation.share).map(|turn| ((f64::from(turn) + offset) / share, situation)));
+    }
+    turns.sort_by(|a, b| a.0.total_cmp(&b.0));
+    turns.into_iter().map(|(_, situation)| situation).collect()
+}
+
+impl Situation {
+    /// The situation of `seed`.
+    pub fn of(seed: u64) -> &'static Situation {
+        let cycle = cycle();
+        cycle[(seed % cycle.len() as u64) as usize]
+    }
+
+    /// The run of `seed` in this situation.
+    pub fn draw(&self, seed: u64, length: Length) -> (Knobs, Plan) {
+        let rng = &mut seeded_rng(seed, "focus");
+        let knobs = self.draw_knobs(seed, rng);
+        let empty = |seconds| Plan::empty(length.or(Duration::from_secs(seconds)));
+        let mut plan = match self.course {
+            Course::Storm => faults::storm(self, &knobs, length),
+            Course::Around(kinds) => faults::around(pick(rng, kinds), self, &knobs, length),
+            Course::Minority => empty(42).with_drawn_faults(&knobs, &Profile::all().only_minority()),
+            Course::Trial(kinds) => {
+                let knobs = knobs.for_trial();
+                let plan = Plan::draw_trial(&knobs, empty(20).end_at, &Profile::all(), pick(rng, kinds));
+                return (knobs, plan);
+            }
+            Course::Lasting(draw) => return (Knobs::draw_lasting(seed).enduring(draw(seed)), empty(4)),
+            Course::Calm => return (Knobs { last_faults: Vec::new(), ..knobs.for_trial() }, empty(3)),
+        };
+        if rng.chance(WITH_INNER_FAULTS) {
+            plan = plan.with_inner_calls(&knobs, &self.areas());
+        }
+        (knobs, plan)
+    }
+
+    fn draw_knobs(&self, seed: u64, rng: &mut Rng) -> Knobs {
+        let mut knobs = small_cluster(seed, rng);
+        if let Course::Storm = self.course {
+            // The fourth node takes the replicas that move.
+            knobs.nodes = pick(rng, &[3, 4, 4]);
+            knobs.prophet_nodes = PROPHET_NODES;
+            knobs.load_factor = LOAD_FACTOR;
+            knobs.set(Merges { reshapes: rng.chance(WITH_RESHAPING) });
+        }
+        knobs.starts = vec![Duration::ZERO; knobs.nodes];
+        for family in self.families() {
+            (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name));
+        }
+        (self.knobs)(&mut knobs, rng);
+        knobs.with_enough_time()
+    }
+
+    fn families(&self) -> impl Iterator<Item = &'static Family> {
+        workload::families().into_iter().filter(|family| self.families.contains(&family.name))
+    }
+
+    fn areas(&self) -> Vec<Area> {
+        self.families().flat_map(|family| family.areas).copied().collect()
+    }
+}
+
+/// The cluster of `seed` without what takes time from any situation: late starts, slow elections, many shards, and
+/// clients of other promises.
+fn small_cluster(seed: u64, rng: &mut Rng) -> Knobs {
+    let mut knobs = Knobs {
+        replicas: 3,
+        shards: rng.between(1, 2) as usize,
+        shard_capacity: Knobs::usual().shard_capacity,
+        merge_after: Duration::ZERO,
+        keys: rng.between(4, 10) as usize,
+        clients: 2,
+        think_max: millis(600),
+        mix: Mix::Both,
+        value_bytes_max: pick(rng, &[24, 24, 200]),
+        request_deadline: millis(pick(rng, &[500, 1000, 2000])),
+        tick: millis(60),
+        heartbeat_ticks: 3,
+        election_ticks: 9,
+        founding_wait: millis(1000),
+        shard_heartbeat: millis(600),
+        store_heartbeat: millis(600),
+        scrub_interval: Duration::ZERO,
+        ..Knobs::draw(seed)
+    };
+    workload::draw(&mut knobs);
+    knobs.with(Copies::default())
+}

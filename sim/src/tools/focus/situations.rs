@@ -1,0 +1,280 @@
+//! The situations of focused runs, by promise.
+
+use matrixkv::types::Rng;
+
+use super::{
+    Course::{Around, Calm, Lasting, Minority, Storm, Trial},
+    Situation,
+};
+use crate::{
+    knobs::{Clients, Knobs, LastingFault, millis, pick},
+    plan::OF_CONNECTIONS,
+    workload::{Copies, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
+};
+
+/// All situations. A test demands that each family is in one, and that each audit counts.
+pub const SITUATIONS: &[Situation] = &[
+    // Single keys are linearizable, and a retry is applied once.
+    Situation {
+        name: "contention",
+        share: 2,
+        families: &["contention", "detours"],
+        knobs: busy_registers,
+        course: Storm,
+        audits: &["counter done"],
+    },
+    Situation {
+        name: "snapshots",
+        share: 2,
+        families: &["snapshots", "retries"],
+        knobs: busy_registers,
+        course: Storm,
+        audits: &["writes repeated after a change of shards", "shards reshaped"],
+    },
+    Situation {
+        name: "deleted ranges",
+        share: 2,
+        families: &["deleted ranges", "merges"],
+        knobs: busy_registers,
+        course: Storm,
+        audits: &["tide done", "runs whose borders came to rest"],
+    },
+    Situation {
+        name: "commands",
+        share: 3,
+        families: &["commands"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &["commands done", "lists of all keys"],
+    },
+    Situation {
+        name: "TTLs",
+        share: 2,
+        families: &["TTLs", "retries"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &["leases done"],
+    },
+    Situation {
+        name: "expiry on time",
+        share: 1,
+        families: &["TTLs"],
+        knobs: age,
+        course: Calm,
+        audits: &["runs whose locks ended on time", "runs of twelve minutes"],
+    },
+    // Transactions, watches and etcd's API.
+    Situation {
+        name: "transactions",
+        share: 4,
+        families: &["transactions"],
+        knobs: busy_transactions,
+        course: Storm,
+        audits: &["transactions done", "transactions scans"],
+    },
+    Situation {
+        name: "watches",
+        share: 3,
+        families: &["watches"],
+        knobs: busy_watches,
+        course: Storm,
+        audits: &["watches resumed", "watches that caught up"],
+    },
+    Situation {
+        name: "keyspaces",
+        share: 4,
+        families: &["keyspaces"],
+        knobs: busy_keyspace,
+        course: Storm,
+        audits: &["etcd revisions", "etcd keep-alives", "etcd compactions", "etcd leases that have outlasted a move"],
+    },
+    // Programs and tools.
+    Situation {
+        name: "Rust client",
+        share: 2,
+        families: &["locks", "batches", "tools"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &[
+            "locks granted",
+            "results replayed",
+            "waiters that got a released lock",
+            "calls of a gathering client",
+            "keys that a tool has loaded",
+        ],
+    },
+    Situation {
+        name: "backups",
+        share: 2,
+        families: &["backups"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &["backups restored"],
+    },
+    Situation {
+        name: "users",
+        share: 2,
+        families: &["users", "inspection"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &["users changed", "commands whose effect was seen", "verifications that found all data sound"],
+    },
+    // Disks lose no data.
+    Situation {
+        name: "flushes",
+        share: 2,
+        families: &["long values", "full disks"],
+        knobs: busy_registers,
+        course: Storm,
+        audits: &["promises compared with a disk"],
+    },
+    Situation {
+        name: "thousands of keys",
+        share: 1,
+        families: &["thousands of keys"],
+        knobs: |_, _| {},
+        course: Storm,
+        audits: &["keys in bursts", "scans of thousands of keys"],
+    },
+    Situation {
+        name: "damage",
+        share: 2,
+        families: &["damaged values", "damaged files", "quarantine", "read errors"],
+        knobs: busy_registers,
+        course: Around(&["bit-rot", "bit-rot", "bit-flip", "damage"]),
+        audits: &["verifications that found all data sound"],
+    },
+    Situation {
+        name: "lasting damage",
+        share: 2,
+        families: &[],
+        knobs: |_, _| {},
+        course: Lasting(LastingFault::draw_of_disk),
+        audits: &["fault lasting"],
+    },
+    // No procedure of an administrator loses data.
+    Situation {
+        name: "removals",
+        share: 1,
+        families: &["removals", "rash removals"],
+        knobs: |_, _| {},
+        course: Around(&["remove-store", "remove-member", "remove-voter"]),
+        audits: &["fault remove-store"],
+    },
+    Situation {
+        name: "replaced disks",
+        share: 1,
+        families: &["maintenance", "lost folders"],
+        knobs: |_, _| {},
+        course: Around(&["replace-disks", "empty-folder"]),
+        audits: &["disks replaced"],
+    },
+    Situation {
+        name: "old folders",
+        share: 1,
+        families: &["old folders"],
+        knobs: |_, _| {},
+        course: Around(&["old-folder"]),
+        audits: &["old copies that started first"],
+    },
+    Situation {
+        name: "disasters",
+        share: 1,
+        families: &["disasters"],
+        knobs: |_, _| {},
+        course: Around(&["lose-majority"]),
+        audits: &["fault lose-majority"],
+    },
+    Situation {
+        name: "drills",
+        share: 1,
+        families: &["copies"],
+        knobs: |_, _| {},
+        course: Around(&["new-ports"]),
+        audits: &["drills"],
+    },
+    Situation {
+        name: "folders put back",
+        share: 1,
+        families: &[],
+        knobs: put_back,
+        course: Calm,
+        audits: &["faults of side clusters"],
+    },
+    Situation {
+        name: "upgrades",
+        share: 1,
+        families: &["upgrades"],
+        knobs: |knobs, rng| knobs.set(Upgrades { migrates: rng.chance(0.5) }),
+        course: Around(&["rolling-restart"]),
+        audits: &["nodes restarted in turn", "held upgrades that have ended", "clusters migrated"],
+    },
+    // The cluster serves again in time.
+    Situation {
+        name: "failovers",
+        share: 1,
+        families: &["locks"],
+        knobs: |_, _| {},
+        course: Trial(&OF_CONNECTIONS),
+        audits: &["leaders lost at the end", "faults that the status named", "holders that outlasted an outage"],
+    },
+    Situation {
+        name: "faulty minorities",
+        share: 1,
+        families: &[],
+        knobs: |_, _| {},
+        course: Minority,
+        audits: &["service beside a faulty minority in ms"],
+    },
+    Situation {
+        name: "slow nodes",
+        share: 1,
+        families: &[],
+        knobs: |_, _| {},
+        course: Lasting(LastingFault::draw_slow),
+        audits: &["fault lasting"],
+    },
+];
+
+/// Some clients are free to ask while others wait for a node that does not answer.
+fn busy_registers(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.clients = 8;
+    knobs.think_max = millis(pick(rng, &[150, 300]));
+    // At this rate larger values would take most of the run's time.
+    knobs.large_value_bytes = knobs.large_value_bytes.min(64 << 10);
+}
+
+fn busy_transactions(knobs: &mut Knobs, rng: &mut Rng) {
+    Transactions::add_to(knobs, millis(pick(rng, &[150, 300])));
+}
+
+/// Events come from writes and deleted ranges, and from transactions or expiries.
+fn busy_watches(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.set(Watches { watches: 5 });
+    knobs.clients = 4;
+    knobs.think_max = millis(200);
+    knobs.workloads.insert(pick(rng, &[Clients::Transactions, Clients::Leases, Clients::Tide]));
+}
+
+/// The workload splits and moves the shards of its keyspace by itself.
+fn busy_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.etcd_clients = rng.between(5, 10) as usize;
+    knobs.set(Merges { reshapes: false });
+}
+
+/// Minutes cost least in three nodes with one quiet shard and rare heartbeats.
+fn age(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.set(Ttls { ages: rng.chance(0.3) });
+    knobs.nodes = 3;
+    knobs.prophet_nodes = 3;
+    knobs.starts.truncate(3);
+    knobs.shards = 1;
+    knobs.quiet_after_ticks = 2;
+    knobs.tick = millis(100);
+    knobs.store_heartbeat = millis(1000);
+    knobs.shard_heartbeat = millis(1000);
+}
+
+fn put_back(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.set(Copies { has_drill: false, put_back: PutBack::draw(rng) });
+}
