@@ -114,7 +114,6 @@ impl<E: Env> Tool<E> {
 
     /// Sends a command that cannot carry a session. It is repeated only while it has certainly not happened.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
-        buggify!(E, Backups, "tool-command-late");
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.read(request).await);
         let try_once = || async {
