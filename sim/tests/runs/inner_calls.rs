@@ -76,15 +76,17 @@ fn named_sites_strike_until_the_healing() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn forwarded_etcd_writes_share_a_call_when_others_may_run() {
-    let Case { knobs, plan } =
-        case("clients = 1\netcd-clients = 24", "sites = ['let-others-run']\nchance = 1.0").unwrap();
+    let fields = "sites = ['let-others-run', 'etcd-forwarding-late']\nchance = 1.0\nrest = '1ms'";
+    let Case { knobs, plan } = case("clients = 1\netcd-clients = 24", fields).unwrap();
     let report = must_hold(knobs, plan);
     assert!(report.counters.reaches("several etcd writes go to the sequencer in one call").runs > 0, "{report}");
 }
 
 /// The planted bug repeats a write whose answer was lost.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn shrinking_keeps_the_site_that_shows_a_bug() {
     let fields = "sites = ['flush-late', 'read-refused', 'try-answer-lost']\nchance = 0.5\nrest = '100ms'";
     let options = shrink::Options { jobs: 1, tries: 1, runs_max: 20 };
