@@ -12,7 +12,7 @@ use matrixkv::planted::Bug;
 
 use super::Recorded;
 use crate::{
-    check::{Invariant, Line, Reached, Story, Violation},
+    check::{Invariant, Line, Story, Violation},
     fault::Fault,
     knobs::Knobs,
     plan::Plan,
@@ -63,8 +63,6 @@ pub struct Report {
     pub recorded: Option<Recorded>,
     /// All numbers.
     pub counters: Counters,
-    /// Its coverage, to be compared with other runs.
-    pub reached: Reached,
     /// The hash of the trace; real processes have none.
     pub trace_hash: Option<u64>,
     /// Simulated time, or real time where it is.

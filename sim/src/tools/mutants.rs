@@ -71,7 +71,7 @@ impl Hunt {
     }
 }
 
-/// P: the run that gave `report` gives the same trace once more.
+/// The run that gave `report` gives the same trace once more.
 fn demand_the_same(mut report: Report, options: Options) -> Report {
     let again = run(options);
     if again.trace_hash != report.trace_hash {

@@ -235,7 +235,6 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
             ..Recorded::default()
         }),
         counters: record.counters(),
-        reached: Default::default(),
         trace_hash: None,
         simulated,
         wall: simulated,
