@@ -3,6 +3,7 @@
 pub mod beginning;
 pub mod converge;
 pub mod folders;
+pub mod gauges;
 pub mod ledger;
 pub mod sums;
 pub mod wire;

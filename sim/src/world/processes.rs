@@ -11,7 +11,7 @@ use matrixkv::{
 use super::{State, World, address, new_disk};
 use crate::{
     check::{
-        Invariant,
+        Invariant, gauges,
         sums::{GIVEN_UP, VALUES},
     },
     env::{Image, KillKind, NodeState, run_node},
@@ -72,6 +72,7 @@ impl World {
 
     /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
+        gauges::collect(node);
         let given_up_disk = self.nodes()[node].given_up_disk.clone();
         if let Some(disk) = given_up_disk {
             return self.live_given_up(node, disk).await;

@@ -108,6 +108,7 @@ async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
         read_all(world, 1, &format!("node{node} is gone")).await;
     }
     workloads.enter(world, Phase::Last).await;
+    settle::demand_idle_gauges(world).await;
     diagnosis::note_if_unrecovered(world).await;
     settle::stop_nodes(world).await;
     settle::recount(world);

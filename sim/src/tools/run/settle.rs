@@ -9,7 +9,7 @@ use matrixkv::types::ClusterVersion;
 
 use super::course::demand_full_replication;
 use crate::{
-    check::{Invariant, sums},
+    check::{Invariant, gauges, sums},
     cluster::{probe::eventually, verification},
     show,
     world::{State, World},
@@ -56,6 +56,11 @@ pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
     .await
 }
 
+/// The clients have left, so all memory, places and waiters that the nodes count come back.
+pub(super) async fn demand_idle_gauges(world: &World) -> bool {
+    eventually(world, async || gauges::leak(&world.nodes_in(State::Up)).map_or(Ok(()), Err)).await
+}
+
 /// Shards without requests go quiet, and stay so: for two election time-outs, in which a follower that still ticks
 /// would campaign, no replica gets a message.
 pub(super) async fn demand_quiet(world: &World) {
@@ -96,5 +101,61 @@ pub(super) fn recount(world: &World) {
     let nodes = (0..world.knobs().nodes).filter(is_verified).filter(|node| world.state(*node) == State::Down);
     for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
         world.record().violation(invariant, world.now(), message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::{env::Env, invariant::invariant};
+
+    use super::*;
+    use crate::{
+        check::Violation,
+        knobs::{Knobs, redis_address},
+        plan::Plan,
+        run::{End, Options, run_course, start_nodes},
+    };
+
+    /// The only violation of a run in which `work` meets a whole cluster without clients.
+    fn violation_by(work: impl AsyncFnOnce(&World) + Send + 'static) -> Violation {
+        let course = async move |world: World| {
+            start_nodes(&world);
+            sleep(Duration::from_secs(1)).await;
+            assert!(demand_whole(&world).await);
+            work(&world).await;
+            world.abandon().await;
+            End { simulated: world.now() }
+        };
+        let knobs = Knobs { nodes: 3, starts: vec![Duration::ZERO; 3], ..Knobs::usual() };
+        let options = Options::of_plan(knobs, Plan::empty(Duration::from_secs(20)));
+        let mut report = run_course(options, Box::new(|world| Box::pin(course(world))));
+        assert_eq!(report.violations.len(), 1, "{report}");
+        report.violations.remove(0)
+    }
+
+    #[test]
+    fn a_place_that_is_not_returned_fails_the_run() {
+        let violation = violation_by(async |world| {
+            let env = world.watcher_env();
+            let address = redis_address(&world.http_address(1));
+            let _connection = env.connect(&address).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            assert!(!demand_idle_gauges(world).await);
+        });
+        assert_eq!(violation.invariant, Invariant::Converged);
+        assert!(
+            violation.message.contains("node1 still has") && violation.message.contains("connections: 1"),
+            "{violation:?}"
+        );
+    }
+
+    #[test]
+    fn a_failed_invariant_fails_the_run_at_once_and_names_its_place() {
+        let violation = violation_by(async |world| {
+            invariant!(world.nodes_in(State::Up).is_empty(), "a node is up");
+            assert!(world.record().observer.reporter().is_violated());
+        });
+        assert_eq!(violation.invariant, Invariant::Assertion);
+        assert!(violation.message.starts_with(&format!("a node is up ({}:", file!())), "{violation:?}");
     }
 }
