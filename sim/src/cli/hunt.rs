@@ -20,9 +20,10 @@ use matrixkv_sim::{
 
 use super::plans::{self, REGRESSIONS};
 
-/// By default two focused runs follow each round of the explorer, and a mixed seed comes after so many rounds. The
-/// focused runs then get about three quarters of the time, since a mixed seed costs as much as three of them.
-const ROUNDS_PER_MIXED_SEED: usize = 10;
+/// By default so many focused runs follow each round of the explorer, and a mixed seed comes after so many rounds. The
+/// focused runs then get about three quarters of the time.
+const FOCUSED_RUNS_PER_ROUND: usize = 5;
+const ROUNDS_PER_MIXED_SEED: usize = 5;
 
 #[derive(Args)]
 pub struct Hunt {
@@ -97,9 +98,9 @@ impl<'a> Hunter<'a> {
     fn new(arguments: &'a Hunt) -> Self {
         let mut turns: Vec<_> = arguments.profile.iter().cloned().map(Source::Seeds).collect();
         if turns.is_empty() {
-            let focused = Source::Seeds(Profile::focused());
             for _ in 0..ROUNDS_PER_MIXED_SEED {
-                turns.extend([Source::Explorer, focused.clone(), focused.clone()]);
+                turns.push(Source::Explorer);
+                turns.extend(vec![Source::Seeds(Profile::focused()); FOCUSED_RUNS_PER_ROUND]);
             }
             turns.push(Source::Seeds(Profile::all()));
         }

@@ -83,7 +83,8 @@ impl InnerCalls {
         InnerCalls {
             sites: Some(buggify::declared().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
             chance: pick(rng, &[0.1, 0.25, 0.5]),
-            rest: millis(pick(rng, &[1000, 3000, 6000])),
+            // Busier clients can spare more of their requests.
+            rest: millis(pick(rng, &[1000, 3000, 6000])) / knobs.load_factor.isqrt(),
             delay_max: (knobs.election_timeout() * pick(rng, &[1, 4, 12]) / 4).min(SPAN_MAX),
             lasts,
         }

@@ -1,5 +1,4 @@
-//! The faults of a focused run. They come one after the other and last about as long as an election, so that most
-//! requests are done although each second has a fault.
+//! The faults of a focused run. They come one after the other, so that most requests are done in spite of them.
 
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use matrixkv::types::Rng;
 use super::Situation;
 use crate::{
     check::Moment,
-    fault::{AtMoment, Fault, Harm, Kind},
+    fault::{AtMoment, Fault, FaultType, Harm, Kind},
     knobs::{Knobs, millis, pick, seeded_rng},
     plan::{Length, Plan, Profile, Timed},
     target::Target,
@@ -34,10 +33,25 @@ const ALWAYS: [&str; 6] = ["at-probe", "at-probe", "at-moment", "kill-leader", "
 const ONCE_IN_A_PLAN: [&str; 3] = ["bit-rot", "new-ports", "inner-calls"];
 
 /// The further kinds of a run, which no family of it names.
-const FURTHER_KINDS: usize = 3;
+const FURTHER_KINDS: usize = 2;
 
-/// Of so many draws of a fault the first is taken that ends within three election timeouts, or else the last.
-const DRAWS: usize = 4;
+/// How the faults of a run follow each other.
+#[derive(Clone, Copy)]
+struct Pace {
+    /// The longest pause between two of them.
+    pause_max: Duration,
+    /// Each is the shortest of so many draws.
+    draws: usize,
+}
+
+/// Faults that last about as long as an election, one in each second.
+const DENSE: Pace = Pace { pause_max: Duration::from_millis(900), draws: 3 };
+
+/// Fewer faults, of which some outlast deadlines and leases. Between them the faults at inner calls meet more requests.
+const SPARSE: Pace = Pace { pause_max: Duration::from_millis(2500), draws: 1 };
+
+/// Faults that leave the cluster whole for most of the time.
+const RARE: Pace = Pace { pause_max: Duration::from_secs(4), draws: 3 };
 
 /// Steps of moves and merges, which take milliseconds. Reshaping brings them about.
 const STEPS: [Moment; 6] =
@@ -45,7 +59,8 @@ const STEPS: [Moment; 6] =
 
 /// A plan of short faults.
 pub(super) fn storm(situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
-    let mut plan = short_faults(situation, knobs, length.or(STORM), millis(800));
+    let pace = pick(&mut seeded_rng(knobs.seed, "pace"), &[DENSE, SPARSE]);
+    let mut plan = short_faults(situation, knobs, length.or(STORM), pace);
     if knobs.has_etcd() {
         Etcd::aim(&mut plan, knobs, &Profile::all());
     }
@@ -59,12 +74,12 @@ pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: L
     let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
     // `--seconds` repeats a run, and takes no fraction.
     let length = length.or(Duration::from_secs(needed.as_secs()));
-    let mut plan = short_faults(situation, knobs, length, millis(4000)).with(LONG_FAULT_AT.min(length / 2), fault);
+    let mut plan = short_faults(situation, knobs, length, RARE).with(LONG_FAULT_AT.min(length / 2), fault);
     plan.keep_bearable(knobs);
     plan
 }
 
-fn short_faults(situation: &Situation, knobs: &Knobs, length: Duration, pause_max: Duration) -> Plan {
+fn short_faults(situation: &Situation, knobs: &Knobs, length: Duration, pace: Pace) -> Plan {
     let rng = &mut seeded_rng(knobs.seed, "short faults");
     let mut plan = Plan { heal_at: length * 19 / 20, ..Plan::empty(length) };
     let kinds = kinds(situation, knobs);
@@ -76,11 +91,12 @@ fn short_faults(situation: &Situation, knobs: &Knobs, length: Duration, pause_ma
             left.clone_from(&kinds);
         }
         let kind = left.swap_remove(rng.below(left.len() as u64) as usize);
-        let fault = draw_short(kind, situation, knobs, rng);
+        let mut fault = (0..pace.draws).map(|_| kind.draw(knobs, rng)).min_by_key(Fault::lasts).expect("one is drawn");
+        aim(&mut fault, situation, knobs, rng);
         // The next fault often begins before this one has ended.
         let overlap = fault.lasts().min(knobs.election_timeout() * 3) / 2;
         plan.faults.push(Timed::new(at, fault));
-        at += overlap + rng.duration(Duration::ZERO, pause_max);
+        at += overlap + rng.duration(Duration::ZERO, pace.pause_max);
     }
     plan
 }
@@ -90,7 +106,8 @@ fn kinds(situation: &Situation, knobs: &Knobs) -> Vec<Kind> {
     let fits = |kind: &Kind| is_short(kind) && !kind.is_for_programs && kind.is_possible(knobs);
     let all: Vec<_> = Fault::kinds().into_iter().filter(fits).collect();
     // Consecutive seeds go through all kinds.
-    let further = (0..FURTHER_KINDS).map(|nth| all[(knobs.seed as usize % all.len() + nth * 17) % all.len()]);
+    let further = (0..FURTHER_KINDS)
+        .map(|nth| all[(knobs.seed as usize % all.len() + nth * all.len() / FURTHER_KINDS) % all.len()]);
     let own = situation.families().flat_map(|family| family.faults).chain(&ALWAYS);
     own.map(|name| kind(name)).filter(fits).chain(further).collect()
 }
@@ -99,19 +116,15 @@ fn kind(name: &str) -> Kind {
     Fault::kinds().into_iter().find(|kind| kind.name == name).expect("situations name faults that exist")
 }
 
-fn draw_short(kind: Kind, situation: &Situation, knobs: &Knobs, rng: &mut Rng) -> Fault {
-    let is_short = |fault: &Fault| fault.lasts() <= knobs.election_timeout() * 3;
-    let short = (1..DRAWS).map(|_| kind.draw(knobs, rng)).find(is_short);
-    let mut fault = short.unwrap_or_else(|| kind.draw(knobs, rng));
-    match &mut fault {
+fn aim(fault: &mut Fault, situation: &Situation, knobs: &Knobs, rng: &mut Rng) {
+    match fault {
         Fault::AtProbe(fault) => {
             fault.aim(&situation.areas(), rng);
             fault.patience = millis(1000);
         }
-        Fault::AtMoment(fault) if kind.name == "at-moment" => vary(fault, knobs, rng),
+        Fault::AtMoment(fault) if fault.name() == "at-moment" => vary(fault, knobs, rng),
         _ => {}
     }
-    fault
 }
 
 /// Lets the fault wait for more kinds of steps, and harm other nodes than the one that makes the step.

@@ -1,5 +1,5 @@
 //! Focused runs, the profile `focused`. Each promise has a fixed share of them, and each run is a small cluster that
-//! begins in one [`Situation`] of its promise, with busy clients and a fault about every second.
+//! begins in one [`Situation`] of its promise, with busy clients and one fault after the other.
 //!
 //! Consecutive seeds take the situations in turn, so any [`cycle`] of seeds has them all. In mixed seeds a new family
 //! makes each other one rarer, and chance may leave one out for hundreds of seeds.
@@ -14,7 +14,7 @@ use matrixkv::{probe::Area, types::Rng};
 
 pub use self::{gaps::Gaps, situations::SITUATIONS};
 use crate::{
-    knobs::{Knobs, LastingFault, Mix, PROPHET_NODES, millis, pick, seeded_rng},
+    knobs::{Knobs, LastingFault, Mix, PROPHET_NODES, millis, pick, seeded_rng, thresholds},
     plan::{Length, Plan, Profile},
     workload::{self, Copies, Family, Merges},
 };
@@ -23,7 +23,7 @@ use crate::{
 const LOAD_FACTOR: u32 = 5;
 
 /// The share of the runs with faults at inner calls, and of the storms in which the busy shards are reshaped.
-const WITH_INNER_FAULTS: f64 = 0.75;
+const WITH_INNER_FAULTS: f64 = 0.85;
 const WITH_RESHAPING: f64 = 0.75;
 
 /// The start of a focused run.
@@ -34,6 +34,8 @@ pub struct Situation {
     pub share: u32,
     /// The families that shape its cluster and name its faults.
     pub families: &'static [&'static str],
+    /// The starts of the names of its thresholds, of which half are tiny.
+    thresholds: &'static [&'static str],
     /// Changes the knobs after those families.
     knobs: fn(&mut Knobs, &mut Rng),
     course: Course,
@@ -111,6 +113,8 @@ impl Situation {
             knobs.set(Merges { reshapes: rng.chance(WITH_RESHAPING) });
         }
         knobs.starts = vec![Duration::ZERO; knobs.nodes];
+        let tiny = self.thresholds.iter().flat_map(|prefix| thresholds::tiny_with_prefix(prefix));
+        knobs.thresholds.extend(tiny.filter(|_| rng.chance(0.5)));
         for family in self.families() {
             (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name));
         }

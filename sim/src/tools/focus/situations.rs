@@ -19,6 +19,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "contention",
         share: 2,
         families: &["contention", "detours"],
+        thresholds: &[],
         knobs: busy_registers,
         course: Storm,
         audits: &["counter done"],
@@ -27,6 +28,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "snapshots",
         share: 2,
         families: &["snapshots", "retries"],
+        thresholds: &["chunks", "slice", "split", "merge"],
         knobs: busy_registers,
         course: Storm,
         audits: &["writes repeated after a change of shards", "shards reshaped"],
@@ -35,6 +37,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "deleted ranges",
         share: 2,
         families: &["deleted ranges", "merges"],
+        thresholds: &["range", "fence", "unswept", "merge", "split", "scan"],
         knobs: busy_registers,
         course: Storm,
         audits: &["tide done", "runs whose borders came to rest"],
@@ -43,7 +46,8 @@ pub const SITUATIONS: &[Situation] = &[
         name: "commands",
         share: 3,
         families: &["commands"],
-        knobs: |_, _| {},
+        thresholds: &["redis", "pipeline"],
+        knobs: tight_limits,
         course: Storm,
         audits: &["commands done", "lists of all keys"],
     },
@@ -51,6 +55,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "TTLs",
         share: 2,
         families: &["TTLs", "retries"],
+        thresholds: &["expir", "known-expiries", "shard-time"],
         knobs: |_, _| {},
         course: Storm,
         audits: &["leases done"],
@@ -59,6 +64,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "expiry on time",
         share: 1,
         families: &["TTLs"],
+        thresholds: &[],
         knobs: age,
         course: Calm,
         audits: &["runs whose locks ended on time", "runs of twelve minutes"],
@@ -68,6 +74,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "transactions",
         share: 4,
         families: &["transactions"],
+        thresholds: &["optimistic", "overdue", "transaction", "cached-cuts"],
         knobs: busy_transactions,
         course: Storm,
         audits: &["transactions done", "transactions scans"],
@@ -76,6 +83,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "watches",
         share: 3,
         families: &["watches"],
+        thresholds: &["watch", "short-", "token", "poll"],
         knobs: busy_watches,
         course: Storm,
         audits: &["watches resumed", "watches that caught up"],
@@ -84,6 +92,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "keyspaces",
         share: 4,
         families: &["keyspaces"],
+        thresholds: &[],
         knobs: busy_keyspace,
         course: Storm,
         audits: &["etcd revisions", "etcd keep-alives", "etcd compactions", "etcd leases that have outlasted a move"],
@@ -93,6 +102,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "Rust client",
         share: 2,
         families: &["locks", "batches", "tools"],
+        thresholds: &["client"],
         knobs: |_, _| {},
         course: Storm,
         audits: &[
@@ -107,6 +117,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "backups",
         share: 2,
         families: &["backups"],
+        thresholds: &["scan", "store-page", "cached-cuts"],
         knobs: |_, _| {},
         course: Storm,
         audits: &["backups restored"],
@@ -115,6 +126,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "users",
         share: 2,
         families: &["users", "inspection"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Storm,
         audits: &["users changed", "commands whose effect was seen", "verifications that found all data sound"],
@@ -124,6 +136,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "flushes",
         share: 2,
         families: &["long values", "full disks"],
+        thresholds: &["flushed", "run-piece", "commit-blocks"],
         knobs: busy_registers,
         course: Storm,
         audits: &["promises compared with a disk"],
@@ -132,6 +145,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "thousands of keys",
         share: 1,
         families: &["thousands of keys"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Storm,
         audits: &["keys in bursts", "scans of thousands of keys"],
@@ -140,6 +154,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "damage",
         share: 2,
         families: &["damaged values", "damaged files", "quarantine", "read errors"],
+        thresholds: &[],
         knobs: busy_registers,
         course: Around(&["bit-rot", "bit-rot", "bit-flip", "damage"]),
         audits: &["verifications that found all data sound"],
@@ -148,6 +163,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "lasting damage",
         share: 2,
         families: &[],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Lasting(LastingFault::draw_of_disk),
         audits: &["fault lasting"],
@@ -157,6 +173,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "removals",
         share: 1,
         families: &["removals", "rash removals"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Around(&["remove-store", "remove-member", "remove-voter"]),
         audits: &["fault remove-store"],
@@ -165,6 +182,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "replaced disks",
         share: 1,
         families: &["maintenance", "lost folders"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Around(&["replace-disks", "empty-folder"]),
         audits: &["disks replaced"],
@@ -173,6 +191,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "old folders",
         share: 1,
         families: &["old folders"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Around(&["old-folder"]),
         audits: &["old copies that started first"],
@@ -181,6 +200,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "disasters",
         share: 1,
         families: &["disasters"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Around(&["lose-majority"]),
         audits: &["fault lose-majority"],
@@ -189,6 +209,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "drills",
         share: 1,
         families: &["copies"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Around(&["new-ports"]),
         audits: &["drills"],
@@ -197,6 +218,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "folders put back",
         share: 1,
         families: &[],
+        thresholds: &[],
         knobs: put_back,
         course: Calm,
         audits: &["faults of side clusters"],
@@ -205,6 +227,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "upgrades",
         share: 1,
         families: &["upgrades"],
+        thresholds: &[],
         knobs: |knobs, rng| knobs.set(Upgrades { migrates: rng.chance(0.5) }),
         course: Around(&["rolling-restart"]),
         audits: &["nodes restarted in turn", "held upgrades that have ended", "clusters migrated"],
@@ -214,6 +237,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "failovers",
         share: 1,
         families: &["locks"],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Trial(&OF_CONNECTIONS),
         audits: &["leaders lost at the end", "faults that the status named", "holders that outlasted an outage"],
@@ -222,6 +246,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "faulty minorities",
         share: 1,
         families: &[],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Minority,
         audits: &["service beside a faulty minority in ms"],
@@ -230,6 +255,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "slow nodes",
         share: 1,
         families: &[],
+        thresholds: &[],
         knobs: |_, _| {},
         course: Lasting(LastingFault::draw_slow),
         audits: &["fault lasting"],
@@ -244,8 +270,16 @@ fn busy_registers(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.large_value_bytes = knobs.large_value_bytes.min(64 << 10);
 }
 
+/// Requests are refused halfway, and must give back their places and their memory.
+fn tight_limits(knobs: &mut Knobs, rng: &mut Rng) {
+    if rng.chance(0.3) {
+        knobs.requests_max = 6;
+        knobs.short_queues = true;
+    }
+}
+
 fn busy_transactions(knobs: &mut Knobs, rng: &mut Rng) {
-    Transactions::add_to(knobs, millis(pick(rng, &[150, 300])));
+    Transactions::add_to(knobs, millis(pick(rng, &[100, 200])));
 }
 
 /// Events come from writes and deleted ranges, and from transactions or expiries.
