@@ -1,6 +1,6 @@
 """Measures the simulator, and writes one table of docs/testing/evidence.md.
 
-evidence.py blind SIMULATOR        a build with a patch whose bugs `BLIND=1` to `BLIND=12` switch on
+evidence.py blind SIMULATOR        a build with a patch whose bugs `BLIND=1` to `BLIND=24` switch on
 evidence.py reversals SIMULATOR    a build with --features planted
 evidence.py seeds SIMULATOR A..B   sweeps these seeds
 evidence.py ci                     runs .ci/run in a fresh clone
@@ -16,12 +16,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import blind
+
 ROOT = Path(__file__).resolve().parents[2]
-# A blind bug has a budget of time, as it would have in a developer's run. A reversal has one of seeds, so that its
-# verdict is the same on each machine.
-BLIND_SECONDS = 7 * 60
+# A reversal has a budget of seeds, so that its verdict is the same on each machine.
 REVERSAL_SEEDS = 300
-BLIND_BUGS = 12
 # A hunt begins here. The seeds that it runs must pass without a bug.
 FIRST_SEED = 33000
 REVERSALS = [
@@ -39,10 +38,10 @@ REVERSALS = [
 ]
 
 
-def run_seed(command: list[str], variables: dict[str, str]) -> tuple[str | None, float]:
+def run_seed(command: list[str]) -> tuple[str | None, float]:
     """The first violation of a run, and its CPU seconds."""
     with tempfile.TemporaryDirectory() as folder:
-        child = subprocess.Popen(command, env=os.environ | variables, cwd=folder, stdout=subprocess.PIPE, text=True)
+        child = subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True)
         assert child.stdout is not None
         report = child.stdout.read()
         _, status, usage = os.wait4(child.pid, 0)
@@ -55,29 +54,28 @@ def run_seed(command: list[str], variables: dict[str, str]) -> tuple[str | None,
     return violation[1], seconds
 
 
-def hunt(name: str, simulator: str, flags: list[str], variables: dict[str, str]) -> tuple[bool, str]:
+def hunt(bug: str, simulator: str) -> tuple[bool, str]:
     """Runs seeds until one fails with the bug alone, or the budget is spent."""
     spent = 0.0
     for seed in itertools.count(FIRST_SEED):
         sound = [simulator, "run", "--seed", str(seed)]
-        violation, seconds = run_seed(sound + flags, variables)
+        violation, seconds = run_seed([*sound, "--bug", bug])
         spent += seconds
-        is_over = spent > BLIND_SECONDS if "BLIND" in variables else seed - FIRST_SEED >= REVERSAL_SEEDS
-        if is_over:
+        if seed - FIRST_SEED >= REVERSAL_SEEDS:
             violation = None
             break
         if violation is not None:
-            if run_seed(sound, {})[0] is not None:
+            if run_seed(sound)[0] is not None:
                 sys.exit(f"seed {seed} fails without a bug")
             break
-    row = f"| {name} | {seed - FIRST_SEED + 1} | {spent:.0f} | {violation or 'not found'} |"
+    row = f"| `{bug}` | {seed - FIRST_SEED + 1} | {spent:.0f} | {violation or 'not found'} |"
     print(row, file=sys.stderr, flush=True)
     return violation is not None, row
 
 
-def hunt_all(simulator: str, bugs: list[tuple[str, list[str], dict[str, str]]]) -> str:
+def hunt_all(simulator: str, bugs: list[str]) -> str:
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        results = list(pool.map(lambda bug: hunt(bug[0], simulator, bug[1], bug[2]), bugs))
+        results = list(pool.map(lambda bug: hunt(bug, simulator), bugs))
     found = sum(is_found for is_found, _ in results)
     head = [f"Seeds found {found} of {len(bugs)}.", "", "| bug | seeds | CPU seconds | violation |", "|---|---|---|---|"]
     return "\n".join(head + [row for _, row in results])
@@ -114,9 +112,9 @@ def measure(table: str, arguments: list[str]) -> str:
         return time_ci()
     simulator = str(Path(arguments[0]).resolve())
     if table == "blind":
-        return hunt_all(simulator, [(str(bug), [], {"BLIND": str(bug)}) for bug in range(1, BLIND_BUGS + 1)])
+        return blind.measure(simulator, FIRST_SEED)
     if table == "reversals":
-        return hunt_all(simulator, [(f"`{bug}`", ["--bug", bug], {}) for bug in REVERSALS])
+        return hunt_all(simulator, REVERSALS)
     return sweep(simulator, arguments[1])
 
 

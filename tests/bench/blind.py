@@ -1,0 +1,82 @@
+"""The blind test of evidence.py: how many unknown bugs `hunt` finds, and how soon. It needs Linux.
+
+The simulator is built with a patch. `BLIND=N` switches bug N on, and the bug prints RAN when it first changes anything.
+"""
+
+import os
+import re
+import resource
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+BUGS = 24
+RAN = "blind bug ran"
+# The rows of the table, in CPU seconds. The last one is the budget of a bug.
+LIMITS = [15, 60, 120, 180]
+
+
+@dataclass
+class Result:
+    """The CPU seconds after which a bug had run, and after which it was found."""
+
+    ran: float | None = None
+    found: float | None = None
+    violation: str = ""
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def passes_without_bug(simulator: str, kept: str) -> bool:
+    command = ["run", "--plan"] if kept.endswith(".toml") else ["story"]
+    return subprocess.run([simulator, *command, kept], stdout=subprocess.DEVNULL, check=False).returncode == 0
+
+
+def hunt(simulator: str, bug: int, first_seed: int) -> Result:
+    """Hunts until a run fails that passes without the bug, or the budget is spent."""
+    result = Result()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(
+            [simulator, "hunt", "--jobs", "1", "--seed", str(first_seed), "--keep", folder],
+            env=os.environ | {"BLIND": str(bug)},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as child,
+    ):
+        assert child.stdout is not None
+        resource.prlimit(child.pid, resource.RLIMIT_CPU, (LIMITS[-1], LIMITS[-1]))
+        for line in child.stdout:
+            if RAN in line:
+                result.ran = cpu_seconds(child.pid)
+            elif re.match(r"(seed \d+:|schedule \d+) FAILED", line):
+                result.found = cpu_seconds(child.pid)
+                result.violation = f"{line.strip()} {next(child.stdout).strip()}"
+            elif line.startswith("kept as") and result.found is not None:
+                if passes_without_bug(simulator, line.split()[-1]):
+                    break
+                print(f"this fails without a bug too: {result.violation}", file=sys.stderr)
+                result = Result(result.ran)
+        else:
+            result = Result(result.ran)
+        child.kill()
+    print(bug, result, file=sys.stderr, flush=True)
+    return result
+
+
+def measure(simulator: str, first_seed: int) -> str:
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        results = list(pool.map(lambda bug: hunt(simulator, bug, first_seed), range(1, BUGS + 1)))
+    rows = [f"| CPU seconds of `hunt` | bugs of {BUGS} that have run | bugs found |", "|---|---|---|"]
+    for limit in LIMITS:
+        ran = sum(result.ran is not None and result.ran <= limit for result in results)
+        found = sum(result.found is not None and result.found <= limit for result in results)
+        rows.append(f"| {limit} | {ran} | {found} |")
+    return "\n".join(rows)
