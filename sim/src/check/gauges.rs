@@ -1,5 +1,5 @@
 //! No leak: once the clients have left, each [gauge](matrixkv::gauge) of each node returns to zero. Reading a gauge
-//! sends no message and wakes no task, so it does not change a run.
+//! sends no message and wakes no task, but the wait for zero may prolong a run.
 
 use std::{cell::RefCell, collections::BTreeMap};
 

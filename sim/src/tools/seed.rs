@@ -1,7 +1,8 @@
 //! The knobs and the plan of a seed.
 //!
-//! A [focused](crate::focus) seed has one situation. A mixed seed belongs to two [families](crate::workload::Family). Each shapes the cluster for a rare situation, and names
-//! the faults that lead there. Random faults in a cluster with all features would seldom do so.
+//! A [focused](crate::focus) seed has one situation. A mixed seed belongs to two [families](crate::workload::Family).
+//! Each shapes the cluster for a rare situation, and names the faults that lead there. Random faults in a cluster with
+//! all features would seldom do so.
 
 use matrixkv::types::Rng;
 
