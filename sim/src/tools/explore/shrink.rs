@@ -35,10 +35,11 @@ pub fn shrink(failure: &Failure, bug: Option<Bug>) -> String {
     file
 }
 
-/// Two panics are the same if their messages end with the same place.
+/// Two panics or failed assertions are the same if their messages end with the same place.
 fn is_same(one: &Violation, other: &Violation) -> bool {
     let [place, other_place] = [one, other].map(|violation| violation.message.rsplit('(').next());
-    one.invariant == other.invariant && (one.invariant != Invariant::Panic || place == other_place)
+    one.invariant == other.invariant
+        && (!matches!(one.invariant, Invariant::Panic | Invariant::Assertion) || place == other_place)
 }
 
 fn leave_out(lines: &[String], fails: impl Fn(&[String]) -> bool) -> Vec<String> {
