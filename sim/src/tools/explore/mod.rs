@@ -85,7 +85,7 @@ impl Search {
         for_each(&(0..ROUND), self.options.jobs, |place| {
             let (start, rng) = &starts[place as usize];
             plant(self.options.bug);
-            let outcome = moves::play(start, rng.clone());
+            let outcome = moves::play(start, rng.clone(), self.options.bug.is_some());
             outcomes.lock().expect("no worker panics").insert(place, outcome);
         });
         let outcomes = outcomes.into_inner().expect("no worker panics").into_values();

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::mix::{Layout, Mix};
 use crate::{
-    check::{Feature, Violation},
+    check::{Feature, Invariant, Violation},
     story::Cluster,
 };
 
@@ -139,12 +139,14 @@ impl Schedule {
     }
 
     /// Heals the cluster, and judges the schedule.
-    pub fn finish(mut self, layout: Layout, mix: Mix, repeated: usize) -> Outcome {
+    pub fn finish(mut self, layout: Layout, mix: Mix, repeated: usize, has_bug: bool) -> Outcome {
         let length = self.len();
         self.run("heal".into());
         let Schedule { cluster, mut lines, ends, mut features, probes, .. } = self;
         let verdict = cluster.verdict();
-        let violation = verdict.violations.into_iter().next();
+        // A planted bug is to show that its own check can fail.
+        let violation =
+            verdict.violations.into_iter().find(|found| !has_bug || found.invariant != Invariant::Assertion);
         if violation.is_none() {
             lines.truncate(length);
         }

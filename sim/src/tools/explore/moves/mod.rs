@@ -44,7 +44,7 @@ struct Player {
 }
 
 /// Writes and runs one schedule.
-pub(super) fn play(start: &Start, mut rng: Rng) -> Outcome {
+pub(super) fn play(start: &Start, mut rng: Rng, has_bug: bool) -> Outcome {
     let (layout, mix, lines) = match start {
         Start::Fresh => {
             let (layout, lines) = Layout::draw(&mut rng);
@@ -65,7 +65,7 @@ pub(super) fn play(start: &Start, mut rng: Rng) -> Outcome {
         }
         Start::After(earlier, commands) => player.go_on_from(earlier, *commands),
     };
-    player.schedule.finish(player.layout, player.mix, repeated)
+    player.schedule.finish(player.layout, player.mix, repeated, has_bug)
 }
 
 impl Player {
