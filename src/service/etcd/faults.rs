@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_etcd::{Host, Pending, Status};
 
-use super::host::NodeHost;
 use crate::{
     buggify::{Pause, buggify, hold},
     env::Env,
@@ -23,9 +22,9 @@ pub(super) fn read<'a, E: Env, T: Send + 'a>(call: Pending<'a, T>) -> Pending<'a
 }
 
 /// The transaction that `call` begins.
-pub(super) fn write<E: Env>(
-    host: &NodeHost<E>,
-    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, Ran> + Send + 'static,
+pub(super) fn write<E: Env, H: Host + Clone>(
+    host: &H,
+    call: impl FnOnce(&H) -> Pending<'_, Ran> + Send + 'static,
 ) -> Pending<'_, Ran> {
     buggify!(E, Etcd, "etcd-write-refused", return refused());
     buggify!(E, Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
@@ -36,9 +35,9 @@ pub(super) fn write<E: Env>(
 }
 
 /// The call to another node that `call` begins.
-pub(super) fn call<E: Env>(
-    host: &NodeHost<E>,
-    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, Bytes> + Send + 'static,
+pub(super) fn call<E: Env, H: Host + Clone>(
+    host: &H,
+    call: impl FnOnce(&H) -> Pending<'_, Bytes> + Send + 'static,
 ) -> Pending<'_, Bytes> {
     buggify!(E, Etcd, "etcd-call-refused", return refused());
     buggify!(E, Etcd, "etcd-call-postponed", |pause| return postpone(pause, host, call));
@@ -65,10 +64,10 @@ fn lose_answer<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
 }
 
 /// The caller hears at once that the outcome is unknown, and the call begins after `pause`.
-fn postpone<E: Env, T: Send + 'static>(
+fn postpone<H: Host + Clone, T: Send + 'static>(
     pause: Pause,
-    host: &NodeHost<E>,
-    call: impl FnOnce(&NodeHost<E>) -> Pending<'_, T> + Send + 'static,
+    host: &H,
+    call: impl FnOnce(&H) -> Pending<'_, T> + Send + 'static,
 ) -> Pending<'static, T> {
     let own_host = host.clone();
     let task = async move {

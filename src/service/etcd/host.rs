@@ -127,7 +127,7 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
-        faults::write(self, move |host| {
+        faults::write::<E, _>(self, move |host| {
             host.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
         })
     }
@@ -190,7 +190,7 @@ impl<E: Env> Host for NodeHost<E> {
             }
             _ => Err(Status::TIMED_OUT),
         };
-        faults::call(self, move |host| {
+        faults::call::<E, _>(self, move |host| {
             host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()
         })
     }
