@@ -193,7 +193,6 @@ pub struct Knobs {
     pub think_max: Duration,
     /// How many times as often as usual the clients of the other workloads ask, such as those of commands, TTLs, locks
     /// and users.
-    #[serde(skip_serializing_if = "is_one")]
     pub load_factor: u32,
     /// The time after which a node answers a request with 503 or 504 (`[limits] request-deadline`).
     #[serde(with = "span")]
@@ -380,10 +379,6 @@ fn usual_knobs() -> Knobs {
         starts: Vec::new(),
         ..Knobs::draw_plain(1)
     }
-}
-
-fn is_one(number: &u32) -> bool {
-    *number == 1
 }
 
 fn usual_links() -> Links {

@@ -17,19 +17,18 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this page from the sources. -->";
 
-const DECLARING: [&str; 5] = ["src/fault/", "src/knobs", "src/world/", "story/src/check/", "tools/workload/"];
+/// The sources that declare the faults of plans, and those of the knobs. Both have a type `Damage`.
+const OF_FAULTS: &[&str] = &["src/fault", "src/knobs.rs", "src/world", "story/src/check/moment.rs"];
+const OF_KNOBS: &[&str] = &["src/knobs", "src/knobs.rs", "src/tools/workload"];
 
-/// The sources that declare the types of plans.
-fn sources() -> String {
-    let (mut paths, mut text) =
-        (vec![Path::new(ROOT).join("sim/src"), Path::new(ROOT).join("sim/story/src/check")], String::new());
+/// The text of these files and folders of the simulator.
+fn sources(paths: &[&str]) -> String {
+    let mut paths: Vec<_> = paths.iter().map(|path| Path::new(ROOT).join("sim").join(path)).collect();
+    let mut text = String::new();
     while let Some(path) = paths.pop() {
         match fs::read_dir(&path) {
             Ok(entries) => paths.extend(entries.map(|entry| entry.unwrap().path())),
-            Err(_) if DECLARING.iter().any(|part| path.to_str().unwrap().contains(part)) => {
-                text += &fs::read_to_string(path).unwrap()
-            }
-            Err(_) => {}
+            Err(_) => text += &fs::read_to_string(path).unwrap(),
         }
     }
     text
@@ -100,7 +99,7 @@ fn plan_of(kind: &str) -> PlanFile {
 
 #[test]
 fn the_reference_of_faults_is_up_to_date() {
-    let sources = sources();
+    let sources = sources(OF_FAULTS);
     let mut page = format!(
         "# Reference of faults\n\n{MADE}\n\nA `[[fault]]` of a [plan](../../docs/testing/simulation.md#write-a-plan) \
          has a time `at`, one of these kinds as `fault`, and any of that\nkind's fields. A field `links` has those of \
@@ -122,7 +121,7 @@ fn the_reference_of_faults_is_up_to_date() {
 
 #[test]
 fn the_reference_of_knobs_is_up_to_date() {
-    let (sources, mut defaults) = (sources(), Table::try_from(Knobs::usual()).unwrap());
+    let (sources, mut defaults) = (sources(OF_KNOBS), Table::try_from(Knobs::usual()).unwrap());
     let links = defaults.remove("links").unwrap();
     let mut page = format!(
         "# Reference of knobs\n\n{MADE}\n\nThese are the keys of `[knobs]` in a \
