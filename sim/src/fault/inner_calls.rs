@@ -90,6 +90,34 @@ impl InnerCalls {
         }
     }
 
+    /// Makes the work of these `areas` late for longer than any seed lasts, and lets no call fail.
+    pub(crate) fn delays_in(areas: &[Area]) -> Self {
+        let mut sites = buggify::declared();
+        sites.retain(|site| areas.contains(&site.area) && site.effect == Effect::Delay);
+        let sites = Some(sites.iter().map(|site| site.name.into()).collect());
+        InnerCalls { sites, chance: 0.5, rest: millis(1000), delay_max: millis(1000), lasts: Duration::from_hours(1) }
+    }
+
+    /// Lets the sites strike until the fault is over, or this future is dropped.
+    pub(crate) async fn inflict(self, world: World) {
+        let mut states = BTreeMap::new();
+        for name in self.enabled() {
+            world.record().count_strikes(&name, 0);
+            let rng = seeded_rng(world.knobs().seed, &format!("{name} from {:?}", world.now().as_millis()));
+            states.insert(name, SiteState { rng, rests_until: Duration::ZERO });
+        }
+        // The healing drops this task, and with it the injector and the sender.
+        let (_sender, ended) = oneshot::channel();
+        let active = Arc::new(Active {
+            fault: self.clone(),
+            world: world.clone(),
+            states: states.into(),
+            ended: ended.shared(),
+        });
+        buggify::install(Arc::<Active>::downgrade(&active));
+        world.sleep(self.lasts).await;
+    }
+
     /// The names of the enabled sites.
     pub fn enabled(&self) -> Vec<String> {
         self.sites.clone().unwrap_or_else(|| buggify::declared().iter().map(|site| site.name.into()).collect())
@@ -137,24 +165,8 @@ impl FaultType for InnerCalls {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let world = &site.cluster;
-        let mut states = BTreeMap::new();
-        for name in self.enabled() {
-            world.record().count_strikes(&name, 0);
-            let rng = seeded_rng(world.knobs().seed, &format!("{name} from {:?}", world.now().as_millis()));
-            states.insert(name, SiteState { rng, rests_until: Duration::ZERO });
-        }
-        // The healing drops this task, and with it the injector and the sender.
-        let (_sender, ended) = oneshot::channel();
-        let active = Arc::new(Active {
-            fault: self.clone(),
-            world: world.clone(),
-            states: states.into(),
-            ended: ended.shared(),
-        });
-        buggify::install(Arc::<Active>::downgrade(&active));
         site.report(self.lasts, &self.words());
-        world.sleep(self.lasts).await;
+        self.clone().inflict(site.cluster.clone()).await;
         Injected::Yes
     }
 }

@@ -16,7 +16,7 @@ pub use self::{gaps::Gaps, situations::SITUATIONS};
 use crate::{
     knobs::{Knobs, LastingFault, Mix, PROPHET_NODES, millis, pick, seeded_rng, thresholds},
     plan::{Length, Plan, Profile},
-    workload::{self, Copies, Family, Merges},
+    workload::{self, Copies, Damage, Family, Merges},
 };
 
 /// How many times as often as in a mixed seed the clients of a workload ask.
@@ -94,7 +94,10 @@ impl Situation {
                 let plan = Plan::draw_trial(&knobs, empty(20).end_at, &Profile::all(), pick(rng, kinds));
                 return (knobs, plan);
             }
-            Course::Lasting(draw) => return (Knobs::draw_lasting(seed).enduring(draw(seed)), empty(4)),
+            Course::Lasting(draw) => {
+                let knobs = Knobs::draw_lasting(seed).enduring(draw(seed));
+                return (knobs.with(Damage { delays_repairs: rng.chance(WITH_INNER_FAULTS) }), empty(4));
+            }
             Course::Calm => return (Knobs { last_faults: Vec::new(), ..knobs.for_trial() }, empty(3)),
         };
         if rng.chance(WITH_INNER_FAULTS) {

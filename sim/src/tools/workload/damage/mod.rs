@@ -19,6 +19,7 @@ use super::{
 use crate::{
     check::{Invariant, sums::DAMAGE_MARK},
     cluster::{Cluster, probe},
+    fault::InnerCalls,
     knobs::{KeyShape, Knobs, Mix, millis, pick},
     plan::Plan,
     world::World,
@@ -27,10 +28,14 @@ use crate::{
 /// In a healthy cluster a node that may remove its old files does so within this time.
 const TIME_TO_REMOVE: Duration = Duration::from_secs(20);
 
-/// The families of damage, which have no knobs of their own.
+/// The knobs of damage.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
-pub struct Damage {}
+pub struct Damage {
+    /// Whether repairs, scrubs and verifications are late at their sites for the whole run. Unlike the fault
+    /// `inner-calls`, this reaches the repair of a lasting fault.
+    pub delays_repairs: bool,
+}
 
 impl Workload for Damage {
     const FAMILIES: &[Family] = &[
@@ -72,6 +77,9 @@ impl Workload for Damage {
     ];
 
     async fn simulate(self, world: World, _: Plan, phases: Phases) {
+        if self.delays_repairs {
+            madsim::task::spawn(InnerCalls::delays_in(&[Area::Damage, Area::Refills]).inflict(world.clone()));
+        }
         phases.wait_for(Phase::Idle).await;
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
