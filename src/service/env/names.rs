@@ -3,9 +3,9 @@
 //!
 //! Invariants:
 //! - each call asks the name servers, unless a look-up of that host is under way: there is one at a time
-//!   (test `names_lead_to_the_wrong_nodes`);
-//! - an earlier answer is used only while the new one is late, and only for a minute
-//!   (test `the_first_name_server_is_dead`).
+//!   (asserted);
+//! - an earlier answer is used only while the new one is late (test `the_first_name_server_is_dead`);
+//! - no look-up begins with an answer that is older than a minute (asserted).
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::{Env, Raise, Signal, within};
-use crate::{planted, probe::probe, types::Instant};
+use crate::{invariant::invariant, planted, probe::probe, types::Instant};
 
 /// With an earlier answer at hand, a caller waits this long for the new one.
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -84,7 +84,10 @@ impl<T: Clone + Send + 'static> Names<T> {
         }
         let over = Raise::new();
         let looked_up = over.signal();
-        let answer = hosts.remove(host).and_then(|known| known.answer);
+        let earlier = hosts.remove(host);
+        invariant!(earlier.as_ref().is_none_or(|known| known.looked_up.is_raised()), "{host} has two look-ups");
+        let answer = earlier.and_then(|known| known.answer);
+        invariant!(answer.as_ref().is_none_or(|(at, _)| now.since(*at) <= AGE_MAX), "{host} keeps an old answer");
         hosts.insert(host.to_owned(), Host { answer, looked_up: looked_up.clone() });
         drop(hosts);
         let (names, clock, host) = (self.clone(), env.clone(), host.to_owned());

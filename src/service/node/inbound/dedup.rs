@@ -1,7 +1,7 @@
 //! Deduplication: a request is proposed once, however often the network delivers its envelope.
 //!
 //! Invariants:
-//! - a number of a sender's incarnation is new once (asserted);
+//! - a number of a sender's incarnation is new once (check L);
 //! - an envelope of an earlier incarnation of its sender is never new (asserted);
 //! - memory is bounded: all numbers below a floor count as seen. That can lose an answer, but never repeats a write
 //!   (asserted).
