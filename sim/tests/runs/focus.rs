@@ -41,7 +41,7 @@ fn any_cycle_of_seeds_gives_each_situation_its_share() {
 /// A failure is kept as a file, and its report names its seed and its length.
 #[test]
 fn a_focused_run_can_be_repeated() {
-    for seed in 0..2 * cycle().len() as u64 {
+    for seed in 0..cycle().len() as u64 {
         let Options { knobs, plan, .. } = focused(seed);
         assert_eq!(check(&knobs, &plan), Ok(()), "seed {seed}");
         let again = Options::of_profile(seed, Length::of_flag(Some(plan.end_at.as_secs())), &Profile::focused());

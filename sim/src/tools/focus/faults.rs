@@ -74,8 +74,12 @@ pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: L
     let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
     // `--seconds` repeats a run, and takes no fraction.
     let length = length.or(Duration::from_secs(needed.as_secs()));
-    let mut plan = short_faults(situation, knobs, length, RARE).with(LONG_FAULT_AT.min(length / 2), fault);
+    let mut plan = short_faults(situation, knobs, length, RARE);
+    // Beside this kind the rules for plans would leave the long fault out.
+    plan.faults.retain(|timed| timed.fault.name() != "remove-replica");
+    let mut plan = plan.with(LONG_FAULT_AT.min(length / 2), fault);
     plan.keep_bearable(knobs);
+    assert!(plan.faults.iter().any(|timed| timed.fault.name() == name), "seed {} has lost its {name}", knobs.seed);
     plan
 }
 
