@@ -82,7 +82,7 @@ fn describe(name: &str) -> Result<Vec<String>, String> {
     if parts.is_empty() {
         return Err(format!(
             "there is no fault or knob {name:?}; `{} explain` lists them, but for those within \
-             the knobs `lasting-fault` and `thresholds`",
+             the knobs `lasting-fault` and `thresholds`, and `explain sites` lists the sites of `inner-calls`",
             simulator("")
         ));
     }

@@ -79,6 +79,9 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     if minutes == 0 {
         return Err("--minutes 0 would run no seed; give at least 1".into());
     }
+    if let Some(file) = arguments.keep.ancestors().find(|path| path.is_file()) {
+        return Err(format!("--keep: {} is a file, so no failure could be saved", file.display()));
+    }
     let hunter = Hunter::new(arguments);
     println!("seeds from {} for {minutes} min, {jobs} at a time", hunter.first_seed);
     std::thread::scope(|scope| {
@@ -173,7 +176,8 @@ impl<'a> Hunter<'a> {
     fn explore(&self) -> Result<(), String> {
         let Some(failure) = self.explorer.try_lock().ok().and_then(|mut search| search.round()) else { return Ok(()) };
         self.totals().failed_schedules += 1;
-        let path = self.arguments.keep.join(format!("schedule-{}-{}.txt", self.first_seed, failure.number));
+        // The tests take each file of the default folder for a plan.
+        let path = self.arguments.keep.join(format!("schedules/{}-{}.txt", self.first_seed, failure.number));
         super::explore::keep(&failure, None, &path)
     }
 
@@ -187,6 +191,9 @@ impl<'a> Hunter<'a> {
         if explorer.schedules > 0 {
             let Search { schedules, undecided, .. } = explorer;
             println!("the explorer ran {schedules} schedules: {failed_schedules} failed, {undecided} undecided");
+        }
+        if failed_seeds + failed_schedules > 0 && error.is_none() {
+            println!("the failures are reported above, and kept in {}", self.arguments.keep.display());
         }
         let hollow = counters.never_worked();
         hollow.iter().for_each(|why| println!("{why}"));

@@ -109,3 +109,17 @@ fn a_search_that_would_test_nothing_is_refused() {
         assert!(lines[0].contains("no seed"), "{lines:#?}");
     }
 }
+
+#[test]
+fn a_hunt_repeats_its_seeds_and_ends_with_what_it_never_reached() {
+    let mut hunt = Search::start("gaps", "", "hunt --jobs 1 --seed 8 --profile steered", "");
+    hunt.signal_after("seed 8: ok", Signal::INT);
+    let lines = hunt.ends_with(130, "INTERRUPTED: ");
+    let lists = |name: &str| lines.iter().any(|line| line.trim() == name);
+    assert!(lists("lose-majority") && !lists("HTTP serves GET /shards"), "{lines:#?}");
+}
+
+#[test]
+fn a_hunt_that_could_save_no_failure_is_refused() {
+    Search::start("keep", "", "hunt --keep plan.toml/failures", "").ends_with(2, "--keep: plan.toml is a file");
+}
