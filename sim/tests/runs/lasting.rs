@@ -69,6 +69,14 @@ pub fn greedy_scans_starve_no_small_write() {
     endure(LastingFault::GreedyScans { clients: 64 });
 }
 
+/// One page has the rows of many small shards. Aims at recovery.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_needed_node_does_not_restart_for_each_shard_of_a_damaged_page() {
+    let knobs = Knobs { seed: 4, keys: 20, shards: 20, ..knobs(LastingFault::DamagedFiles { nodes: 2 }) };
+    at_least(&must_hold(knobs, Plan::empty(secs(8))), "fault lasting", 1);
+}
+
 /// With two replicas each commit needs the distant one, so no cluster could pass this.
 #[test]
 fn a_distant_majority_is_poor_service() {

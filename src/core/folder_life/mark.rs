@@ -1,5 +1,7 @@
 //! The mark of a folder whose node has met a bad page.
 
+use std::collections::BTreeSet;
+
 use crate::{
     env::{DAMAGED, ReadFault},
     types::ShardId,
@@ -9,6 +11,8 @@ use crate::{
 pub(super) const TRIES: usize = 3;
 /// Errors that a mark keeps.
 const ERRORS_MAX: usize = 256;
+/// The factor by which [`Mark::neighbours`] grows with each further shard.
+const NEIGHBOURS_GROWTH: usize = 8;
 
 /// A line of the file `store.damaged`: an error that has ended a run of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -65,6 +69,14 @@ impl Mark {
         self.0.iter().filter_map(|fault| fault.shard)
     }
 
+    /// How many replicas on each side of those shards must stop applying too. A page can have the rows of many
+    /// neighbouring shards, and learning them one by one would cost a restart for each.
+    pub fn neighbours(&self) -> usize {
+        let proven = self.0.iter().filter(|line| line.fault == ReadFault::WrongBytes);
+        let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
+        NEIGHBOURS_GROWTH.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
+    }
+
     /// Whether the replicas that have met the errors must stop applying. Not after a single read error: it may have
     /// come to all replicas of a shard, and then none would serve.
     pub fn needs_witnesses(&self) -> bool {
@@ -80,6 +92,18 @@ impl Mark {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn neighbours_become_witnesses_once_a_second_shard_has_met_wrong_bytes() {
+        let neighbours = |fault, shards: &[u64]| {
+            let line = |id: &u64| FileFault { line: String::new(), fault, is_zeroed: false, shard: Some(ShardId(*id)) };
+            Mark::from_iter(shards.iter().map(line)).neighbours()
+        };
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 4]), 0);
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5]), 7);
+        assert_eq!(neighbours(ReadFault::WrongBytes, &[4, 5, 6]), 63);
+        assert_eq!(neighbours(ReadFault::Unreadable, &[4, 5, 6]), 0);
+    }
 
     #[test]
     fn one_read_error_makes_no_witness_and_wrong_bytes_do() {

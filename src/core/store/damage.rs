@@ -103,9 +103,20 @@ impl Damage {
 }
 
 impl Store {
-    /// Makes witnesses of the replicas of `shards`, which have met a damaged page in earlier runs.
-    pub fn avoid_damaged_pages(&mut self, shards: impl IntoIterator<Item = ShardId>) {
-        for shard in shards {
+    /// Makes witnesses of the replicas of `shards`, which have met a damaged page in earlier runs, and of so many
+    /// `neighbours` on each side of them.
+    pub fn avoid_damaged_pages(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
+        let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
+        by_key.sort_by_key(|shard| &shard.range.start);
+        let mut witnesses = BTreeSet::new();
+        for id in shards {
+            witnesses.insert(id);
+            if let Some(place) = by_key.iter().position(|shard| shard.id == id) {
+                let near = by_key.iter().enumerate().filter(|(other, _)| other.abs_diff(place) <= neighbours);
+                witnesses.extend(near.map(|(_, shard)| shard.id));
+            }
+        }
+        for shard in witnesses {
             self.make_witness(shard);
         }
     }

@@ -58,7 +58,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(mark) = mark.filter(Mark::needs_witnesses) {
-        store.avoid_damaged_pages(mark.shards());
+        store.avoid_damaged_pages(mark.shards(), mark.neighbours());
     } else {
         // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
         store.let_driver_read_ahead();
