@@ -8,6 +8,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     run::{Options, Report, run},
+    workload::Damage,
 };
 
 use crate::support::{at_least, millis, must_hold, secs};
@@ -75,6 +76,15 @@ pub fn greedy_scans_starve_no_small_write() {
 fn a_needed_node_does_not_restart_for_each_shard_of_a_damaged_page() {
     let knobs = Knobs { seed: 4, keys: 20, shards: 20, ..knobs(LastingFault::DamagedFiles { nodes: 2 }) };
     at_least(&must_hold(knobs, Plan::empty(secs(8))), "fault lasting", 1);
+}
+
+/// A follower can call a value lost while the leader still seeks it. Aims at recovery.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn no_shard_splits_beside_a_lost_value_while_repairs_are_late() {
+    let knobs = Knobs::draw_lasting(33035).enduring(LastingFault::LostValues { stalls: true });
+    let report = must_hold(knobs.with(Damage { delays_repairs: true }), Plan::empty(secs(4)));
+    at_least(&report, "lost values that were given up", 1);
 }
 
 /// With two replicas each commit needs the distant one, so no cluster could pass this.

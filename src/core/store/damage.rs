@@ -47,11 +47,15 @@ impl Damage {
         self.values.get(key).is_some_and(|damaged| damaged.fate >= Fate::Lost)
     }
 
-    /// The values in `range` that no replica can read.
-    pub fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
+    /// The values in `range` that this store cannot read.
+    pub fn values_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
         let from = self.values.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
-        let within = from.take_while(|(key, _)| range.contains(key));
-        within.map(|(key, damaged)| (key, damaged.fate)).filter(|(_, fate)| *fate >= Fate::Lost)
+        from.take_while(|(key, _)| range.contains(key)).map(|(key, damaged)| (key, damaged.fate))
+    }
+
+    /// The values in `range` that no replica can read.
+    fn lost_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, Fate)> {
+        self.values_in(range).filter(|(_, fate)| *fate >= Fate::Lost)
     }
 
     /// A write of `key` is done. The node finds out later that the damaged value is gone.

@@ -32,10 +32,10 @@ impl Store {
                 break;
             }
             // A replica that misses the split needs a snapshot of the new shard, and none gets past a lost value.
+            // A value that this node still seeks may be lost too, and another node may have said so already.
             let range = self.replicas.descriptor(shard).map(|shard| &shard.range);
-            if let Some(refusal) =
-                range.and_then(|range| self.damage.lost_in(range).next()).map(|(key, _)| self.damage.refusal(key))
-            {
+            if let Some((key, _)) = range.and_then(|range| self.damage.values_in(range).max_by_key(|(_, fate)| *fate)) {
+                let refusal = self.damage.refusal(key);
                 self.features.splits.end(shard, refusal, &mut context!(self));
                 continue;
             }

@@ -78,6 +78,11 @@ pub(in crate::node) async fn run<E: Env>(
     loop {
         let due = repairer.take_due();
         let is_busy = due.len() == SOUGHT_AT_ONCE;
+        // The peers may take seconds to answer, and the store must not split at new damage meanwhile. In a cluster without
+        // repairs the store would quarantine the replica, before this node has tried its own copies.
+        if !is_busy && context.router.knows(ClusterVersion::REPAIRS) {
+            repairer.publish().await?;
+        }
         repairer.seek(due).await?;
         if !is_busy || context.env.now().since(repairer.published_at) >= PUBLISH_EVERY {
             repairer.publish().await?;
