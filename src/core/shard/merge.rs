@@ -10,6 +10,7 @@
 use super::{Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
 use crate::{
     engine::{Batch, EngineError},
+    invariant::invariant,
     planted,
     probe::probe,
     types::{Cause, Epoch, Shard},
@@ -99,7 +100,12 @@ impl KvMachine {
             let row = Row::decode(&bytes)?;
             probe!(SplitsAndMerges, row.hold.is_some(), "a merge carries a hold");
             let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
+            let time_left = row.due().map(|due| due.saturating_sub(right.time));
             let row = row.with_times(|time| time.saturating_add(self.time).saturating_sub(right.time));
+            invariant!(
+                row.due().map(|due| due.saturating_sub(self.time)) == time_left,
+                "a merge changes the time that a TTL or the id of a write has left"
+            );
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace(key, before, &row, Cause::Merge, batch);
         }

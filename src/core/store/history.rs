@@ -150,6 +150,7 @@ impl Histories {
     /// `left` keeps the keys of its range, and `right` goes on with the others, if it has a replica here.
     pub fn split(&mut self, (left, kept): (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
         let Some(old) = self.by_shard.get_mut(left) else { return };
+        let floor_before = right.map(|(_, range)| *old.floor_at(&range.start));
         let floor = *old.floor_at(&kept.end);
         let floors = old.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut old.changes);
@@ -163,7 +164,12 @@ impl Histories {
             self.ages.push_back((right, last.revision, bytes));
             self.bytes += bytes;
         }
-        self.by_shard.insert(right, History { changes, floor, floors });
+        let mut history = History { changes, floor, floors };
+        invariant!(
+            floor_before == Some(*history.floor_at(&range.start)),
+            "{right}: a split changes what its history lacks"
+        );
+        self.by_shard.insert(right, history);
     }
 
     /// `shard` has got the keys from `start` on. Their changes up to `revision` have stayed behind.

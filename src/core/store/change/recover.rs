@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::{Batch, EngineError},
+    invariant::invariant,
     log, planted,
     probe::probe,
     raft::Group,
@@ -237,6 +238,7 @@ impl Store {
             });
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);
+            invariant!(successor.time() >= machine.time(), "{id}: a recovery turns its time back");
             ranges.push(shared);
         }
         match &held.without(ranges)[..] {
