@@ -5,6 +5,7 @@ pub mod converge;
 pub mod folders;
 pub mod gauges;
 pub mod ledger;
+mod prophet_rows;
 pub mod sums;
 pub mod wire;
 

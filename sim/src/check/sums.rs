@@ -13,7 +13,7 @@ use matrixkv::{
     wire::decode,
 };
 
-use super::{Invariant, matching::Kept};
+use super::{Invariant, matching::Kept, prophet_rows::Members};
 use crate::{env::SimDisk, show};
 
 /// Where a node of a run keeps its replicas.
@@ -48,8 +48,9 @@ struct Rows {
 /// The contradictions on these disks of nodes and between them, in words.
 pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(Invariant, String)> {
     let (mut kept, mut replicas, mut found) = (Kept::default(), Vec::new(), Vec::new());
+    let mut members = Members::default();
     for (node, disk) in disks {
-        let own = look(node, &disk, &mut kept, &mut replicas);
+        let own = look(node, &disk, &mut kept, &mut replicas, &mut members);
         found.extend(own.into_iter().map(|(invariant, why)| (invariant, format!("node{node}: {why}"))));
     }
     let odd = replicas.iter().filter_map(|rows| rows.blame(&replicas)).map(|why| (Invariant::Applied, why));
@@ -58,7 +59,7 @@ pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(In
 
 /// The contradictions on this disk alone, in words. Its logs are added to those in `kept`.
 pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, String)> {
-    look(node, disk, kept, &mut Vec::new())
+    look(node, disk, kept, &mut Vec::new(), &mut Members::default())
 }
 
 /// The key of a damaged value in a replica on this disk, which no node runs on.
@@ -67,15 +68,21 @@ pub fn damaged_value(disk: &SimDisk) -> Option<String> {
     if let Err(EngineError::DamagedValue(key)) = rows { Some(show::bytes(&key)) } else { None }
 }
 
-/// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas`.
-fn look(node: usize, disk: &SimDisk, kept: &mut Kept, replicas: &mut Vec<Rows>) -> Vec<(Invariant, String)> {
+/// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas` and `members`.
+fn look(
+    node: usize,
+    disk: &SimDisk,
+    kept: &mut Kept,
+    replicas: &mut Vec<Rows>,
+    members: &mut Members,
+) -> Vec<(Invariant, String)> {
     disk.revive();
     let (mount, mut found) = (disk.mount(), Vec::new());
     for file in [STORE, PROPHET].into_iter().filter(|file| disk.has_file(file)) {
         let looked = Engine::open(&mount, Path::new(file)).and_then(|engine| {
             let view = engine.view();
             kept.read(node, &view)?;
-            if file == STORE { judge(node, &view, replicas) } else { Ok(Vec::new()) }
+            if file == STORE { judge(node, &view, replicas) } else { members.judge(node, &view) }
         });
         let unread = |error| vec![(Invariant::Applied, format!("{file} cannot be read: {error}"))];
         found.extend(looked.unwrap_or_else(unread));
