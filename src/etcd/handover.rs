@@ -8,7 +8,11 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use matrixkv_base::{probe::probe, types::ClusterVersion};
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    probe::probe,
+    types::ClusterVersion,
+};
 
 use crate::{
     Status,
@@ -34,6 +38,7 @@ pub(crate) async fn depose(keyspace: &Keyspace, head: &Head) -> Result<BTreeMap<
     if head.node == 0 || head.node == host.identity().1 || !host.knows(ClusterVersion::ETCD_MOVES) {
         return Ok(BTreeMap::new());
     }
+    buggify!(AnyEnv, Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
     match keyspace.call(head.node, Command::Resign(head.sequencer), host.patience(ANSWER_WITHIN)).await {
         Ok(Reply { leases, millis_left, .. }) => {
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");

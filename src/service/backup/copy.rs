@@ -19,6 +19,7 @@ use crate::{
         export::{ETCD_ROWS, ExportedMetadata, Next, Page},
         keys::Cut,
     },
+    buggify::buggify,
     client::{
         Client,
         http::{Answer, RequestError, host_of, reason},
@@ -344,6 +345,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             writer.add(&lines, keys, page.ttls.is_some()).map_err(Trouble::Disk)?;
             writer.count_etcd_rows(&page.rows);
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
+            buggify!(E, Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
             page = self.page(&from, Some(&view)).await?;
         }
     }

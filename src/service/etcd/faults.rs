@@ -29,6 +29,7 @@ pub(super) fn write<E: Env, H: Host + Clone>(
     buggify!(E, Etcd, "etcd-write-refused", return refused());
     buggify!(E, Etcd, "etcd-write-postponed", |pause| return postpone(pause, host, call));
     buggify!(E, Etcd, "etcd-write-answer-lost", return lose_answer(call(host)));
+    buggify!(E, Etcd, "etcd-write-timed-out", |pause| return answer_late(pause, lose_answer(call(host))));
     buggify!(E, Etcd, "etcd-write-late", |pause| return begin_late(pause, call(host)));
     buggify!(E, Etcd, "etcd-write-answer-late", |pause| return answer_late(pause, call(host)));
     call(host)

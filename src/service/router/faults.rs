@@ -9,7 +9,7 @@ use crate::{
     buggify::{Pause, buggify},
     env::{Channel, Env},
     error::Error,
-    wire::{Op, ProphetReply, Request, TxnOp},
+    wire::{Answer, Op, ProphetReply, Request, TxnAnswer, TxnOp},
 };
 
 pub(super) const REFUSED: &str = "the simulator has refused the request";
@@ -73,8 +73,21 @@ fn is_step(op: &Op) -> bool {
     matches!(op, Op::Txn(_)) && !op.is_read()
 }
 
-fn is_commit(op: &Op) -> bool {
+pub(super) fn is_commit(op: &Op) -> bool {
     matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Decide(..) | TxnOp::Commit(..)))
+}
+
+pub(super) fn is_inquiry(op: &Op) -> bool {
+    matches!(op, Op::Txn(step) if matches!(**step, TxnOp::Inquire(..)))
+}
+
+/// A shard answers an inquiry like this after a restart, a snapshot or a merge.
+pub(super) fn forgotten() -> Answer {
+    Answer::Txn(TxnAnswer::Outcome(None))
+}
+
+pub(super) fn dropped() -> Error {
+    unavailable(DROPPED)
 }
 
 fn changes_range(op: &Op) -> bool {
@@ -86,7 +99,7 @@ fn refused() -> Error {
 }
 
 fn unknown() -> Error {
-    unavailable(DROPPED).may_have_happened()
+    dropped().may_have_happened()
 }
 
 pub(super) fn undecided() -> ProphetReply {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::Router;
-use crate::{env::Env, mutex::lock, types::ShardId};
+use crate::{buggify::buggify, env::Env, mutex::lock, types::ShardId};
 
 impl<E: Env> Router<E> {
     /// The shard of `key`, as far as the routes are known.
@@ -18,6 +18,7 @@ impl<E: Env> Router<E> {
 
     /// The places of ascending keys, in one range for each shard, as far as the routes are known.
     pub(crate) fn by_shard<K: AsRef<[u8]>, T>(&self, keys: &[(K, T)]) -> Vec<Range<usize>> {
+        buggify!(E, Transactions, "txn-splits-unknown", keys.len() > 1, return Vec::from_iter(Some(0..keys.len())));
         let state = lock(&self.state);
         let shard = |key: &K| state.cache.find_before(key.as_ref()).map(|route| route.shard.id);
         let mut end = 0;

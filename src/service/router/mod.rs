@@ -527,7 +527,9 @@ impl<E: Env> Router<E> {
     }
 
     fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {
-        buggify!(E, Retries, "try-answer-lost", !op.is_read(), return unsure(op, unavailable(faults::DROPPED)));
+        buggify!(E, Retries, "try-answer-lost", !op.is_read(), return unsure(op, faults::dropped()));
+        buggify!(E, Transactions, "txn-try-answer-lost", faults::is_commit(op), return unsure(op, faults::dropped()));
+        buggify!(E, Transactions, "txn-forgotten", faults::is_inquiry(op), return Next::Done(faults::forgotten()));
         match reply {
             DataReply::Done(answer) => Next::Done(answer),
             DataReply::Unknown(why) => unsure(op, unavailable(why)),
