@@ -9,7 +9,7 @@ use super::{
 use crate::{
     knobs::{Clients, Knobs, LastingFault, millis, pick},
     plan::OF_CONNECTIONS,
-    workload::{Copies, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
+    workload::{Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
 };
 
 /// All situations. A test demands that each family is in one, and that each audit counts.
@@ -19,7 +19,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "contention",
         share: 2,
         families: &["contention", "detours"],
-        thresholds: &[],
+        thresholds: &["admitted"],
         knobs: busy_registers,
         course: Storm,
         audits: &["counter done"],
@@ -74,7 +74,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "transactions",
         share: 4,
         families: &["transactions"],
-        thresholds: &["optimistic", "overdue", "transaction", "cached-cuts"],
+        thresholds: &["optimistic", "overdue", "transaction", "cached-cuts", "command-row", "scan-page"],
         knobs: busy_transactions,
         course: Storm,
         audits: &["transactions done", "transactions scans"],
@@ -83,7 +83,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "watches",
         share: 3,
         families: &["watches"],
-        thresholds: &["watch", "short-", "token", "poll"],
+        thresholds: &["watch", "short-", "token", "poll", "admitted"],
         knobs: busy_watches,
         course: Storm,
         audits: &["watches resumed", "watches that caught up"],
@@ -136,7 +136,7 @@ pub const SITUATIONS: &[Situation] = &[
         name: "flushes",
         share: 2,
         families: &["long values", "full disks"],
-        thresholds: &["flushed", "run-piece", "commit-blocks"],
+        thresholds: &["flushed", "run-piece", "commit-blocks", "admitted"],
         knobs: busy_registers,
         course: Storm,
         audits: &["promises compared with a disk"],
@@ -293,6 +293,10 @@ fn busy_watches(knobs: &mut Knobs, rng: &mut Rng) {
 /// The workload splits and moves the shards of its keyspace by itself.
 fn busy_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.etcd_clients = rng.between(5, 10) as usize;
+    if !knobs.get::<Etcd>().has_stalled_crowd && rng.chance(0.4) {
+        // The cache then has some of the keys.
+        knobs.thresholds.insert("etcd-tail-bytes".into(), 4000);
+    }
     knobs.set(Merges { reshapes: false });
 }
 

@@ -233,7 +233,7 @@ impl OwnKeys {
 
     /// Whether a write of the `row`, or without one a deletion, is acknowledged.
     async fn try_once(&mut self, world: &World, env: &SimEnv, rng: &mut Rng, key: &[u8], row: Option<&Row>) -> bool {
-        world.think(rng.duration(BACK_OFF.1, Duration::from_secs(1))).await;
+        world.think(rng.duration(BACK_OFF.1, Duration::from_secs(1)) / world.knobs().load_factor).await;
         let nodes: Vec<_> = (0..world.knobs().nodes).collect();
         let program = Program::with_env(env.clone(), [world.client_address(pick(rng, &nodes))]);
         let outcome = match row {

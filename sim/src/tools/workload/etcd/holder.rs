@@ -39,13 +39,19 @@ pub async fn hold_until(mut caller: Caller, end_at: Duration) {
         }
         let mut stream = None;
         for _ in 0..caller.rng.below(8) {
+            let renewed = caller.world.now();
             if caller.rng.chance(0.3) {
                 time_to_live(&mut caller, id, ttl).await;
             }
-            // Some keep-alives race with the expiry.
-            let (low, high) =
-                if caller.rng.chance(0.2) { (ttl - millis(50), ttl + millis(300)) } else { (millis(1), ttl / 4) };
-            let at = caller.world.now() + caller.rng.duration(low, high);
+            // Some keep-alives race with the expiry, which takes one commit.
+            let knobs = caller.world.knobs();
+            let commit = (knobs.latency_max() + knobs.sync_max()).min(ttl);
+            let (low, high) = match caller.rng.below(10) {
+                0 => (ttl - millis(50), ttl + millis(300)),
+                1..4 => (ttl - commit, ttl + commit),
+                _ => (millis(1), ttl / 4),
+            };
+            let at = renewed + caller.rng.duration(low, high);
             caller.world.sleep_until(at.min(end_at)).await;
             if at >= end_at || !keep_alive(&mut caller, id, &mut stream).await {
                 break;

@@ -27,6 +27,9 @@ pub const KEYS: u64 = 8;
 /// Old revisions are at most so far behind the newest one.
 pub const REVISIONS_BACK: u64 = 12;
 
+/// Such a value is too long for the cache of keys where `etcd-tail-bytes` is small, and the others are not.
+const UNCACHED_VALUE_BYTES: usize = 600;
+
 /// A long value counts in the memory of its node.
 const LONG_VALUE_BYTES: usize = 5000;
 
@@ -191,7 +194,11 @@ impl Draw<'_> {
                 self.unwritten += 1;
                 *self.values += 1;
                 let (ignore_value, ignore_lease) = (self.rng.chance(0.04), self.rng.chance(0.04));
-                let width = if self.has_long_values && self.rng.chance(0.005) { LONG_VALUE_BYTES } else { 0 };
+                let width = match self.has_long_values.then(|| self.rng.below(200)) {
+                    Some(0) => LONG_VALUE_BYTES,
+                    Some(1..20) => UNCACHED_VALUE_BYTES,
+                    _ => 0,
+                };
                 let value = if ignore_value {
                     Bytes::new()
                 } else {

@@ -45,6 +45,8 @@ pub struct Keys {
     pub exports: bool,
     /// Whether the clients also delete ranges of keys.
     pub deletes_ranges: bool,
+    /// Whether each deletion of a range is followed at once by one that overlaps it.
+    pub overlaps_deletions: bool,
     /// Whether the clients send bursts of requests during splits, snapshots and elections.
     pub bursts: bool,
     /// Whether each client retries its last idempotent write, and scans across a shard boundary, after a split, a
@@ -116,6 +118,7 @@ impl Workload for Keys {
             exports: rng.chance(0.7),
             deletes_ranges: rng.chance(0.6),
             repeats_writes: rng.chance(0.2),
+            overlaps_deletions: false,
             bursts: false,
             cold_every: pick(rng, &[0, 0, 3, 8]),
         }
@@ -172,7 +175,7 @@ fn contend(knobs: &mut Knobs, rng: &mut Rng) {
 fn sweep_slowly(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.thresholds.extend([("first-sweep-rows".into(), 0), ("sweep-rows".into(), 1)]);
     (knobs.mix, knobs.think_max) = (Mix::Both, millis(pick(rng, &[20, 40])) * knobs.clients as u32);
-    knobs.set(Keys { deletes_ranges: true, bursts: true, cold_every: 0, ..knobs.get() });
+    knobs.set(Keys { deletes_ranges: true, overlaps_deletions: true, bursts: true, cold_every: 0, ..knobs.get() });
 }
 
 fn lengthen(knobs: &mut Knobs, rng: &mut Rng) {

@@ -274,6 +274,11 @@ impl<G: Cluster> Client<G> {
                     echo.in_sessions.truncate(LAST_ECHOES);
                     answered
                 }
+                Act::DeleteRange(count) if own.overlaps_deletions => {
+                    let last = (step.key + count.max(1)).min(self.cluster.knobs().keys) - 1;
+                    range::delete_registers(&mut self, step.node, step.key, count).await;
+                    range::delete_registers(&mut self, step.node, last, 2).await
+                }
                 Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
                 Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
                 Act::Append(bytes) if self.cluster.knobs().has_redis() => {

@@ -110,7 +110,11 @@ impl<G: Cluster> Teller<G> {
         let on_keys =
             |name: &str| [name.to_owned()].into_iter().chain(keys.iter().map(|key| self.name(*key))).collect();
         let (sent, commands) = (self.begin("WATCH and MGET", &reads(&keys)), [on_keys("WATCH"), on_keys("MGET")]);
-        let reply = self.exchange(&mut connection, &commands, None).await;
+        let reply = if self.rng.chance(0.5) {
+            self.exchange(&mut connection, &commands, None).await
+        } else {
+            self.watch_carelessly(&mut connection, commands).await
+        };
         let end = reply.map_or_else(|end| end, |reply| values(&reply, keys.len()));
         self.finish(sent, end.clone());
         let End::Done(found) = end else { return false };
@@ -265,6 +269,25 @@ impl<G: Cluster> Teller<G> {
     fn keep(&mut self, connection: Connection<G>, end: &End) {
         if matches!(end, End::Done(_) | End::Unmet) {
             self.client.keep_redis(self.node, connection);
+        }
+    }
+
+    /// Sends `watch` and then `read`. Like many programs it goes on to `EXEC` after a refused `WATCH`, and that must run
+    /// nothing.
+    async fn watch_carelessly(
+        &self,
+        connection: &mut Connection<G>,
+        [watch, read]: [Command; 2],
+    ) -> Result<Reply, End> {
+        match self.exchange(connection, &[watch], None).await {
+            Ok(_) => self.exchange(connection, &[read], None).await,
+            Err(End::Refused(why)) => {
+                match self.exchange(connection, &between_multi_and_exec(vec![read]), None).await {
+                    Ok(Reply::List(Some(_))) => Err(End::Wrong(format!("EXEC runs although WATCH got {why}"))),
+                    _ => Err(End::Refused(why)),
+                }
+            }
+            Err(end) => Err(end),
         }
     }
 
