@@ -16,7 +16,7 @@ use crate::support::{busy, share};
 
 type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
-    [("all", 0..28), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
+    [("all", 0..8), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
 
 #[test]
 fn fixed_seeds_pass() {
@@ -27,6 +27,13 @@ fn fixed_seeds_pass() {
 #[ignore = "takes a minute: run by `.ci/run`"]
 fn more_fixed_seeds_pass() {
     must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().skip(1).map(|seed| (*profile, seed))));
+}
+
+/// CI spends this time on the focused runs of `focus.rs`, which reach more in it.
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn further_mixed_seeds_pass() {
+    must_pass((8..28).map(|seed| ("all", seed)));
 }
 
 /// A new route or command fails this test until a workload or a fault draws it.
