@@ -272,6 +272,7 @@ mod tests {
     use super::*;
     use crate::{
         fault::Kill,
+        plan::Length,
         run::{Options, run},
         target::Target,
     };
