@@ -87,11 +87,11 @@ impl Situation {
         let empty = |seconds| Plan::empty(length.or(Duration::from_secs(seconds)));
         let mut plan = match self.course {
             Course::Storm => faults::storm(self, &knobs, length),
-            Course::Around(kinds) => faults::around(pick(rng, kinds), self, &knobs, length),
+            Course::Around(kinds) => faults::around(self.in_turn(kinds, seed), self, &knobs, length),
             Course::Minority => empty(42).with_drawn_faults(&knobs, &Profile::all().only_minority()),
             Course::Trial(kinds) => {
                 let knobs = knobs.for_trial();
-                let plan = Plan::draw_trial(&knobs, empty(20).end_at, &Profile::all(), pick(rng, kinds));
+                let plan = Plan::draw_trial(&knobs, empty(20).end_at, &Profile::all(), self.in_turn(kinds, seed));
                 return (knobs, plan);
             }
             Course::Lasting(draw) => {
@@ -104,6 +104,15 @@ impl Situation {
             plan = plan.with_inner_calls(&knobs, &self.areas());
         }
         (knobs, plan)
+    }
+
+    /// The runs of a situation take its `kinds` in turn, since chance would leave one out for many cycles.
+    fn in_turn(&self, kinds: &[&'static str], seed: u64) -> &'static str {
+        let cycle = cycle();
+        let before = &cycle[..(seed % cycle.len() as u64) as usize];
+        let in_cycle = before.iter().filter(|other| other.name == self.name).count() as u64;
+        let runs = seed / cycle.len() as u64 * u64::from(self.share) + in_cycle;
+        kinds[(runs % kinds.len() as u64) as usize]
     }
 
     fn draw_knobs(&self, seed: u64, rng: &mut Rng) -> Knobs {

@@ -156,7 +156,7 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["damaged values", "damaged files", "quarantine", "read errors"],
         thresholds: &[],
         knobs: busy_registers,
-        course: Around(&["bit-rot", "bit-rot", "bit-flip", "damage"]),
+        course: Around(&["bit-rot", "bit-flip", "bit-rot", "damage"]),
         audits: &["verifications that found all data sound"],
     },
     Situation {
