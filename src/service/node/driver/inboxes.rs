@@ -72,6 +72,12 @@ impl<I> Inbox<I> {
         next.await.map(|(input, permit)| (input, permit.num_permits()))
     }
 
+    /// Refuses further inputs. Those that wait can still be taken.
+    pub fn close(&mut self) {
+        self.queue.close();
+        self.requests.close();
+    }
+
     /// The next input with its bytes, if there is one now.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
         let [first, second] = match self.taken.wrapping_add(1).is_multiple_of(REQUEST_EVERY) {

@@ -176,7 +176,7 @@ impl<E: Env> ProphetTask<E> {
 
     /// The sender of a raft message counts this node among its members. All other requests hear that Prophet is not
     /// running here yet.
-    fn caller(&self, input: Input) -> Option<String> {
+    pub(super) fn caller(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
             Input::Raft { from, .. } => {
                 planted!(FoundTwice, return None);

@@ -91,6 +91,7 @@ impl<E: Env> ProphetTask<E> {
         if let Membership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
             self.publish_others(&self.open(&engine)?);
+            self.refuse_queued(inbox);
             return Ok(());
         }
         let setup = DriverSetup {
@@ -116,8 +117,18 @@ impl<E: Env> ProphetTask<E> {
             // Nothing is saved before it has joined: after a crash the old replica hears again that it was replaced.
             let is_member = ended == Ended::Replaced && self.join_again(&engine, &mut inbox).await?;
             if !is_member {
+                self.refuse_queued(inbox);
                 return self.leave(prophet.replica(), ended).await;
             }
+        }
+    }
+
+    /// Refuses the requests that a removed member has not read. Their callers would otherwise wait
+    /// for a timeout, and their tickets would stay for good.
+    fn refuse_queued(&self, mut inbox: Inbox<Input>) {
+        inbox.close();
+        while let Ok((input, _)) = inbox.try_recv() {
+            self.caller(input);
         }
     }
 
