@@ -22,7 +22,7 @@ fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> At
 pub fn a_follower_that_the_log_has_left_behind() {
     let knobs = Knobs { compact_threshold: 4, ..patient(moving(34)) };
     let links = Links { loss: 0.2, ..knobs.links };
-    let plan = repeated(secs(8), secs(3), 6, |n| Kill { node: Target::Node(n as usize % 4), down: secs(2) });
+    let plan = repeated(secs(8), secs(3), 7, |n| Kill { node: Target::Node(n as usize % 4), down: secs(2) });
     let lossy = BadLinks { kind: Worse::Loss, links, lasts: secs(25) };
     let report = must_hold(knobs, plan.with(secs(5), lossy));
     at_least(&report, "snapshots installed", 20);
