@@ -11,9 +11,11 @@
 //! - each change of users, settings or drains takes an id, so that `next_id` orders the copies that nodes have;
 //! - a command changes one setting by name, so that two changes at once do not undo each other.
 //!
-//! Only a [`restore`] from snapshots takes stores and shards back, to what the folders have.
+//! Only a [`restore`] from snapshots takes stores and shards back, to what the folders have. Simulations evaluate the
+//! [`invariants`] after each command.
 
 mod command;
+mod invariants;
 mod members;
 mod restore;
 mod rows;
@@ -29,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use command::{Command, Reply};
+use invariants::Before;
 use rows::MEMBER;
 pub(super) use stores::too_old;
 
@@ -36,6 +39,7 @@ use super::{by_store::ByStore, places};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, Table, View, format6},
+    invariant,
     raft::{Machine, MemberChange},
     types::{
         ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId, User,
@@ -232,6 +236,7 @@ impl Machine for MetaMachine {
             machine.load(&key, &value)?;
         }
         machine.count_places();
+        machine.check_rows();
         Ok(machine)
     }
 
@@ -242,6 +247,7 @@ impl Machine for MetaMachine {
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         // These come often, and move no store.
         let is_frequent = matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::TakeIds { .. });
+        let before = invariant::is_checked().then(|| Before::new(self, &command));
         let reply = match command {
             Command::Register { info, cuts } => self.register(info, &cuts, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
@@ -282,6 +288,9 @@ impl Machine for MetaMachine {
         }?;
         if !is_frequent {
             self.count_places();
+        }
+        if let Some(before) = before {
+            before.check(self);
         }
         Ok(reply)
     }
@@ -339,6 +348,7 @@ impl Machine for MetaMachine {
             batch.put(Table::Data, key, value);
         }
         machine.count_places();
+        machine.check_rows();
         Ok(machine)
     }
 

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::MetaMachine;
 use crate::{
     engine::{Batch, EngineError, Table, format6::OWN_SETTINGS},
+    invariant::{self, invariant},
     types::ShardId,
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
@@ -50,6 +51,37 @@ impl MetaMachine {
             self.head.content = self.head.content.wrapping_sub(hash(key, &old));
         }
         Ok(())
+    }
+
+    /// The memory has exactly the rows that were written.
+    pub(super) fn check_rows(&self) {
+        if !invariant::is_checked() {
+            return;
+        }
+        // Without users their row is empty, or was never written.
+        let users = hash(&row_key(USERS, 0), &encode(&self.users));
+        let rest = self.head.content.wrapping_sub(self.hash_all_but_users());
+        invariant!(
+            rest == users || rest == 0 && self.users.is_empty(),
+            "Prophet's metadata in memory differ from their rows"
+        );
+    }
+
+    /// The sum over a hash of each row that the metadata in memory stand for.
+    fn hash_all_but_users(&self) -> u64 {
+        let mut rows = Vec::new();
+        rows.extend(self.members.iter().map(|(id, member)| (MEMBER, id.0, encode(member))));
+        rows.extend(self.removed.iter().map(|(id, member)| (REMOVED_MEMBER, id.0, encode(member))));
+        rows.extend(self.replaced.iter().map(|id| (REPLACED_MEMBER, id.0, encode(id))));
+        rows.extend(self.stores.iter().map(|(id, store)| (STORE, id.0, encode(store))));
+        rows.extend(self.shards.iter().map(|(id, shard)| (SHARD, id.0, encode(shard))));
+        rows.extend(self.dropped.iter().map(|(id, start)| (DROPPED, id.0, encode(&(id, start)))));
+        rows.extend(self.recoveries.iter().map(|(id, recovery)| (RECOVERY, id.0, encode(recovery))));
+        rows.extend(self.restoring.map(|id| (RESTORE, 0, encode(&id))));
+        if self.has_own_settings {
+            rows.push((OWN_SETTINGS, 0, encode(&())));
+        }
+        rows.iter().map(|(kind, id, value)| hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
     }
 
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {

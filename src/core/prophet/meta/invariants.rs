@@ -1,0 +1,60 @@
+//! The invariants of the metadata, as simulations evaluate them after each command. A member works from its memory, so
+//! without them a wrong row or a missing id would show only after a restart and an election.
+
+use super::{Command, MetaMachine};
+use crate::{
+    invariant::invariant,
+    types::Role,
+    wire::{StoreInfo, StoreState},
+};
+
+/// The metadata before a command.
+pub(super) struct Before {
+    machine: MetaMachine,
+    decides_state: bool,
+}
+
+impl Before {
+    pub fn new(machine: &MetaMachine, command: &Command) -> Before {
+        Before { machine: machine.clone(), decides_state: matches!(command, Command::SetStoreState { .. }) }
+    }
+
+    /// Compares them with the metadata after the command.
+    pub fn check(&self, new: &MetaMachine) {
+        let old = &self.machine;
+        new.check_rows();
+        invariant!(old.head.next_id <= new.head.next_id, "Prophet's next id goes back");
+        invariant!(old.head.version <= new.head.version, "the version of the cluster goes back");
+        let has_admin = new.users.iter().any(|user| user.role == Role::Admin);
+        invariant!(has_admin || new.users.is_empty(), "no user is an administrator");
+        for id in old.removed.keys() {
+            invariant!(new.removed.contains_key(id) && !new.members.contains_key(id), "the member {id} comes back");
+        }
+        for id in old.dropped.keys() {
+            invariant!(new.dropped.contains_key(id) && !new.shards.contains_key(id), "the dropped {id} comes back");
+        }
+        for (id, shard) in &new.shards {
+            let is_older = old.shards.get(id).is_some_and(|known| shard.epoch.is_older_than(known.epoch));
+            invariant!(!is_older, "Prophet's descriptor of {id} goes back");
+        }
+        for store in old.stores.values() {
+            self.check_store(store, new);
+        }
+        let is_same_policy = old.users == new.users && old.head.settings == new.head.settings;
+        invariant!(is_same_policy || old.head.next_id < new.head.next_id, "users or settings change without an id");
+    }
+
+    fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
+        let id = old.id;
+        let store = new.stores.get(&id).filter(|store| store.node == old.node);
+        invariant!(store.is_some(), "Prophet forgets the folder of {id}");
+        let Some(state) = store.map(|store| store.state).filter(|state| *state != old.state) else { return };
+        invariant!(self.decides_state, "{id} becomes {state:?} without a decision");
+        invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was gone, and becomes {state:?}");
+        let is_drain = [old.state, state].contains(&StoreState::Draining);
+        invariant!(
+            !is_drain || self.machine.head.next_id < new.head.next_id,
+            "the drain of {id} changes without an id"
+        );
+    }
+}
