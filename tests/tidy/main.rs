@@ -151,6 +151,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "orders",
             "run",
             "minimise",
+            "engine",
             "scale",
             "shrink",
             "sweep",

@@ -20,8 +20,8 @@ use matrixkv_sim::{
 
 use super::plans::{self, REGRESSIONS};
 
-/// By default so many focused runs follow each round of the explorer, and a mixed seed comes after so many rounds. The
-/// focused runs then get about three quarters of the time.
+/// By default so many focused runs follow each round of the explorer and each seed of the engine, and a mixed seed
+/// comes after so many rounds. The focused runs then get about three quarters of the time.
 const FOCUSED_RUNS_PER_ROUND: usize = 5;
 const ROUNDS_PER_MIXED_SEED: usize = 5;
 
@@ -34,7 +34,7 @@ pub struct Hunt {
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
     /// Run only seeds of these profiles, in turn: focused, all, calm, storm, disk, membership, limits, or a file like
-    /// those in cfg/profiles/ [default: focused seeds, mixed seeds and the explorer]
+    /// those in cfg/profiles/ [default: focused seeds, mixed seeds, the explorer and the engine]
     #[arg(long, value_delimiter = ',')]
     profile: Vec<Profile>,
     /// The first seed, to repeat a hunt [default: a fresh one]
@@ -50,6 +50,7 @@ pub struct Hunt {
 enum Source {
     Seeds(Profile),
     Explorer,
+    Engine,
 }
 
 /// A hunt under way, which its jobs share.
@@ -68,6 +69,8 @@ struct Totals {
     seeds: u64,
     failed_seeds: u64,
     failed_schedules: u64,
+    engine_seeds: u64,
+    failed_engine_seeds: u64,
     counters: Counters,
     /// A failure could not be saved, which ends the hunt.
     error: Option<String>,
@@ -102,7 +105,7 @@ impl<'a> Hunter<'a> {
         let mut turns: Vec<_> = arguments.profile.iter().cloned().map(Source::Seeds).collect();
         if turns.is_empty() {
             for _ in 0..ROUNDS_PER_MIXED_SEED {
-                turns.push(Source::Explorer);
+                turns.extend([Source::Explorer, Source::Engine]);
                 turns.extend(vec![Source::Seeds(Profile::focused()); FOCUSED_RUNS_PER_ROUND]);
             }
             turns.push(Source::Seeds(Profile::all()));
@@ -122,6 +125,10 @@ impl<'a> Hunter<'a> {
             let saved = match self.next_turn() {
                 (Source::Seeds(profile), seed) => self.run_seed(profile, seed),
                 (Source::Explorer, _) => self.explore(),
+                (Source::Engine, seed) => {
+                    self.crash_engine(seed);
+                    Ok(())
+                }
             };
             if let Err(why) = saved {
                 self.totals().error = Some(why);
@@ -181,10 +188,20 @@ impl<'a> Hunter<'a> {
         super::explore::keep(&failure, None, &path)
     }
 
+    /// Its report has the seed, which is all that repeats it.
+    fn crash_engine(&self, seed: u64) {
+        let is_good = super::engine::passes(seed);
+        let mut totals = self.totals();
+        totals.engine_seeds += 1;
+        totals.failed_engine_seeds += u64::from(!is_good);
+    }
+
     fn conclude(self) -> Result<bool, String> {
         let explorer = self.explorer.into_inner().expect("no job panics");
         let totals = self.totals.into_inner().expect("no job panics");
-        let Totals { seeds, failed_seeds, failed_schedules, counters, error, .. } = totals;
+        let Totals {
+            seeds, failed_seeds, failed_schedules, engine_seeds, failed_engine_seeds, counters, error, ..
+        } = totals;
         let mut gaps = Gaps::of(&counters);
         gaps.probes.retain(|probe| !explorer.probes.contains_key(probe));
         print!("{gaps}");
@@ -192,12 +209,15 @@ impl<'a> Hunter<'a> {
             let Search { schedules, undecided, .. } = explorer;
             println!("the explorer ran {schedules} schedules: {failed_schedules} failed, {undecided} undecided");
         }
+        if engine_seeds > 0 {
+            println!("the engine ran {engine_seeds} seeds: {failed_engine_seeds} failed");
+        }
         if failed_seeds + failed_schedules > 0 && error.is_none() {
             println!("the failures are reported above, and kept in {}", self.arguments.keep.display());
         }
         let hollow = counters.never_worked();
         hollow.iter().for_each(|why| println!("{why}"));
-        let is_good = failed_seeds + failed_schedules == 0 && hollow.is_none();
+        let is_good = failed_seeds + failed_schedules + failed_engine_seeds == 0 && hollow.is_none();
         println!("{}: {} of {seeds} seeds passed", super::verdict(is_good), seeds - failed_seeds);
         error.map_or(Ok(is_good), Err)
     }

@@ -2,6 +2,7 @@
 //! planted bugs, measure Prophet.
 
 mod chaos;
+mod engine;
 mod explain;
 mod explore;
 mod histories;
@@ -64,6 +65,8 @@ enum Command {
     Hunt(hunt::Hunt),
     /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
     Explore(explore::Explore),
+    /// Crash the storage engine alone, and compare it with a model; exit status 1 if a seed fails
+    Engine(engine::Engine),
     /// Run a story, such as one that `explore` wrote, and print its output; exit status 1 if a check fails
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
@@ -196,6 +199,7 @@ pub fn main() -> ExitCode {
         Command::Twice(compare) => twice(compare),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
         Command::Explore(arguments) => explore::explore(&arguments),
+        Command::Engine(arguments) => Ok(engine::engine(&arguments)),
         Command::Story(story) => explore::story(&story),
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),

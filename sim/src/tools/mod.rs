@@ -4,6 +4,7 @@
 
 pub mod chaos;
 pub(crate) mod client;
+pub mod engine;
 pub mod explore;
 pub mod focus;
 pub mod foreign;

@@ -1,323 +1,31 @@
-//! The engine on a disk that loses power inside any of its operations, fails, or outlives a killed process.
-//!
-//! Whenever it opens again,
-//! - a batch whose commit returned Ok is there, unless it skipped the sync and no synced batch followed it;
-//! - a prefix of the unsynced batches survives (a batch whose commit failed counts as the last of them), and no batch
-//!   survives in part;
-//! - rows that were visible after a recovery survive every later crash, since the node acts on them;
-//! - opening succeeds, even after a crash during the creation of the file or during recovery.
+//! Power cuts, errors and kills in the engine: the [seeds](matrixkv_sim::engine) of a hunt, and cases that they miss.
 
 mod migration;
 mod repair;
 mod space;
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Live, Shrinking, Sizes, Table},
-    env::{Disk, File},
+    engine::{Batch, Engine, EngineError, Sizes, Table},
     planted::{Bug, plant},
-    types::Rng,
 };
 use matrixkv_sim::{
     bugs::{Finder, found_by},
+    engine::{FOLDER, Rows, Victim, open_and_shrink, path, powered, rows},
     env::{SimDisk, Trace, run_seed},
 };
 
-const FOLDER: &str = "/data";
 const SEEDS: u64 = 20;
 const KILLS: u64 = 180;
-
-/// Small enough that keys are written over and removed all the time.
-const KEYS: u64 = 60;
-
-/// Small values are still in the journal at the crash; a few large ones force a checkpoint.
-const VALUE_BYTES_MAX: [u64; 2] = [3_000, 60_000];
-
-/// From a segment that holds a few batches to one that holds all batches of an incarnation.
-const SEGMENT_BYTES: [usize; 3] = [32 << 10, 256 << 10, 1 << 20];
-
-/// Crashes come in the middle of opening as well as many commits later.
-const OPERATIONS_MAX: u64 = 90;
-
-type Rows = BTreeMap<Vec<u8>, Bytes>;
-
-/// How a process dies.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum KillKind {
-    /// The power fails inside a disk operation.
-    Power,
-    /// The first disk error ends the process; the page cache survives.
-    Error,
-    /// Between two commits, killed; then the power goes.
-    Kill,
-}
-
-/// An engine that is killed again and again, and what it must hold.
-struct Victim {
-    disk: SimDisk,
-    random: Rng,
-    value_bytes_max: u64,
-    sizes: Sizes,
-    /// The states that it may have: the durable one, and that after each batch since.
-    states: Vec<Rows>,
-    /// Whether the commit of the last batch failed, so that the batch may or may not be there.
-    is_undecided: bool,
-    kills: BTreeMap<KillKind, u64>,
-    /// How undecided batches ended: absent, there.
-    decided: (u64, u64),
-    /// Unsynced commits that were lost.
-    lost: u64,
-    failed_opens: u64,
-    compacted: u64,
-    /// Whether it raises the file to formats 12 and 13 at some time.
-    may_raise: bool,
-    /// The last entry of the log. A crash may have lost it.
-    entry: Bytes,
-}
-
-impl Victim {
-    fn new(seed: u64, trace: Trace) -> Self {
-        Victim {
-            disk: powered(seed, trace),
-            random: Rng::new(seed),
-            value_bytes_max: VALUE_BYTES_MAX[seed as usize % VALUE_BYTES_MAX.len()],
-            sizes: Sizes { segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()], ..Sizes::default() },
-            states: vec![Rows::new()],
-            is_undecided: false,
-            kills: BTreeMap::new(),
-            decided: (0, 0),
-            lost: 0,
-            failed_opens: 0,
-            compacted: 0,
-            may_raise: !seed.is_multiple_of(3),
-            entry: Bytes::new(),
-        }
-    }
-
-    /// One incarnation: opens the engine, checks its rows, and commits until it is killed.
-    fn run_incarnation(&mut self) {
-        let kill_kind = [KillKind::Power, KillKind::Power, KillKind::Power, KillKind::Error, KillKind::Kill]
-            [self.random.below(5) as usize];
-        let is_long = self.may_raise && self.random.chance(0.1);
-        let operation = self.random.between(1, if is_long { 10 * OPERATIONS_MAX } else { OPERATIONS_MAX });
-        match kill_kind {
-            KillKind::Power => self.disk.arm_crash(operation),
-            KillKind::Error => self.disk.arm_error(operation),
-            KillKind::Kill => {}
-        }
-        // Often through a compaction, which is a good place to die in.
-        let engine = if self.random.chance(0.4) {
-            open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
-                self.compacted += u64::from(done.after < done.before);
-                engine
-            })
-        } else {
-            Engine::open_with(&self.disk.mount(), &path(), &self.sizes)
-        };
-        match &engine {
-            Ok(engine) => {
-                self.check(engine);
-                self.commit_until_killed(engine, kill_kind);
-            }
-            Err(error) => {
-                assert!(self.has_met_fault(), "opening failed without a fault: {error}");
-                self.failed_opens += 1;
-            }
-        }
-        *self.kills.entry(kill_kind).or_default() += 1;
-        if kill_kind == KillKind::Error && self.random.chance(0.5) {
-            // A clean shutdown, with whatever redb writes then.
-            drop(engine);
-            self.disk.fence();
-            self.disk.power_loss();
-        } else {
-            // The fence comes first: a clean shutdown, which redb writes when dropped, would be too kind.
-            self.disk.fence();
-            drop(engine);
-        }
-        if kill_kind == KillKind::Kill {
-            self.disk.power_loss();
-        }
-        self.disk.revive();
-    }
-
-    fn commit_until_killed(&mut self, engine: &Engine, kill_kind: KillKind) {
-        // Often no commit at all: recovered rows must survive the next crash even if nothing was written since.
-        let commits = if kill_kind == KillKind::Kill { self.random.below(4) } else { OPERATIONS_MAX };
-        let mut held = (engine.view(), self.states.last().expect("there is one").clone());
-        let mut shrinking = None;
-        for _ in 0..commits {
-            // Now and then there is no time for a flush between two commits.
-            let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
-            let ends_segment = self.random.chance(0.1);
-            if ends_segment && engine.end_segment().is_err()
-                || (0..parts).any(|_| engine.flush().is_err())
-                || self.upkeep(engine, &mut shrinking).is_err()
-            {
-                assert!(self.has_met_fault(), "a flush failed without a fault");
-                let (next, _) = self.batch(engine);
-                assert!(engine.commit(next).is_err(), "a commit succeeded after a failed flush");
-                return;
-            }
-            if self.random.chance(0.2) {
-                match held.0.scan(Table::Data, &[], &[]).and_then(Iterator::collect::<Result<Rows, _>>) {
-                    Ok(found) => assert!(found == held.1, "a view has changed"),
-                    Err(error) => assert!(self.has_met_fault(), "a view cannot be read: {error}"),
-                }
-                held = (engine.view(), self.states.last().expect("there is one").clone());
-            }
-            let (mut batch, after) = self.batch(engine);
-            let may_be_lost = self.random.chance(0.3);
-            if may_be_lost {
-                batch.skip_sync();
-            }
-            let must_sync = !may_be_lost;
-            let (committed, is_durable) = match if self.random.chance(0.5) { engine.stage(batch) } else { Err(batch) } {
-                Ok(_) if self.random.chance(0.4) => (Ok(()), false),
-                Ok(_) => (engine.sync(must_sync), must_sync),
-                Err(batch) => (engine.commit(batch), must_sync),
-            };
-            match committed {
-                Ok(()) if !is_durable => self.states.push(after),
-                Ok(()) => self.states = vec![after],
-                Err(_) => {
-                    assert!(self.has_met_fault(), "a commit failed without a fault");
-                    self.states.push(after);
-                    self.is_undecided = true;
-                    // A flush that was under way may go on.
-                    let _ = (0..12).try_for_each(|_| engine.flush().map(drop));
-                    let (next, _) = self.batch(engine);
-                    assert!(engine.commit(next).is_err(), "a commit succeeded after a failed commit");
-                    return;
-                }
-            }
-        }
-        // redb swallows an error that it meets while it closes a new file; the sync that follows has made the file
-        // durable all the same.
-        assert!(kill_kind != KillKind::Power || !self.disk.crashed(), "it commits without power");
-    }
-
-    fn has_met_fault(&self) -> bool {
-        self.disk.crashed() || self.disk.failed()
-    }
-
-    /// Now and then it raises the format, or gives space back between the commits.
-    fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<Shrinking>) -> Result<(), EngineError> {
-        let disk = self.disk.mount();
-        if self.may_raise && self.random.chance(0.02) {
-            match engine.is_format_raised() {
-                false => engine.raise_format(&disk, &path())?,
-                true => engine.allow_heads(&disk, &path())?,
-            }
-        }
-        if shrinking.is_none_or(|last| last.is_done()) {
-            *shrinking = self.random.chance(0.2).then(|| Shrinking::new(Live::default(), 1, 0, 0.75));
-        }
-        for _ in 0..self.random.below(10) {
-            *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
-            // A copy of the file has few parts, and flushes shall come between them.
-            if disk.list(Path::new(FOLDER)).is_ok_and(|names| names.iter().any(|name| name.ends_with(".new"))) {
-                engine.end_segment()?;
-                break;
-            }
-        }
-        engine.release()
-    }
-
-    /// A batch, and the rows after it.
-    fn batch(&mut self, engine: &Engine) -> (Batch, Rows) {
-        let mut batch = Batch::new(engine.view());
-        let mut after = self.states.last().expect("there is one").clone();
-        for _ in 0..self.random.between(1, 12) {
-            let key = self.random.below(KEYS).to_be_bytes().to_vec();
-            if self.random.chance(0.3) {
-                after.remove(&key);
-                batch.delete(Table::Data, key);
-            } else if let Some(row) = after.get_mut(&key).filter(|_| engine.allows_heads() && self.random.chance(0.15))
-            {
-                const LOCK: &[u8] = b"lock";
-                if row.starts_with(LOCK) {
-                    *row = row.slice(LOCK.len()..);
-                    batch.put_back(&key, row.clone());
-                } else {
-                    *row = [LOCK, row].concat().into();
-                    batch.put_head(&key, row.clone(), row.len() - LOCK.len());
-                }
-            } else {
-                let byte = self.random.below(256) as u8;
-                let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };
-                let mut value = vec![byte; self.random.below(bytes_max) as usize];
-                if engine.is_format_raised() && self.random.chance(0.1) {
-                    // The beginning of a place of a long value.
-                    value.splice(..0, [0xff, 0]);
-                }
-                let value = if self.random.chance(0.2) { self.quote(value, &mut batch) } else { value.into() };
-                match after.insert(key.clone(), value.clone()) {
-                    Some(_) => batch.put(Table::Data, key, value),
-                    None => batch.put_new(Table::Data, &key, value),
-                }
-            }
-        }
-        (batch, after)
-    }
-
-    /// A row that ends in a part of an entry. Now and then that is a new one, of the length of `value`.
-    fn quote(&mut self, mut value: Vec<u8>, batch: &mut Batch) -> Bytes {
-        const ENTRY: [u8; 16] = [1; 16];
-        if self.random.chance(0.3) {
-            value.iter_mut().step_by(5).for_each(|byte| *byte = self.random.below(256) as u8);
-            self.entry = value.into();
-            batch.put(Table::Log, ENTRY.into(), self.entry.clone());
-        }
-        let behind = self.entry.len().min(self.random.below(100) as usize);
-        batch.applies(ENTRY, self.random.below(behind as u64 + 1) as usize);
-        [b"head", &self.entry[..self.entry.len() - behind]].concat().into()
-    }
-
-    /// Checks that the rows are one of the allowed states. From here on, only that state is allowed.
-    fn check(&mut self, engine: &Engine) {
-        let found = rows(engine).expect("an open engine can be read");
-        let states = std::mem::take(&mut self.states);
-        let kept = states.iter().rposition(|state| *state == found);
-        let kept = kept.expect("the rows match none of the allowed states");
-        let mut lost = (states.len() - 1 - kept) as u64;
-        if std::mem::take(&mut self.is_undecided) {
-            let is_there = lost == 0;
-            self.decided = (self.decided.0 + u64::from(!is_there), self.decided.1 + u64::from(is_there));
-            lost = lost.saturating_sub(1);
-        }
-        self.lost += lost;
-        self.states = vec![found];
-    }
-}
-
-fn path() -> PathBuf {
-    Path::new(FOLDER).join("store.redb")
-}
-
-fn powered(seed: u64, trace: Trace) -> SimDisk {
-    let disk = SimDisk::new(seed, 0, trace);
-    disk.mount().create_dir(Path::new(FOLDER)).expect("a new disk works");
-    disk
-}
-
-fn rows(engine: &Engine) -> Result<Rows, EngineError> {
-    engine.view().scan(Table::Data, &[], &[])?.collect()
-}
 
 fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
     run_seed(seed, move || async move {
         plant(bug);
         let trace = Trace::new();
         let mut victim = Victim::new(seed, trace.clone());
-        (0..KILLS).for_each(|_| victim.run_incarnation());
-        let engine = Engine::open(&victim.disk.mount(), &path()).expect("the last incarnation has no fault");
-        victim.check(&engine);
+        victim.run(KILLS);
         (victim, trace.hash())
     })
 }
@@ -470,27 +178,6 @@ fn mostly_free(disk: &SimDisk) -> Rows {
     change(0..500, Some(&Bytes::from(vec![7; 3_000])));
     change(0..470, None);
     rows(&engine).expect("it can be read")
-}
-
-/// The bytes that redb's file has occupied before a shrinking, and after it.
-#[derive(Debug)]
-struct Compaction {
-    before: u64,
-    after: u64,
-}
-
-/// Opens the file, and gives all the space back that it can.
-fn open_and_shrink(disk: &SimDisk, sizes: &Sizes) -> Result<(Engine, Compaction), EngineError> {
-    let mount = disk.mount();
-    let occupied =
-        || mount.open(&path()).and_then(|file| file.occupied()).map_err(|e| EngineError::Disk(e.to_string()));
-    let (engine, before) = (Engine::open_with(&mount, &path(), sizes)?, occupied()?);
-    let mut shrinking = Shrinking::new(Live::default(), 1, 0, 0.75);
-    while !shrinking.is_done() {
-        while engine.flush()? {}
-        shrinking = engine.shrink(&mount, &path(), shrinking)?;
-    }
-    Ok((engine, Compaction { before, after: occupied()? }))
 }
 
 /// Opens the file through a compaction with the power cut inside `operation`, then looks at what is left of `before`.
