@@ -1,7 +1,8 @@
 //! Faults at the [sites](matrixkv::buggify) of the product: calls between its parts fail, and its tasks are late.
 //!
 //! A site rests after it has struck. So one chance fits all sites: a rare call is struck often, and most of the
-//! frequent ones are spared. When the fault ends or is healed, each delay that it has begun ends too.
+//! frequent ones are spared. A failure may begin a *streak*, in which the next call of that area on that machine is likely
+//! to fail too, since many bugs need a lost answer and then a refused retry. When the fault ends or is healed, each delay that it has begun ends too.
 
 use std::{
     collections::BTreeMap,
@@ -13,6 +14,7 @@ use futures_util::{
     FutureExt,
     future::{Shared, select},
 };
+use madsim::task::NodeId;
 use matrixkv::{
     buggify::{self, Effect, Injector, Pause},
     probe::Area,
@@ -37,6 +39,12 @@ const OTHER_SHARE: f64 = 0.25;
 /// The chance that a site does not rest after a strike, so that the retry of a call can fail too.
 const NO_REST: f64 = 0.4;
 
+/// A streak lasts for about one call and its backoff.
+const STREAK_MAX: Duration = Duration::from_millis(250);
+
+/// The chance that a site strikes in a streak, whether it rests or not.
+const IN_STREAK: f64 = 0.4;
+
 /// A delay is drawn below its limit, which is first halved up to so many times. Most delays should outlast a commit,
 /// and some only change the order of two tasks.
 const HALVINGS: [u64; 3] = [4, 10, 20];
@@ -57,6 +65,9 @@ pub struct InnerCalls {
     pub sites: Option<Vec<String>>,
     /// The probability that a site strikes when it is reached, unless it rests.
     pub chance: f64,
+    /// The probability that a failure makes the next calls of its part on its node fail more often.
+    #[serde(default)]
+    pub streak: f64,
     /// The longest time for which a site rests after a strike and its delay.
     #[serde(with = "span")]
     pub rest: Duration,
@@ -84,6 +95,7 @@ impl InnerCalls {
             sites: Some(buggify::declared().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
             chance: pick(rng, &[0.1, 0.25, 0.5]),
             // Busier clients can spare more of their requests.
+            streak: if knobs.load_factor > 1 { 0.5 } else { 0.0 },
             rest: millis(pick(rng, &[1000, 3000, 6000])) / knobs.load_factor.isqrt(),
             delay_max: (knobs.election_timeout() * pick(rng, &[1, 4, 12]) / 4).min(SPAN_MAX),
             lasts,
@@ -95,7 +107,15 @@ impl InnerCalls {
         let mut sites = buggify::declared();
         sites.retain(|site| areas.contains(&site.area) && site.effect == Effect::Delay);
         let sites = Some(sites.iter().map(|site| site.name.into()).collect());
-        InnerCalls { sites, chance: 0.5, rest: millis(1000), delay_max: millis(1000), lasts: Duration::from_hours(1) }
+        let lasts = Duration::from_hours(1);
+        InnerCalls { sites, chance: 0.5, streak: 0.0, rest: millis(1000), delay_max: millis(1000), lasts }
+    }
+
+    /// Keeps the sites that only delay, and this `share` of the others.
+    pub(crate) fn keep_failures(&mut self, share: f64, rng: &mut Rng) {
+        let mut sites = self.enabled();
+        sites.retain(|name| name == YIELD || name.ends_with("-late") || rng.chance(share));
+        self.sites = Some(sites);
     }
 
     /// Lets the sites strike until the fault is over, or this future is dropped.
@@ -112,6 +132,7 @@ impl InnerCalls {
             fault: self.clone(),
             world: world.clone(),
             states: states.into(),
+            streaks: Mutex::default(),
             ended: ended.shared(),
         });
         buggify::install(Arc::<Active>::downgrade(&active));
@@ -152,8 +173,10 @@ impl FaultType for InnerCalls {
         if enabled.is_empty() {
             return Err("sites: the list is empty; leave the key out to enable all sites".into());
         }
-        if !(0.0..=1.0).contains(&self.chance) {
-            return Err(format!("chance: {}, must be 0 to 1", self.chance));
+        for (key, chance) in [("chance", self.chance), ("streak", self.streak)] {
+            if !(0.0..=1.0).contains(&chance) {
+                return Err(format!("{key}: {chance}, must be 0 to 1"));
+            }
         }
         // A refusal takes no time, so without a rest a loop of retries might never wait.
         for (key, span) in [("rest", self.rest), ("delay-max", self.delay_max)] {
@@ -176,6 +199,8 @@ struct Active {
     fault: InnerCalls,
     world: World,
     states: Mutex<BTreeMap<String, SiteState>>,
+    /// The end of each streak.
+    streaks: Mutex<BTreeMap<(NodeId, Area), Duration>>,
     ended: Shared<oneshot::Receiver<()>>,
 }
 
@@ -186,9 +211,18 @@ struct SiteState {
 
 impl SiteState {
     /// The delay, if `site` strikes at `now`.
-    fn draw(&mut self, fault: &InnerCalls, site: &buggify::Site, now: Duration) -> Option<Duration> {
+    fn draw(
+        &mut self,
+        fault: &InnerCalls,
+        site: &buggify::Site,
+        now: Duration,
+        streak_until: &mut Duration,
+    ) -> Option<Duration> {
         let rng = &mut self.rng;
-        if now < self.rests_until || !rng.chance(fault.chance) {
+        let is_in_streak = now < *streak_until && site.name != YIELD;
+        let strikes =
+            if is_in_streak { rng.chance(IN_STREAK) } else { now >= self.rests_until && rng.chance(fault.chance) };
+        if !strikes {
             return None;
         }
         if site.name == YIELD {
@@ -201,6 +235,8 @@ impl SiteState {
         if !rng.chance(NO_REST) {
             self.rests_until = now + delay + rng.duration(Duration::ZERO, fault.rest);
         }
+        let begins_streak = site.effect == Effect::Failure && fault.streak > 0.0 && rng.chance(fault.streak);
+        *streak_until = if begins_streak { now + STREAK_MAX } else { Duration::ZERO };
         Some(delay)
     }
 }
@@ -213,8 +249,13 @@ fn draw_delay(rng: &mut Rng, longest: Duration) -> Duration {
 
 impl Injector for Active {
     fn strike(&self, site: &buggify::Site) -> Option<Pause> {
-        let Active { fault, world, states, ended } = self;
-        let delay = states.lock().expect("no holder panics").get_mut(site.name)?.draw(fault, site, world.now())?;
+        let Active { fault, world, states, streaks, ended } = self;
+        let delay = {
+            let mut states = states.lock().expect("no holder panics");
+            let state = states.get_mut(site.name)?;
+            let mut streaks = streaks.lock().expect("no holder panics");
+            state.draw(fault, site, world.now(), streaks.entry((madsim::plugin::node(), site.area)).or_default())?
+        };
         world.record().count_strikes(site.name, 1);
         let node = world.node_on(madsim::plugin::node()).unwrap_or(FIRST_CLIENT);
         world.trace().note(world.now().as_nanos() as u64, node, site.name, []);
