@@ -1,15 +1,27 @@
 //! The end of a lifetime, watched closely. Other clients seldom ask just after it. So in the calm cluster one client
 //! takes locks, and asks for each at the first moment at which it must be gone: through every node, with every kind of
-//! request, and after its shard got another leader or was split.
+//! request, and after its shard got another leader, was split or was merged. A key that nobody asks for must go too.
 
 use std::time::Duration;
 
-use matrixkv::{client::http::Answer, types::Rng};
+use matrixkv::{
+    client::http::Answer,
+    types::{KeyRange, Rng},
+};
+use serde_json::json;
 
-use crate::{client::Client, cluster::Cluster, knobs::seeded_rng, show};
+use crate::{
+    client::Client,
+    cluster::Cluster,
+    fault::{merge, split},
+    knobs::{pick, seeded_rng},
+    show,
+};
 
 const KEY: &str = "lock";
 const PATH: &str = "/kv/lock";
+/// A key of the same shard that no client reads.
+const UNREAD: &str = "lock1";
 const OWNER: &str = "the-owner";
 
 /// The requests that may find the lock: one that a follower answers, one for the leader, and a scan.
@@ -18,6 +30,9 @@ const READS: [&str; 3] = ["/get?key=lock", PATH, "/scan?start=lock&end=lock0"];
 /// The lifetime of a lock whose leader changes, and its age at the change. The age exceeds what a change may cost.
 const LONG: Duration = Duration::from_secs(3);
 const AGE: Duration = Duration::from_millis(2500);
+
+/// A leader removes a key within this time after its expiry, without a request for it.
+const REMOVED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The steps in which the client waits.
 const STEP: Duration = Duration::from_millis(2);
@@ -42,11 +57,24 @@ pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), St
     locker.take(nodes[0], lifetime).await?;
     locker.wait_for_end().await;
     locker.demand_gone_in_cut(nodes[0]).await?;
-    locker.take(nodes[0], LONG).await?;
-    locker.client.cluster.sleep(AGE).await;
-    locker.change_leader(nodes[0]).await;
-    locker.wait_for_end().await;
-    locker.demand_gone(nodes[0], PATH).await
+    for change in [Change::Transfer, Change::Split, Change::Merge] {
+        locker.ask(nodes[0], "PUT", &format!("/kv/{UNREAD}?ttl={}ms", LONG.as_millis()), None).await?;
+        locker.take(nodes[0], LONG).await?;
+        locker.client.cluster.sleep(AGE).await;
+        locker.change_shard(nodes[0], change).await;
+        locker.wait_for_end().await;
+        locker.demand_gone(nodes[0], PATH).await?;
+        locker.demand_unread_removed(change).await?;
+    }
+    Ok(())
+}
+
+/// A change of the lock's shard. After the split the lock is in the right shard, which the merge ends.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    Transfer,
+    Split,
+    Merge,
 }
 
 #[derive(Default)]
@@ -114,24 +142,36 @@ impl<G: Cluster> Locker<G> {
         Ok(())
     }
 
-    /// Asks for a split at the lock, or for another leader of its shard. A shard that is changing may refuse.
-    async fn change_leader(&mut self, node: usize) {
-        let shards = self.client.cluster.record().observer.model().shards.descriptors();
-        let shard = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes()));
-        let (path, body) = match shard.filter(|_| self.rng.chance(0.5)) {
-            Some(shard) => {
-                let store = shard.peers[self.rng.below(shard.peers.len() as u64) as usize].store;
-                (
-                    "/operators",
-                    serde_json::json!({ "command": "transfer-leader", "shard": shard.id.0, "store": store.0 }),
-                )
+    /// The unread key was written before the lock, so it has expired too.
+    async fn demand_unread_removed(&self, change: Change) -> Result<(), String> {
+        let (cluster, range) = (&self.client.cluster, KeyRange::of_key(UNREAD.as_bytes()));
+        while !cluster.record().observer.model().rows.is_empty(&range) {
+            if self.is_over(cluster.now().saturating_sub(REMOVED_WITHIN)) {
+                let age = show::time(cluster.now() - self.lock.granted);
+                return Err(format!(
+                    "a key with a TTL of {} is still there after {age} and a {change:?}",
+                    show::time(LONG)
+                ));
             }
-            None => {
-                self.client.cluster.record().observer.checks().borders.may_split(KEY, self.client.cluster.now());
-                ("/split", serde_json::json!({ "key": KEY }))
+            cluster.sleep(STEP).await;
+        }
+        Ok(())
+    }
+
+    /// A shard that is changing may refuse.
+    async fn change_shard(&mut self, node: usize, change: Change) {
+        let cluster = self.client.cluster.clone();
+        match change {
+            Change::Transfer => {
+                let shards = cluster.record().observer.model().shards.descriptors();
+                let Some(shard) = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes())) else { return };
+                let store = pick(&mut self.rng, &shard.peers).store;
+                let body = json!({ "command": "transfer-leader", "shard": shard.id.0, "store": store.0 });
+                self.client.send(node, "POST", "/operators", None, body.to_string().as_bytes()).await;
             }
-        };
-        self.client.send(node, "POST", path, None, body.to_string().as_bytes()).await;
+            Change::Split => _ = split(&cluster, node as u64, KEY).await,
+            Change::Merge => _ = merge(&cluster, node as u64, KEY).await,
+        }
     }
 
     async fn ask(
