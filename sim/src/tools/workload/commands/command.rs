@@ -63,6 +63,20 @@ macro_rules! words {
 }
 pub(super) use words;
 
+impl Command {
+    /// A plain `SET` of the key in `slot`.
+    pub fn set(keys: &Keys, slot: usize, value: Bytes) -> Command {
+        let words = words!["SET", keys[slot].name, value];
+        Command { words, actions: vec![(slot, Action::Put(value, When::Always, Ttl::Forever))], shape: Shape::Ok }
+    }
+
+    /// A `DEL` of the key in `slot`.
+    pub fn delete(keys: &Keys, slot: usize) -> Command {
+        let actions = vec![(slot, Action::Remove(When::Present))];
+        Command { words: words!["DEL", keys[slot].name], actions, shape: Shape::Count }
+    }
+}
+
 impl<G: Cluster> Lane<G> {
     /// Any command. `time` is the Unix time of the node, if the connection has asked for it.
     pub fn draw_command(&mut self, keys: &Keys, time: Option<Duration>) -> Command {

@@ -59,6 +59,7 @@ impl<G: Cluster> Lane<G> {
         match self.rng.below(10) {
             0..3 => vec![vec![on_keys(self.draw_command(keys, time))]],
             3..7 => vec![(0..self.rng.between(2, 6)).flat_map(|_| self.draw_in_pipeline(keys, time)).collect()],
+            7 if self.rng.chance(0.4) => self.draw_come_and_gone(keys),
             7 | 8 => self.draw_watched(keys, time),
             _ => {
                 let lines = self.draw_transaction(keys, Watches::default(), time);
@@ -97,14 +98,16 @@ impl<G: Cluster> Lane<G> {
         let (slot, number) = (self.draw_slot(), self.rng.id());
         let watch = || words!["WATCH", keys[slot].name];
         let mut batches = vec![vec![Line { words: watch(), expects: Expects::Watch(slot, number) }]];
-        if self.rng.chance(0.4) {
-            batches.push(vec![on_keys(self.draw_on_one(keys, slot, time))]);
+        match self.rng.below(10) {
+            0..3 => batches.push(vec![on_keys(self.draw_on_one(keys, slot, time))]),
+            3 | 4 => batches.push(vec![on_keys(Command::set(keys, slot, self.draw_text()))]),
+            _ => {}
         }
         let mut watches = Watches::default();
         watches[slot] = Some(number);
         // A second `WATCH` of the key must not forget a write since the first.
         let (lines, watches) = match self.rng.below(8) {
-            0 => (vec![begins(watch(), "OK")], watches),
+            0 | 5 => (vec![begins(watch(), "OK")], watches),
             1 => (vec![begins(words!["UNWATCH"], "OK")], Watches::default()),
             2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], Watches::default()),
             3 | 4 => {
@@ -120,6 +123,25 @@ impl<G: Cluster> Lane<G> {
         };
         let lines = lines.into_iter().chain(self.draw_transaction(keys, watches, time)).collect();
         batches.extend(self.in_batches(lines));
+        batches
+    }
+
+    /// A key is missing at its `WATCH` and at the `EXEC`, and was written in between. Only a replica's memory of removals
+    /// shows that, and removals of the other key may push it out.
+    fn draw_come_and_gone(&mut self, keys: &Keys) -> Vec<Batch> {
+        let (slot, number) = (self.draw_slot(), self.rng.id());
+        let watch = Line { words: words!["WATCH", keys[slot].name], expects: Expects::Watch(slot, number) };
+        let mut batches = vec![vec![on_keys(Command::delete(keys, slot))], vec![watch]];
+        for written in [slot, 1 - slot, 1 - slot].into_iter().take(pick(&mut self.rng, &[1, 3])) {
+            let set = Command::set(keys, written, self.draw_text());
+            batches.extend([vec![on_keys(set)], vec![on_keys(Command::delete(keys, written))]]);
+        }
+        let mut watches = Watches::default();
+        watches[slot] = Some(number);
+        let set = Command::set(keys, slot, self.draw_text());
+        let queued = begins(set.words.clone(), "QUEUED");
+        let exec = Line { words: words!["EXEC"], expects: Expects::Exec(vec![set], watches) };
+        batches.push(vec![begins(words!["MULTI"], "OK"), queued, exec]);
         batches
     }
 
