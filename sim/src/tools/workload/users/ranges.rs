@@ -14,7 +14,10 @@ use super::{
     accounts::Account,
     changes::{Users, put, remove},
 };
-use crate::cluster::{Cluster, PATIENCE, call::Call};
+use crate::cluster::{
+    Cluster, PATIENCE,
+    call::{Call, elements, encoded},
+};
 
 /// The name and the token of the user.
 const NAME: &str = "follower";
@@ -24,6 +27,9 @@ const OWN: &str = "follow/own/";
 
 /// Another one, which it gains and loses.
 const MORE: &str = "follow/more/";
+
+/// The keys of both prefixes after the first watch.
+const READABLE: [&str; 4] = ["follow/more/listed", "follow/own/after", "follow/own/before", "follow/own/listed"];
 
 /// A watch has begun, and has sent a change, within this time.
 const STEP: Duration = Duration::from_millis(700);
@@ -64,8 +70,24 @@ impl Users {
             self.violation(format!("a watch must show {OWN} alone, and end with its right: node{node} sends {called}"));
         }
         set("follow/more/listed").await;
+        self.scan_two_prefixes(node, &address).await;
         if let Err(why) = self.resume_with_other_rights(node, &address).await {
             self.violation(format!("a watch through node{node} {why}"));
+        }
+    }
+
+    /// Pages of one row end where a prefix ends, and the scan must go on in the next one.
+    async fn scan_two_prefixes(&self, node: usize, address: &str) {
+        self.demand(node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
+        let (mut keys, mut start) = (Vec::new(), Some("follow/".to_owned()));
+        while let Some(from) = start.take().filter(|_| keys.len() <= READABLE.len()) {
+            let call = Call::get(format!("/scan?prefix=follow%2F&limit=1&start={}", encoded(&from)));
+            let page = call.at(&self.world, address.to_owned(), PATIENCE).await.json();
+            keys.extend(elements(&page["rows"]).iter().map(|row| row["key"].clone()));
+            start = page["next"].as_str().map(String::from);
+        }
+        if keys != READABLE {
+            self.violation(format!("a scan through node{node} by a user of {MORE} and {OWN} finds {keys:?}"));
         }
     }
 
