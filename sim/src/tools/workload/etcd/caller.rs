@@ -164,7 +164,13 @@ impl Caller {
 
     /// A connection to any node. After an error nothing was sent.
     pub async fn connect(&mut self) -> Result<Connection, Status> {
-        self.node = self.rng.below(self.world.knobs().nodes as u64) as usize;
+        let node = self.rng.below(self.world.knobs().nodes as u64) as usize;
+        self.connect_to(node).await
+    }
+
+    /// A connection to `node`.
+    pub async fn connect_to(&mut self, node: usize) -> Result<Connection, Status> {
+        self.node = node;
         if let Some(open) = self.connections.get(&self.node).filter(|open| !open.is_closed()) {
             return Ok(open.clone());
         }

@@ -70,7 +70,7 @@ fn shape(knobs: &mut Knobs, rng: &mut Rng) {
         }
     }
     let restores_keyspace = !has_stalled_crowd && rng.chance(0.25);
-    knobs.set(Etcd { is_dense: true, has_stalled_crowd, restores_keyspace, races_reservation: false });
+    knobs.set(Etcd { is_dense: true, has_stalled_crowd, restores_keyspace, ..Etcd::default() });
 }
 
 impl Etcd {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures_util::future::{OptionFuture, join};
 use madsim::time::timeout;
 use matrixkv::{
     etcd_layer::{
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use super::{
     Etcd,
     caller::Caller,
+    holder::Held,
     requests::{KEYS, key},
 };
 use crate::{
@@ -47,6 +49,7 @@ pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
         world.sleep_until(at).await;
         match caller.rng.below(5) {
             0 => move_leader(world, &mut caller.rng).await,
+            1 | 2 if world.knobs().get::<Etcd>().stays_in_one_shard => {}
             1 | 2 => split(world, &rows_of(world), &mut caller.rng).await,
             _ => pause_sequencer(&mut caller, plan.heal_at).await,
         }
@@ -95,11 +98,16 @@ async fn command(world: &World, rng: &mut Rng, path: &'static str, body: Value) 
 
 async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     let Ok(StatusResponse { leader: store, .. }) = caller.call("Maintenance/Status", &Empty {}).await else { return };
-    let (world, observer) = (&caller.world, &caller.world.record().observer);
+    let world = &caller.world.clone();
+    let observer = &world.record().observer;
     let node = observer.model().shards.iter().find_map(|shard| {
         let peer = shard.peers.iter().find(|peer| peer.store.0 == store)?;
         observer.model().shards.node_of(shard.id, peer.replica)
     });
+    let held = match node.filter(|_| world.knobs().get::<Etcd>().races_leases) {
+        Some(node) => Held::through(caller, node).await,
+        None => None,
+    };
     let election = world.knobs().election_timeout();
     let until = world.now() + caller.rng.duration(election, election * 2 + world.knobs().request_deadline);
     let Some(node) = node.filter(|_| until < heal_at) else { return };
@@ -107,7 +115,15 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     // A suspended machine wakes with no timer due, so its sequencer serves requests before it looks at the head.
     let suspended = world.clock(node).filter(|_| world.knobs().get::<Etcd>().is_dense && caller.rng.chance(0.6));
     suspended.iter().for_each(|clock| world.set_drift(clock, STILL));
-    world.sleep_until(until).await;
-    suspended.iter().for_each(|clock| world.set_drift(clock, 0));
-    world.resume(node, incarnation);
+    let resume = async {
+        world.sleep_until(until).await;
+        suspended.iter().for_each(|clock| world.set_drift(clock, 0));
+        world.resume(node, incarnation);
+    };
+    // The keep-alive waits at the node. If it were confirmed, the successor would not know of that promise.
+    let renew = held.map(async |held| {
+        world.sleep_until(until - world.knobs().latency_max() * 2).await;
+        held.renew(caller).await;
+    });
+    join(resume, OptionFuture::from(renew)).await;
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use matrixkv::etcd_layer::{
     Status,
     client::{Requests, Responses},
@@ -13,6 +14,7 @@ use matrixkv::etcd_layer::{
 };
 
 use super::{
+    Etcd,
     caller::Caller,
     candidate,
     history::{is_unknown, revision_of},
@@ -24,15 +26,17 @@ const TTLS: [i64; 4] = [2, 2, 3, 8];
 
 /// Holds leases until `end_at`.
 pub async fn hold_until(mut caller: Caller, end_at: Duration) {
+    let mut rival = Caller::new(&caller.world, &caller.history, format!("rival of {}", caller.name));
     while caller.world.now() < end_at {
         caller.think(millis(600)).await;
         let ttl = pick(&mut caller.rng, &TTLS);
         let Some((id, ttl)) = grant(&mut caller, ttl).await else { continue };
         // The deletion of this key shows the watchers when the lease ends.
-        let put = PutRequest { key: format!("lease/{id}").into(), lease: id, ..PutRequest::default() };
-        if caller.op(RequestOp { request_put: Some(put), ..RequestOp::default() }).await == Err(Status::LEASE_NOT_FOUND)
-        {
-            caller.history.lock().miss_lease(id, caller.world.now());
+        attach(&mut caller, "lease", id).await;
+        if caller.world.knobs().get::<Etcd>().races_leases && caller.rng.chance(0.6) {
+            // The two calls often share a commit.
+            join(attach(&mut rival, "late", id), revoke(&mut caller, id)).await;
+            continue;
         }
         if caller.rng.chance(0.4) {
             candidate::compete(&mut caller, id).await;
@@ -60,6 +64,36 @@ pub async fn hold_until(mut caller: Caller, end_at: Duration) {
         if caller.rng.chance(0.5) {
             revoke(&mut caller, id).await;
         }
+    }
+}
+
+/// Puts a key with the lease `id`.
+async fn attach(caller: &mut Caller, prefix: &str, id: i64) {
+    let put = PutRequest { key: format!("{prefix}/{id}").into(), lease: id, ..PutRequest::default() };
+    if caller.op(RequestOp { request_put: Some(put), ..RequestOp::default() }).await == Err(Status::LEASE_NOT_FOUND) {
+        caller.history.lock().miss_lease(id, caller.world.now());
+    }
+}
+
+/// A lease with a key, and a stream of keep-alives to one node.
+pub struct Held {
+    id: i64,
+    stream: Option<(Requests, Responses)>,
+}
+
+impl Held {
+    /// Takes a short lease, which ends before a later failover could renew it.
+    pub async fn through(caller: &mut Caller, node: usize) -> Option<Held> {
+        let (id, _) = grant(caller, TTLS[0]).await?;
+        attach(caller, "lease", id).await;
+        let connection = caller.connect_to(node).await.ok()?;
+        let renewed = caller.stream_on::<LeaseResponse>(&connection, "Lease/LeaseKeepAlive", &LeaseId { id }).await;
+        renewed.ok().map(|(_, requests, responses)| Held { id, stream: Some((requests, responses)) })
+    }
+
+    /// Renews the lease once, and abandons it.
+    pub async fn renew(mut self, caller: &mut Caller) {
+        keep_alive(caller, self.id, &mut self.stream).await;
     }
 }
 

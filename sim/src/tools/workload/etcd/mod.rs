@@ -51,6 +51,10 @@ pub struct Etcd {
     pub races_reservation: bool,
     /// Whether the clients of etcd's API send more requests, hold more leases, and write some long values.
     pub is_dense: bool,
+    /// Whether clients attach keys to leases that are being revoked, and renew leases at a sequencer that was deposed.
+    pub races_leases: bool,
+    /// Whether no administrator splits the keyspace.
+    pub stays_in_one_shard: bool,
     /// Whether a crowd of watchers stops reading while large values are written, so that a node's memory for events runs
     /// out if it has `short-queues`.
     pub has_stalled_crowd: bool,
