@@ -62,6 +62,12 @@ pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, 
     look(node, disk, kept, &mut Vec::new(), &mut Members::default())
 }
 
+/// The contradictions in a `view` of a store's file, in words. Its logs are added to those in `kept`.
+pub fn inspect_store(node: usize, view: &View, kept: &mut Kept) -> Result<Vec<(Invariant, String)>, EngineError> {
+    kept.read(node, view)?;
+    judge(node, view, &mut Vec::new())
+}
+
 /// The key of a damaged value in a replica on this disk, which no node runs on.
 pub fn damaged_value(disk: &SimDisk) -> Option<String> {
     let rows = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| read(0, &engine.view()));

@@ -68,6 +68,12 @@ pub(crate) async fn next_rare_probe(areas: &[probe::Area], hits: u64) -> NodeId 
     wait(Duration::ZERO, &probes, hits, true).await.0
 }
 
+/// Waits for the next rare probe of any area, and gives its machine.
+pub(crate) async fn next_inner_probe() -> NodeId {
+    probe::report_to(reach);
+    wait(Duration::ZERO, &inner_probes(), 1, true).await.0
+}
+
 /// Routes and commands are left out, since faults at any time meet them.
 fn inner_probes() -> Vec<Probe> {
     let (mut probes, requests) = (probe::declared(), BTreeSet::from_iter(probe::requests()));

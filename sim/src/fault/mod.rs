@@ -38,7 +38,7 @@ use std::{fmt, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::at_probe::next_rare_probe;
+pub(crate) use self::at_probe::{next_inner_probe, next_rare_probe};
 pub(crate) use self::clock::STILL;
 pub use self::{
     admin::{Drain, Drained, Move, MoveKind, SplitAt, post},

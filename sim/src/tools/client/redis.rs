@@ -20,11 +20,22 @@ const SWAP: &str = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call(
 /// Sends `ask` to `node`. Gives the answer, and the reason if it was not done.
 pub async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> (Observed, String) {
     match request(client, node, ask).await {
+        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Observed::Done(Some(sum)), String::new()),
+        reply => read_reply(reply),
+    }
+}
+
+/// Sends any command to `node`.
+pub async fn observe<G: Cluster>(client: &mut Client<G>, node: usize, words: &[&[u8]]) -> Observed {
+    read_reply(send(client, node, words).await).0
+}
+
+fn read_reply(reply: Result<Reply, RequestError>) -> (Observed, String) {
+    match reply {
         Ok(Reply::Text(found)) => {
             let text = found.map(|found| String::from_utf8(found.to_vec()).expect("clients write only text"));
             (Observed::Done(text), String::new())
         }
-        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Observed::Done(Some(sum)), String::new()),
         Ok(Reply::Status(_) | Reply::Number(_)) => (Observed::Done(None), String::new()),
         Ok(Reply::Error(why)) => {
             let did_not_happen = ["LOADING ", "NOTDONE ", "ERR "].iter().any(|name| why.starts_with(name));

@@ -89,6 +89,8 @@ workloads! {
     administration::Administration,
     damage::Damage,
     etcd::Etcd,
+    restarts::Restarts,
+    retries::Retries,
 }
 
 fn table(knobs: impl Serialize) -> Table {

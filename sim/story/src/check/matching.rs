@@ -29,6 +29,10 @@ impl Kept {
             let shard = shard.ok_or_else(|| damaged("no shard"))?;
             let entry = Entry::parse_from_bytes(&row).map_err(|error| damaged(&error.to_string()))?;
             let log = self.0.entry(shard).or_default().entry(node).or_default();
+            // Such an entry is left from a tail that a new leader has replaced, and would win votes after a restart.
+            if log.last_key_value().is_some_and(|(index, (term, _))| index + 1 == entry.index && *term > entry.term) {
+                return Err(damaged(&format!("entry {} of {shard} has a lower term than the one before", entry.index)));
+            }
             log.insert(entry.index, (entry.term, xxh3_64(&row)));
         }
         Ok(())

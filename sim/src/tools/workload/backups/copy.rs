@@ -21,7 +21,8 @@ use crate::{
     cluster::Cluster,
     env::{SimDisk, SimEnv},
     knobs::{READERS, pick, seeded_rng},
-    workload::transactions::Transactions,
+    show,
+    workload::transactions::{Transactions, stripes},
     world::World,
 };
 
@@ -103,6 +104,10 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         }
         if has_transactions && backup.is_of_one_moment() {
             note_read(&world, &content, at);
+        }
+        if world.knobs().get::<Transactions>().writes_stripes && backup.is_of_one_moment() {
+            let found = stripes::KEYS.map(|key| content.rows.get(key.as_bytes()).map(|(value, _)| show::bytes(value)));
+            stripes::demand_equal(&world, &format!("the backup in {folder}"), found);
         }
         if let Err(why) = judge(&world, &backup, &content, &keys, has_user, at) {
             return wrong(&world, why);

@@ -9,6 +9,7 @@ mod program;
 mod redis;
 mod rounds;
 mod scan;
+pub(super) mod stripes;
 mod teller;
 
 use std::time::Duration;
@@ -42,11 +43,13 @@ pub struct Transactions {
     /// Whether further clients write pairs of keys concurrently through one node, which is paused during some of these
     /// transactions.
     pub writes_pairs: bool,
+    /// Whether further clients set, delete, read and scan four keys in three shards, which must always be equal.
+    pub writes_stripes: bool,
 }
 
 impl Default for Transactions {
     fn default() -> Self {
-        Transactions { transaction_round: millis(1500), writes_pairs: false }
+        Transactions { transaction_round: millis(1500), writes_pairs: false, writes_stripes: false }
     }
 }
 
@@ -59,23 +62,36 @@ impl Transactions {
 }
 
 impl Workload for Transactions {
-    const FAMILIES: &[Family] = &[Family {
-        name: "transactions",
-        weight: 7,
-        knobs: |knobs, rng| {
-            Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
-            // In tiny shards each of their keys would get one of its own.
-            if knobs.all_know(ClusterVersion::TRANSACTIONS) && knobs.shard_capacity > 64 && rng.chance(0.6) {
-                knobs.set(Transactions { writes_pairs: true, ..knobs.get() });
-                // A coordinator that was aborted begins again only before its deadline.
-                knobs.request_deadline = millis(5000);
-            }
+    const FAMILIES: &[Family] = &[
+        Family {
+            name: "transactions",
+            weight: 7,
+            knobs: |knobs, rng| {
+                Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
+                // In tiny shards each of their keys would get one of its own.
+                if knobs.all_know(ClusterVersion::TRANSACTIONS) && knobs.shard_capacity > 64 && rng.chance(0.6) {
+                    knobs.set(Transactions { writes_pairs: true, ..knobs.get() });
+                    // A coordinator that was aborted begins again only before its deadline.
+                    knobs.request_deadline = millis(5000);
+                }
+            },
+            faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
+            areas: &[Area::Transactions, Area::Cuts],
         },
-        faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
-        areas: &[Area::Transactions, Area::Cuts],
-    }];
+        Family {
+            name: "stripes",
+            // Only focused runs have it.
+            weight: 0,
+            knobs: |knobs, _| knobs.set(Transactions { writes_stripes: true, ..knobs.get() }),
+            faults: &["kill-leader", "reset", "pause", "transfer-leader"],
+            areas: &[Area::Transactions, Area::Cuts, Area::Reads],
+        },
+    ];
 
-    fn check(&self, _: &Knobs) -> Result<(), String> {
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if self.writes_stripes && !knobs.all_know(ClusterVersion::TRANSACTIONS) {
+            return Err("writes-stripes: these builds have no transactions".into());
+        }
         match self.transaction_round.as_millis() {
             1..=60_000 => Ok(()),
             millis => Err(format!("transaction-round in ms: {millis}, must be 1 to 60000")),
@@ -94,8 +110,10 @@ impl Workload for Transactions {
     }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
-        if self.writes_pairs {
-            world.watcher().spawn(pairs::write_all(world.clone(), plan)).await.expect("clients do not die");
+        let pairs = self.writes_pairs.then(|| world.watcher().spawn(pairs::write_all(world.clone(), plan.clone())));
+        let stripes = self.writes_stripes.then(|| world.watcher().spawn(stripes::ask_all(world.clone(), plan)));
+        for clients in pairs.into_iter().chain(stripes) {
+            clients.await.expect("clients do not die");
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::{
     cluster::call::{Call, encoded},
     knobs::{Knobs, pick},
     show,
+    workload::transactions::{Transactions, stripes},
 };
 
 /// Bytes of the longest token that goes into a URL or a header.
@@ -24,7 +25,10 @@ pub(super) struct Subject {
 
 impl Subject {
     pub fn draw(knobs: &Knobs, rng: &mut Rng) -> Subject {
-        let prefixes: Vec<_> = knobs.workloads.iter().map(|workload| workload.prefix()).collect();
+        let mut prefixes: Vec<_> = knobs.workloads.iter().map(|workload| workload.prefix()).collect();
+        if knobs.get::<Transactions>().writes_stripes {
+            prefixes.push(stripes::PREFIX);
+        }
         let first = rng.below(knobs.keys as u64) as usize;
         let start = knobs.key(first);
         let (range, named) = match rng.below(8) {

@@ -1,0 +1,93 @@
+//! A node can start from what a power cut leaves, at any moment. A run has time for few real restarts, and the next
+//! write or snapshot soon hides a wrong row. So after each rare probe the simulator copies the synced bytes of that
+//! node's disk, inspects the copy, and opens a store on it. The node notices nothing.
+
+use std::{path::Path, time::Duration};
+
+use madsim::time::timeout;
+use matrixkv::{
+    config::Config,
+    engine::{Engine, EngineError},
+    probe,
+    store::{Store, StoreConfig},
+    types::{Incarnation, Rng, StoreId},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    family::{Family, Workload},
+    phases::Phases,
+};
+use crate::{
+    check::{
+        Invariant,
+        matching::Kept,
+        sums::{self, STORE},
+    },
+    cluster::Cluster,
+    env::SimDisk,
+    fault::next_inner_probe,
+    knobs::seeded_rng,
+    plan::Plan,
+    world::World,
+};
+
+/// The longest pause after a copy, which costs as much as a few requests.
+const PAUSE_MAX: Duration = Duration::from_millis(600);
+
+/// Any node is copied if no rare probe comes within this time.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// The knobs of rehearsed restarts.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Restarts {
+    /// Whether the simulator keeps checking that a running node could start again after a power cut.
+    pub rehearses_restarts: bool,
+}
+
+impl Workload for Restarts {
+    const FAMILIES: &[Family] = &[];
+
+    async fn simulate(self, world: World, plan: Plan, _: Phases) {
+        let mut rng = seeded_rng(world.knobs().seed, "rehearsed restarts");
+        while self.rehearses_restarts && world.now() < plan.end_at {
+            world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
+            let reached = timeout(WAIT_MAX, next_inner_probe()).await.ok().and_then(|machine| world.node_on(machine));
+            let node = reached.unwrap_or(rng.below(world.knobs().nodes as u64) as usize);
+            // The turn with the probe has yet to sync its batch.
+            world.sleep(rng.duration(Duration::ZERO, world.knobs().sync_max() * 2)).await;
+            rehearse(&world, node);
+        }
+    }
+}
+
+fn rehearse(world: &World, node: usize) {
+    let is_damaged = world.truth().has_rot || world.record().observer.checks().quarantine.is_damaged();
+    if is_damaged || node >= world.knobs().nodes || world.may_have_forgotten(node) {
+        return;
+    }
+    let copy = world.disk(node).synced_part("store.");
+    if !copy.has_file(STORE) {
+        return;
+    }
+    world.record().count("restarts rehearsed", 1);
+    let found = probe::muted(|| judge(node, &copy));
+    for (invariant, why) in found.unwrap_or_else(|error| vec![(Invariant::Durable, error.to_string())]) {
+        world.record().violation(invariant, world.now(), format!("if node{node} lost power now: {why}"));
+    }
+}
+
+fn judge(node: usize, copy: &SimDisk) -> Result<Vec<(Invariant, String)>, EngineError> {
+    let engine = Engine::open(copy, Path::new(STORE))?;
+    let mut found = sums::inspect_store(node, &engine.view(), &mut Kept::default())?;
+    let config = Config::default();
+    let config = StoreConfig::new(&config, config.cluster.clone());
+    let store = Store::open(StoreId(1), Incarnation(1), config, Rng::new(0), &engine.view())?;
+    for (shard, why) in store.status().quarantined {
+        found.push((Invariant::Quarantined, format!("its replica of {shard} would be out of service: {why}")));
+    }
+    // redb would otherwise write a clean shutdown.
+    copy.fence();
+    Ok(found)
+}
