@@ -409,7 +409,7 @@ pub(crate) fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-fn micros(n: u64) -> Duration {
+pub(crate) fn micros(n: u64) -> Duration {
     Duration::from_micros(n)
 }
 

@@ -20,6 +20,12 @@ const FORMED: Duration = Duration::from_millis(2500);
 /// The length of a storm.
 const STORM: Duration = Duration::from_secs(18);
 
+/// The length of a drizzle.
+const DRIZZLE: Duration = Duration::from_secs(14);
+
+/// The longest delay of an inner call in it.
+const DRIZZLE_DELAY_MAX: Duration = Duration::from_millis(300);
+
 /// When the long fault of a run comes. By then the clients have written rows for it to harm.
 const LONG_FAULT_AT: Duration = Duration::from_secs(7);
 
@@ -53,6 +59,9 @@ const SPARSE: Pace = Pace { pause_max: Duration::from_millis(2500), draws: 1 };
 /// Faults that leave the cluster whole for most of the time.
 const RARE: Pace = Pace { pause_max: Duration::from_secs(4), draws: 3 };
 
+/// Faults that hardly hold the clients up.
+const MILD: Pace = Pace { pause_max: Duration::from_secs(10), draws: 5 };
+
 /// Steps of moves and merges, which take milliseconds. Reshaping brings them about.
 const STEPS: [Moment; 6] =
     [Moment::Promoted, Moment::Removed, Moment::Transferring, Moment::Frozen, Moment::Absorbing, Moment::Merged];
@@ -68,9 +77,35 @@ pub(super) fn storm(situation: &Situation, knobs: &Knobs, length: Length) -> Pla
     plan
 }
 
+/// A plan with two or three short faults.
+pub(super) fn drizzle(situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
+    let mut plan = short_faults(situation, knobs, length.or(DRIZZLE), MILD);
+    plan.keep_bearable(knobs);
+    plan
+}
+
+/// Leaves a drizzle short delays, which widen the windows of races, and few of the sites that fail. After a failure a
+/// lock or a sequencer may be stuck for a second, so with all of them no two requests would meet.
+pub(super) fn soften_inner_calls(plan: &mut Plan, rng: &mut Rng) {
+    let failing_share = pick(rng, &[0.0, 0.2, 0.5]);
+    for timed in &mut plan.faults {
+        if let Fault::InnerCalls(fault) = &mut timed.fault {
+            fault.delay_max = fault.delay_max.min(DRIZZLE_DELAY_MAX);
+            fault.keep_failures(failing_share, rng);
+        }
+    }
+}
+
 /// A plan with one fault of the kind `name`, and with the short faults that the cluster can bear beside it.
 pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
-    let fault = kind(name).draw(knobs, &mut seeded_rng(knobs.seed, name));
+    let rng = &mut seeded_rng(knobs.seed, name);
+    let mut fault = kind(name).draw(knobs, rng);
+    if let Fault::OldFolder(old) = &mut fault
+        && rng.chance(0.5)
+    {
+        // Mixed seeds seldom copy the folder of a node that runs.
+        (old.node, old.ahead) = (1, Duration::ZERO);
+    }
     let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
     // `--seconds` repeats a run, and takes no fraction.
     let length = length.or(Duration::from_secs(needed.as_secs()));

@@ -14,9 +14,9 @@ use matrixkv::{probe::Area, types::Rng};
 
 pub use self::{gaps::Gaps, situations::SITUATIONS};
 use crate::{
-    knobs::{Knobs, LastingFault, Mix, PROPHET_NODES, millis, pick, seeded_rng, thresholds},
+    knobs::{Knobs, LastingFault, Links, Mix, PROPHET_NODES, micros, millis, pick, seeded_rng, thresholds},
     plan::{Length, Plan, Profile},
-    workload::{self, Copies, Damage, Family, Merges},
+    workload::{self, Copies, Damage, Family, Merges, Restarts},
 };
 
 /// How many times as often as in a mixed seed the clients of a workload ask.
@@ -48,6 +48,11 @@ pub struct Situation {
 enum Course {
     /// Short faults follow each other closely.
     Storm,
+    /// Few faults of machines, in a quick cluster. In a storm clients mostly wait. Here they get several times as many
+    /// requests done, each of which may meet another request, a fault at an inner call or a change of its shard.
+    Drizzle,
+    /// Storms and drizzles in turn.
+    Showers,
     /// One of these faults, which need a whole cluster and take long, amid a few short ones.
     Around(&'static [&'static str]),
     /// One of these faults alone, with tight bounds in time.
@@ -83,10 +88,15 @@ impl Situation {
     /// The run of `seed` in this situation.
     pub fn draw(&self, seed: u64, length: Length) -> (Knobs, Plan) {
         let rng = &mut seeded_rng(seed, "focus");
-        let knobs = self.draw_knobs(seed, rng);
+        let course = match self.course {
+            Course::Showers => self.in_turn(&[Course::Drizzle, Course::Storm], seed),
+            course => course,
+        };
+        let knobs = self.draw_knobs(course, seed, rng);
         let empty = |seconds| Plan::empty(length.or(Duration::from_secs(seconds)));
-        let mut plan = match self.course {
-            Course::Storm => faults::storm(self, &knobs, length),
+        let mut plan = match course {
+            Course::Storm | Course::Showers => faults::storm(self, &knobs, length),
+            Course::Drizzle => faults::drizzle(self, &knobs, length),
             Course::Around(kinds) => faults::around(self.in_turn(kinds, seed), self, &knobs, length),
             Course::Minority => empty(42).with_drawn_faults(&knobs, &Profile::all().only_minority()),
             Course::Trial(kinds) => {
@@ -103,11 +113,14 @@ impl Situation {
         if rng.chance(WITH_INNER_FAULTS) {
             plan = plan.with_inner_calls(&knobs, &self.areas());
         }
+        if let Course::Drizzle = course {
+            faults::soften_inner_calls(&mut plan, rng);
+        }
         (knobs, plan)
     }
 
     /// The runs of a situation take its `kinds` in turn, since chance would leave one out for many cycles.
-    fn in_turn(&self, kinds: &[&'static str], seed: u64) -> &'static str {
+    fn in_turn<T: Copy>(&self, kinds: &[T], seed: u64) -> T {
         let cycle = cycle();
         let before = &cycle[..(seed % cycle.len() as u64) as usize];
         let in_cycle = before.iter().filter(|other| other.name == self.name).count() as u64;
@@ -115,13 +128,14 @@ impl Situation {
         kinds[(runs % kinds.len() as u64) as usize]
     }
 
-    fn draw_knobs(&self, seed: u64, rng: &mut Rng) -> Knobs {
+    fn draw_knobs(&self, course: Course, seed: u64, rng: &mut Rng) -> Knobs {
         let mut knobs = small_cluster(seed, rng);
-        if let Course::Storm = self.course {
+        if let Course::Storm | Course::Drizzle = course {
             // The fourth node takes the replicas that move.
             knobs.nodes = pick(rng, &[3, 4, 4]);
             knobs.prophet_nodes = PROPHET_NODES;
             knobs.load_factor = LOAD_FACTOR;
+            knobs.set(Restarts { rehearses_restarts: true });
             knobs.set(Merges { reshapes: rng.chance(WITH_RESHAPING) });
         }
         knobs.starts = vec![Duration::ZERO; knobs.nodes];
@@ -131,6 +145,9 @@ impl Situation {
             (family.knobs)(&mut knobs, &mut seeded_rng(seed, family.name));
         }
         (self.knobs)(&mut knobs, rng);
+        if let Course::Drizzle = course {
+            quicken(&mut knobs, rng);
+        }
         knobs.with_enough_time()
     }
 
@@ -141,6 +158,14 @@ impl Situation {
     fn areas(&self) -> Vec<Area> {
         self.families().flat_map(|family| family.areas).copied().collect()
     }
+}
+
+/// Takes away the slow links and disks.
+fn quicken(knobs: &mut Knobs, rng: &mut Rng) {
+    let latency = pick(rng, &[(micros(50), micros(300)), (micros(200), millis(3))]);
+    knobs.links = Links { latency, loss: 0.0, late: knobs.links.late.min(0.01), ..knobs.links };
+    knobs.disk_latency = knobs.disk_latency.min((micros(50), millis(2)));
+    knobs.zone_distance = Duration::ZERO;
 }
 
 /// The cluster of `seed` without what takes time from any situation: late starts, slow elections, many shards, and

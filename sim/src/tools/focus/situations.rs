@@ -3,7 +3,7 @@
 use matrixkv::types::Rng;
 
 use super::{
-    Course::{Around, Calm, Lasting, Minority, Storm, Trial},
+    Course::{Around, Calm, Drizzle, Lasting, Minority, Showers, Storm, Trial},
     Situation,
 };
 use crate::{
@@ -21,7 +21,7 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["contention", "detours"],
         thresholds: &["admitted"],
         knobs: busy_registers,
-        course: Storm,
+        course: Showers,
         audits: &["counter done"],
     },
     Situation {
@@ -34,21 +34,30 @@ pub const SITUATIONS: &[Situation] = &[
         audits: &["writes repeated after a change of shards", "shards reshaped"],
     },
     Situation {
+        name: "exactly once",
+        share: 2,
+        families: &["exactly once"],
+        thresholds: &["duplicate", "replay", "remembered"],
+        knobs: |_, _| {},
+        course: Showers,
+        audits: &["writes that may be retried"],
+    },
+    Situation {
         name: "deleted ranges",
         share: 2,
         families: &["deleted ranges", "merges"],
         thresholds: &["range", "fence", "unswept", "merge", "split", "scan"],
         knobs: busy_registers,
-        course: Storm,
+        course: Showers,
         audits: &["tide done", "runs whose borders came to rest"],
     },
     Situation {
         name: "commands",
         share: 3,
         families: &["commands"],
-        thresholds: &["redis", "pipeline"],
+        thresholds: &["redis", "pipeline", "remembered"],
         knobs: tight_limits,
-        course: Storm,
+        course: Showers,
         audits: &["commands done", "lists of all keys"],
     },
     Situation {
@@ -72,12 +81,30 @@ pub const SITUATIONS: &[Situation] = &[
     // Transactions, watches and etcd's API.
     Situation {
         name: "transactions",
-        share: 4,
+        share: 3,
         families: &["transactions"],
         thresholds: &["optimistic", "overdue", "transaction", "cached-cuts", "command-row", "scan-page"],
         knobs: busy_transactions,
-        course: Storm,
+        course: Showers,
         audits: &["transactions done", "transactions scans"],
+    },
+    Situation {
+        name: "stripes",
+        share: 3,
+        families: &["stripes"],
+        thresholds: &[
+            "optimistic",
+            "overdue",
+            "transaction",
+            "cached-cuts",
+            "scan-page",
+            "watch",
+            "remembered",
+            "head",
+        ],
+        knobs: |knobs, _| knobs.set(Watches { watches: 2 }),
+        course: Drizzle,
+        audits: &["stripes read", "stripes scanned"],
     },
     Situation {
         name: "watches",
@@ -85,17 +112,26 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["watches"],
         thresholds: &["watch", "short-", "token", "poll", "admitted"],
         knobs: busy_watches,
-        course: Storm,
+        course: Showers,
         audits: &["watches resumed", "watches that caught up"],
     },
     Situation {
         name: "keyspaces",
-        share: 4,
+        share: 2,
         families: &["keyspaces"],
         thresholds: &[],
         knobs: busy_keyspace,
         course: Storm,
-        audits: &["etcd revisions", "etcd keep-alives", "etcd compactions", "etcd leases that have outlasted a move"],
+        audits: &["etcd revisions", "etcd keyspaces split", "etcd leases that have outlasted a move"],
+    },
+    Situation {
+        name: "keyspace in one shard",
+        share: 3,
+        families: &["keyspaces"],
+        thresholds: &[],
+        knobs: whole_keyspace,
+        course: Drizzle,
+        audits: &["etcd revisions", "etcd keep-alives", "etcd compactions"],
     },
     // Programs and tools.
     Situation {
@@ -104,7 +140,7 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["locks", "batches", "tools"],
         thresholds: &["client"],
         knobs: |_, _| {},
-        course: Storm,
+        course: Showers,
         audits: &[
             "locks granted",
             "results replayed",
@@ -118,8 +154,8 @@ pub const SITUATIONS: &[Situation] = &[
         share: 2,
         families: &["backups"],
         thresholds: &["scan", "store-page", "cached-cuts"],
-        knobs: |_, _| {},
-        course: Storm,
+        knobs: |knobs, rng| knobs.set(Transactions { writes_stripes: rng.chance(0.5), ..knobs.get() }),
+        course: Showers,
         audits: &["backups restored"],
     },
     Situation {
@@ -128,7 +164,7 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["users", "inspection"],
         thresholds: &[],
         knobs: |_, _| {},
-        course: Storm,
+        course: Showers,
         audits: &["users changed", "commands whose effect was seen", "verifications that found all data sound"],
     },
     // Disks lose no data.
@@ -139,7 +175,7 @@ pub const SITUATIONS: &[Situation] = &[
         thresholds: &["flushed", "run-piece", "commit-blocks", "admitted"],
         knobs: busy_registers,
         course: Storm,
-        audits: &["promises compared with a disk"],
+        audits: &["promises compared with a disk", "restarts rehearsed"],
     },
     Situation {
         name: "thousands of keys",
@@ -288,16 +324,27 @@ fn busy_watches(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.clients = 4;
     knobs.think_max = millis(200);
     knobs.workloads.insert(pick(rng, &[Clients::Transactions, Clients::Leases, Clients::Tide]));
+    if knobs.has_transactions() {
+        busy_transactions(knobs, rng);
+    }
 }
 
 /// The workload splits and moves the shards of its keyspace by itself.
 fn busy_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.etcd_clients = rng.between(5, 10) as usize;
+    knobs.set(Etcd { races_leases: true, ..knobs.get() });
     if !knobs.get::<Etcd>().has_stalled_crowd && rng.chance(0.4) {
         // The cache then has some of the keys.
         knobs.thresholds.insert("etcd-tail-bytes".into(), 4000);
     }
     knobs.set(Merges { reshapes: false });
+}
+
+/// In one shard a revision costs a tenth of the entries.
+fn whole_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
+    busy_keyspace(knobs, rng);
+    knobs.set(Etcd { stays_in_one_shard: true, ..knobs.get() });
+    knobs.shard_capacity = Knobs::usual().shard_capacity;
 }
 
 /// Minutes cost least in three nodes with one quiet shard and rare heartbeats.
