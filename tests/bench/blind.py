@@ -33,8 +33,10 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def passes_without_bug(simulator: str, kept: str) -> bool:
-    command = ["run", "--plan"] if kept.endswith(".toml") else ["story"]
+def passes_without_bug(simulator: str, line: str) -> bool:
+    """Repeats the failed run whose plan, story or range of engine seeds ends this line."""
+    kept = line.split()[-1]
+    command = {".toml": ["run", "--plan"], ".txt": ["story"]}.get(Path(kept).suffix, ["engine", "--seeds"])
     return subprocess.run([simulator, *command, kept], stdout=subprocess.DEVNULL, check=False).returncode == 0
 
 
@@ -56,11 +58,11 @@ def hunt(simulator: str, bug: int, first_seed: int) -> Result:
         for line in child.stdout:
             if RAN in line:
                 result.ran = cpu_seconds(child.pid)
-            elif re.match(r"(seed \d+:|schedule \d+) FAILED", line):
+            elif re.match(r"(seed \d+:|schedule \d+|engine seed \d+) FAILED", line):
                 result.found = cpu_seconds(child.pid)
                 result.violation = f"{line.strip()} {next(child.stdout).strip()}"
-            elif line.startswith("kept as") and result.found is not None:
-                if passes_without_bug(simulator, line.split()[-1]):
+            elif re.match(r"kept as|again: .* engine --seeds", line) and result.found is not None:
+                if passes_without_bug(simulator, line):
                     break
                 print(f"this fails without a bug too: {result.violation}", file=sys.stderr)
                 result = Result(result.ran)
