@@ -190,7 +190,7 @@ impl<'a> Hunter<'a> {
 
     /// Its report has the seed, which is all that repeats it.
     fn crash_engine(&self, seed: u64) {
-        let is_good = super::engine::passes(seed);
+        let Some(is_good) = unless_interrupted(move || super::engine::passes(seed)) else { return };
         let mut totals = self.totals();
         totals.engine_seeds += 1;
         totals.failed_engine_seeds += u64::from(!is_good);

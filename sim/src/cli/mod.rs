@@ -61,7 +61,7 @@ enum Command {
     Shrink(plans::Shrink),
     /// Run many seeds; exit status 1 if one fails
     Sweep(sweep::Arguments),
-    /// Run fresh seeds and the explorer, save each failure, and list what was never reached
+    /// Run fresh seeds, the explorer and the engine, keep each failure, and list what was never reached
     Hunt(hunt::Hunt),
     /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
     Explore(explore::Explore),

@@ -42,7 +42,7 @@ const NO_REST: f64 = 0.4;
 /// A streak lasts for about one call and its backoff.
 const STREAK_MAX: Duration = Duration::from_millis(250);
 
-/// The chance that a site strikes in a streak, whether it rests or not.
+/// The least chance that a site strikes in a streak, whether it rests or not.
 const IN_STREAK: f64 = 0.4;
 
 /// A delay is drawn below its limit, which is first halved up to so many times. Most delays should outlast a commit,
@@ -65,7 +65,7 @@ pub struct InnerCalls {
     pub sites: Option<Vec<String>>,
     /// The probability that a site strikes when it is reached, unless it rests.
     pub chance: f64,
-    /// The probability that a failure makes the next calls of its part on its node fail more often.
+    /// The probability that a failure makes the next calls of its part on its node fail more often, up to 0.9.
     #[serde(default)]
     pub streak: f64,
     /// The longest time for which a site rests after a strike and its delay.
@@ -94,7 +94,7 @@ impl InnerCalls {
         InnerCalls {
             sites: Some(buggify::declared().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
             chance: pick(rng, &[0.1, 0.25, 0.5]),
-            // Busier clients can spare more of their requests.
+            // Busier clients can spare more of their requests, for streaks and for shorter rests.
             streak: if knobs.load_factor > 1 { 0.5 } else { 0.0 },
             rest: millis(pick(rng, &[1000, 3000, 6000])) / knobs.load_factor.isqrt(),
             delay_max: (knobs.election_timeout() * pick(rng, &[1, 4, 12]) / 4).min(SPAN_MAX),
@@ -173,10 +173,12 @@ impl FaultType for InnerCalls {
         if enabled.is_empty() {
             return Err("sites: the list is empty; leave the key out to enable all sites".into());
         }
-        for (key, chance) in [("chance", self.chance), ("streak", self.streak)] {
-            if !(0.0..=1.0).contains(&chance) {
-                return Err(format!("{key}: {chance}, must be 0 to 1"));
-            }
+        if !(0.0..=1.0).contains(&self.chance) {
+            return Err(format!("chance: {}, must be 0 to 1", self.chance));
+        }
+        // Sites do not rest in a streak, so each one has to end.
+        if !(0.0..=0.9).contains(&self.streak) {
+            return Err(format!("streak: {}, must be 0 to 0.9", self.streak));
         }
         // A refusal takes no time, so without a rest a loop of retries might never wait.
         for (key, span) in [("rest", self.rest), ("delay-max", self.delay_max)] {
@@ -219,9 +221,12 @@ impl SiteState {
         streak_until: &mut Duration,
     ) -> Option<Duration> {
         let rng = &mut self.rng;
-        let is_in_streak = now < *streak_until && site.name != YIELD;
-        let strikes =
-            if is_in_streak { rng.chance(IN_STREAK) } else { now >= self.rests_until && rng.chance(fault.chance) };
+        let is_in_streak = now < *streak_until && site.effect == Effect::Failure;
+        let strikes = if is_in_streak {
+            rng.chance(IN_STREAK.max(fault.chance))
+        } else {
+            now >= self.rests_until && rng.chance(fault.chance)
+        };
         if !strikes {
             return None;
         }
@@ -235,8 +240,9 @@ impl SiteState {
         if !rng.chance(NO_REST) {
             self.rests_until = now + delay + rng.duration(Duration::ZERO, fault.rest);
         }
-        let begins_streak = site.effect == Effect::Failure && fault.streak > 0.0 && rng.chance(fault.streak);
-        *streak_until = if begins_streak { now + STREAK_MAX } else { Duration::ZERO };
+        if site.effect == Effect::Failure && fault.streak > 0.0 {
+            *streak_until = if rng.chance(fault.streak) { now + STREAK_MAX } else { Duration::ZERO };
+        }
         Some(delay)
     }
 }

@@ -76,7 +76,12 @@ pub const SITUATIONS: &[Situation] = &[
         thresholds: &[],
         knobs: age,
         course: Calm,
-        audits: &["runs whose locks ended on time", "runs of twelve minutes"],
+        audits: &[
+            "runs whose locks ended on time",
+            "TTLs that ended on time after a split",
+            "TTLs that ended on time after a merge",
+            "runs of twelve minutes",
+        ],
     },
     // Transactions, watches and etcd's API.
     Situation {
@@ -104,7 +109,7 @@ pub const SITUATIONS: &[Situation] = &[
         ],
         knobs: |knobs, _| knobs.set(Watches { watches: 2 }),
         course: Drizzle,
-        audits: &["stripes read", "stripes scanned"],
+        audits: &["stripes read by transactions", "stripes scanned"],
     },
     Situation {
         name: "watches",

@@ -53,7 +53,7 @@ pub struct Etcd {
     pub is_dense: bool,
     /// Whether clients attach keys to leases that are being revoked, and renew leases at a sequencer that was deposed.
     pub races_leases: bool,
-    /// Whether no administrator splits the keyspace.
+    /// Whether this workload leaves out its own splits of the keyspace.
     pub stays_in_one_shard: bool,
     /// Whether a crowd of watchers stops reading while large values are written, so that a node's memory for events runs
     /// out if it has `short-queues`.
@@ -99,6 +99,11 @@ impl Workload for Etcd {
         }
         if knobs.etcd_clients > 0 && !knobs.all_know(ClusterVersion::ETCD) {
             return Err("etcd-clients: builds before cluster version 14 do not serve etcd's API".into());
+        }
+        for (name, is_set) in [("races-leases", self.races_leases), ("stays-in-one-shard", self.stays_in_one_shard)] {
+            if is_set && knobs.etcd_clients == 0 {
+                return Err(format!("{name}: it has no effect without etcd-clients"));
+            }
         }
         if self.races_reservation && (covers_all_keys(knobs) || self.restores_keyspace) {
             return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());

@@ -1,6 +1,7 @@
 //! A node can start from what a power cut leaves, at any moment. A run has time for few real restarts, and the next
 //! write or snapshot soon hides a wrong row. So after each rare probe the simulator copies the synced bytes of that
-//! node's disk, inspects the copy, and opens a store on it. The node notices nothing.
+//! node's disk, inspects the copy, and opens a store on it. The node notices nothing. The copy has the files under
+//! their present names, so only real restarts judge the syncs of the folder.
 
 use std::{path::Path, time::Duration};
 

@@ -78,7 +78,6 @@ pub async fn ask_all(world: World, plan: Plan) {
 
 /// Reports a violation unless `what` has found the same for all [`KEYS`].
 pub fn demand_equal<T: PartialEq + std::fmt::Debug>(world: &World, what: &str, found: [T; KEYS.len()]) {
-    world.record().count("stripes read", 1);
     if found.iter().any(|value| *value != found[0]) {
         let why = format!("{KEYS:?} are only written together, and {what} finds {found:?}");
         world.record().violation(Invariant::Transactions, world.now(), why);
@@ -149,6 +148,7 @@ impl Striper {
         if let Some(results) = elements(&body["results"]).first_chunk() {
             let found = results.each_ref().map(|result| &result["value"]);
             demand_equal(&self.client.cluster, &format!("a transaction through node{node}"), found);
+            self.client.cluster.record().count("stripes read by transactions", 1);
         }
     }
 

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     client::Client,
     cluster::Cluster,
-    fault::{merge, split},
+    fault::{merge, post, split},
     knobs::{pick, seeded_rng},
     show,
 };
@@ -58,23 +58,35 @@ pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), St
     locker.wait_for_end().await;
     locker.demand_gone_in_cut(nodes[0]).await?;
     for change in [Change::Transfer, Change::Split, Change::Merge] {
-        locker.ask(nodes[0], "PUT", &format!("/kv/{UNREAD}?ttl={}ms", LONG.as_millis()), None).await?;
+        locker.put_unread(nodes[0]).await?;
         locker.take(nodes[0], LONG).await?;
         locker.client.cluster.sleep(AGE).await;
-        locker.change_shard(nodes[0], change).await;
+        let is_changed = locker.change_shard(nodes[0], change).await;
         locker.wait_for_end().await;
         locker.demand_gone(nodes[0], PATH).await?;
         locker.demand_unread_removed(change).await?;
+        let counter = format!("TTLs that ended on time after a {}", change.name());
+        locker.client.cluster.record().count(&counter, is_changed.into());
     }
     Ok(())
 }
 
 /// A change of the lock's shard. After the split the lock is in the right shard, which the merge ends.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 enum Change {
     Transfer,
     Split,
     Merge,
+}
+
+impl Change {
+    fn name(self) -> &'static str {
+        match self {
+            Change::Transfer => "transfer",
+            Change::Split => "split",
+            Change::Merge => "merge",
+        }
+    }
 }
 
 #[derive(Default)]
@@ -142,35 +154,43 @@ impl<G: Cluster> Locker<G> {
         Ok(())
     }
 
+    async fn put_unread(&mut self, node: usize) -> Result<(), String> {
+        let path = format!("/kv/{UNREAD}?ttl={}ms", LONG.as_millis());
+        match self.ask(node, "PUT", &path, None).await?.status {
+            200 => Ok(()),
+            status => Err(format!("the cluster is calm, and node{node} answers {status} to PUT {path}")),
+        }
+    }
+
     /// The unread key was written before the lock, so it has expired too.
     async fn demand_unread_removed(&self, change: Change) -> Result<(), String> {
         let (cluster, range) = (&self.client.cluster, KeyRange::of_key(UNREAD.as_bytes()));
         while !cluster.record().observer.model().rows.is_empty(&range) {
             if self.is_over(cluster.now().saturating_sub(REMOVED_WITHIN)) {
                 let age = show::time(cluster.now() - self.lock.granted);
-                return Err(format!(
-                    "a key with a TTL of {} is still there after {age} and a {change:?}",
-                    show::time(LONG)
-                ));
+                let (ttl, change) = (show::time(LONG), change.name());
+                return Err(format!("a key with a TTL of {ttl} is still there after {age} and a {change}"));
             }
             cluster.sleep(STEP).await;
         }
         Ok(())
     }
 
-    /// A shard that is changing may refuse.
-    async fn change_shard(&mut self, node: usize, change: Change) {
-        let cluster = self.client.cluster.clone();
+    /// Whether the change was accepted. A shard that is changing may refuse.
+    async fn change_shard(&mut self, node: usize, change: Change) -> bool {
+        let (cluster, number) = (&self.client.cluster, node as u64);
         match change {
             Change::Transfer => {
                 let shards = cluster.record().observer.model().shards.descriptors();
-                let Some(shard) = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes())) else { return };
+                let Some(shard) = shards.iter().find(|shard| shard.range.contains(KEY.as_bytes())) else {
+                    return false;
+                };
                 let store = pick(&mut self.rng, &shard.peers).store;
                 let body = json!({ "command": "transfer-leader", "shard": shard.id.0, "store": store.0 });
-                self.client.send(node, "POST", "/operators", None, body.to_string().as_bytes()).await;
+                post(cluster, number, "/operators", body.to_string()).await
             }
-            Change::Split => _ = split(&cluster, node as u64, KEY).await,
-            Change::Merge => _ = merge(&cluster, node as u64, KEY).await,
+            Change::Split => split(cluster, number, KEY).await,
+            Change::Merge => merge(cluster, number, KEY).await,
         }
     }
 
