@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use super::{ROOT, code, files};
 
-const FOLDERS: [&str; 2] = ["src/service", "src/core/store"];
+const FOLDERS: [&str; 3] = ["src/service", "src/core/store", "src/core/engine"];
 
 /// The paragraph after `Invariant:`, or the items after `Invariants:`, each as one line.
 fn stated(source: &str) -> Vec<String> {

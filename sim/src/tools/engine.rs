@@ -5,6 +5,7 @@
 //! - a prefix of the unsynced batches survives (a batch whose commit failed counts as the last of them), and no batch
 //!   survives in part;
 //! - rows that were visible after a recovery survive every later crash, since the node acts on them;
+//! - its extents, their live bytes and its runs are those that a recount finds, as they are after each flush;
 //! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
 use std::{
@@ -179,7 +180,7 @@ impl Victim {
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
             if ends_segment && engine.end_segment().is_err()
-                || (0..parts).any(|_| engine.flush().is_err())
+                || (0..parts).any(|_| flush_and_audit(engine).is_err())
                 || self.upkeep(engine, &mut shrinking).is_err()
             {
                 assert!(self.has_met_fault(), "a flush failed without a fault");
@@ -326,6 +327,7 @@ impl Victim {
     /// Checks that the rows are one of the allowed states. From here on, only that state is allowed.
     fn check(&mut self, engine: &Engine) {
         let found = rows(engine).expect("an open engine can be read");
+        engine.audit().expect("an open engine can be read");
         let states = std::mem::take(&mut self.states);
         let kept = states.iter().rposition(|state| *state == found);
         let kept = kept.expect("the rows match none of the allowed states");
@@ -338,6 +340,13 @@ impl Victim {
         self.lost += lost;
         self.states = vec![found];
     }
+}
+
+/// Does a part of a flush, and recounts the files after the last one.
+fn flush_and_audit(engine: &Engine) -> Result<(), EngineError> {
+    let was_due = engine.must_flush();
+    let has_more = engine.flush()?;
+    if was_due && !has_more { engine.audit() } else { Ok(()) }
 }
 
 /// The engine's file.

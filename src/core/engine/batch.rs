@@ -1,176 +1,20 @@
-//! [`View`]: the engine as of one commit. [`Batch`]: a view with changes on top, which reads its own writes.
+//! A view with changes on top, which reads its own writes.
 
-use std::{cell::Cell, ops::Bound, sync::Arc};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Table,
-    flushed::{Prefetched, Scanned, Scrubbed, Tables},
-    heads,
+    EngineError, Glimpse, Table, View, heads,
     key::{Key, end_of},
-    layers::{self, Layer, Merged, key_of},
-    quotes::{Quotes, ROW_BYTES_MIN},
-    read_ahead::ReadAhead,
-    record::{AllChanges, Source},
+    memtable::layers::{self, key_of},
     row_hash,
+    tree::flushed::Scanned,
+    wal::{
+        record::{AllChanges, Source},
+        references::{ROW_BYTES_MIN, References},
+    },
 };
-
-thread_local!(static ROWS_SCANNED: Cell<u64> = const { Cell::new(0) });
-
-/// The rows that scans have read on this thread. The simulator charges CPU time for them, and no decision reads it.
-pub fn rows_scanned() -> u64 {
-    ROWS_SCANNED.get()
-}
-
-/// The state right after a commit. Cheap to clone.
-#[derive(Clone)]
-pub struct View(Arc<State>);
-
-struct State {
-    tables: Arc<Tables>,
-    /// The oldest first.
-    layers: Vec<Arc<Layer>>,
-    /// False if [`Table::Heads`] is empty, as it mostly is. That saves each read and write a look into it.
-    may_have_heads: bool,
-}
-
-impl View {
-    pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>) -> View {
-        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
-        let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
-        View(Arc::new(State { tables, layers, may_have_heads }))
-    }
-
-    /// The number of memtable layers into which a read may look.
-    pub(crate) fn layers(&self) -> usize {
-        self.0.layers.len()
-    }
-
-    fn is_format_raised(&self) -> bool {
-        self.0.tables.values.is_some()
-    }
-
-    /// The value at `key`.
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_as(table, key)
-    }
-
-    /// As [`Self::get`], without a read of a long value.
-    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
-        self.get_as(table, key)
-    }
-
-    #[inline]
-    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if self.0.may_have_heads
-            && let Some(row) = self.joined(table, key)?
-        {
-            return Ok(Some(row));
-        }
-        self.stored(table, key)
-    }
-
-    /// See [`heads::joined`].
-    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
-    }
-
-    /// The row as its table has it, without a newer head.
-    #[inline]
-    fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
-        match layers::find(&self.0.layers, table, key) {
-            Some(change) => Ok(change.clone().map(T::from)),
-            None => self.0.tables.get(table, &Key::new(key)),
-        }
-    }
-
-    /// False if [`Self::get`] would wait for the disk to read a long value.
-    pub(crate) fn is_value_cached(&self, table: Table, key: &[u8]) -> bool {
-        let (key, State { tables, layers, .. }) = (Key::new(key), &*self.0);
-        let place = || tables.place(table, &key).ok().flatten().zip(tables.values.as_ref());
-        layers::find(layers, table, &key).is_some() || place().is_none_or(|(place, values)| values.is_cached(&place))
-    }
-
-    /// Brings the row at `key` into the caches without keeping it, and gives its length.
-    pub(crate) fn prefetch(&self, table: Table, key: &[u8]) -> Result<usize, EngineError> {
-        Ok(self.stored(table, key)?.map_or(0, |Prefetched(bytes)| bytes))
-    }
-
-    /// As [`Self::prefetch`], for the rows of [`Self::scan`]. Each length includes the key.
-    pub(crate) fn prefetch_range(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<usize, EngineError>> + use<>, EngineError> {
-        Ok(self.scan_stored(table, start, end)?.map(|row| row.map(|(key, Prefetched(bytes))| key.len() + bytes)))
-    }
-
-    /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
-    pub fn scan(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        Ok(self.with_heads(table, ReadAhead::new(self.scan_stored(table, start, end)?, self.0.tables.clone(), table)))
-    }
-
-    /// As [`Self::scan`], without a read of a long value.
-    pub(crate) fn scan_glimpses(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
-        self.scan_as(table, start, end)
-    }
-
-    /// As [`Self::scan`], and reads all bytes that these rows have on the disk.
-    pub(crate) fn scrub(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
-    }
-
-    fn scan_as<T: Scanned>(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        Ok(self.with_heads(table, self.scan_stored(table, start, end)?))
-    }
-
-    /// Counts the stored `rows` of a scan, and gives each its newer head.
-    fn with_heads<T: Scanned, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
-        &self,
-        table: Table,
-        rows: I,
-    ) -> impl Iterator<Item = I::Item> + use<T, I> {
-        let with_heads = self.0.may_have_heads.then(|| self.clone());
-        rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&with_heads, row) {
-            (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
-            (_, row) => row,
-        })
-    }
-
-    fn scan_stored<T: Scanned>(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        // redb accepts a reversed range, but it is a mistake of ours.
-        assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
-        let rows = self.0.tables.clone().scan(table, start, end)?;
-        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, start, end, rows))
-    }
-}
 
 /// When the changes of a batch must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -206,8 +50,8 @@ pub struct Batch {
     /// See [`Batch::applies_part`].
     later_bytes: u32,
     /// Long rows, each with the end of the command that wrote it.
-    hints: Quotes,
-    /// As [`State::may_have_heads`], changes included.
+    hints: References,
+    /// As [`View::may_have_heads`], changes included.
     may_have_heads: bool,
 }
 
@@ -215,7 +59,7 @@ impl Batch {
     /// An empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
-            may_have_heads: view.0.may_have_heads,
+            may_have_heads: view.may_have_heads(),
             view,
             changes: AllChanges::new(),
             bytes: 0,
@@ -224,7 +68,7 @@ impl Batch {
             undo: Vec::new(),
             command: None,
             later_bytes: 0,
-            hints: Quotes::new(),
+            hints: References::new(),
         }
     }
 
@@ -338,7 +182,7 @@ impl Batch {
     /// Writes a row of [`Table::Data`] whose last `value_bytes` are those of the present row. They are not written
     /// again, but reads cost more until the next change of the row, such as [`Self::put_back`].
     pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        if value_bytes < heads::VALUE_BYTES_MIN.get() || self.view.0.tables.heads.is_none() {
+        if value_bytes < heads::VALUE_BYTES_MIN.get() || !self.view.allows_heads() {
             self.change(Table::Data, Key::new(key), Some(row));
             return;
         }
@@ -482,8 +326,8 @@ impl Batch {
         &self.changes
     }
 
-    /// The changes, and the hints for [quotes](super::quotes).
-    pub(super) fn into_changes(self) -> (AllChanges, Quotes) {
+    /// The changes, and the hints for [references](super::wal::references).
+    pub(super) fn into_changes(self) -> (AllChanges, References) {
         (self.changes, self.hints)
     }
 }

@@ -5,11 +5,12 @@
 //! row in `heads`    length of the value, head
 //! ```
 //!
-//! Invariant: a row in `heads` has a row in `data`, and is removed by the batch that changes that row.
+//! Invariant: a row in `heads` has a row in `data`, and is removed by the batch that changes that row
+//! (test `rows_read_as_they_were_written_over_flushes_and_starts`).
 
 use bytes::Bytes;
 
-use super::{EngineError, Table, flushed::Scanned};
+use super::{EngineError, Table, tree::flushed::Scanned};
 use crate::threshold::{Threshold, threshold};
 
 /// A shorter value is written again, which costs less than a second row.

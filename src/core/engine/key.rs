@@ -16,7 +16,7 @@ pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
 
 /// Ordered as its bytes are.
 #[derive(Clone, Debug)]
-pub(super) struct Key {
+pub struct Key {
     bytes: SortKey,
     /// Whether there was no such row before the first of these changes, see [`super::Batch::put_new`]. A map keeps
     /// the key of its first insertion, and so this flag.

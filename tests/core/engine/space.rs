@@ -52,7 +52,7 @@ pub(super) fn reclaim(
     let (mut slack, mut shrinkings) = (0, 0);
     for _ in 0..seconds {
         let due;
-        (slack, due) = reclaimer.look(engine, disk, Path::new(FILE), Some(live)).unwrap();
+        (slack, due) = engine.look_for_slack(reclaimer, disk, Path::new(FILE), Some(live)).unwrap();
         let Some(mut shrinking) = due else { continue };
         while !shrinking.is_done() {
             while engine.flush().unwrap() {}

@@ -19,14 +19,15 @@ use super::FORMAT;
 use crate::{
     engine::{
         EngineError, Table, View,
-        backend::{BLOCK_BYTES, SUM_BYTES, Unwritten, check},
-        checkpoint::mark,
-        files::{CACHE_BYTES, beside},
-        flushed::Tables,
-        format_in,
-        journal::{HEAD_BYTES, Mark, durable},
-        layers::{self, Layer},
-        record,
+        memtable::layers::{self, Layer},
+        numbers::BatchNumber,
+        tree::backend::{BLOCK_BYTES, SUM_BYTES, Unwritten, check},
+        tree::files::{CACHE_BYTES, beside},
+        tree::flushed::Tables,
+        tree::mark::format_in,
+        tree::mark::mark,
+        wal::journal::{HEAD_BYTES, Mark, durable},
+        wal::record,
     },
     env::{DAMAGED, Disk, File, ReadFault},
 };
@@ -70,7 +71,7 @@ impl OldFile {
             other => other.definition(),
         };
         let view = View::new(Tables::open_as(&database, definition)?, vec![Arc::new(batches)]);
-        let next_mark = Mark { number: last.number + 1, sum: record::sum(last.sum, b"migrated") };
+        let next_mark = Mark { number: last.number.next(), sum: record::sum(last.sum, b"migrated") };
         Ok(OldFile { path: path.to_owned(), view, next_mark, database })
     }
 
@@ -106,12 +107,12 @@ fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Ma
     let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
     read.map_err(|why| error(&format!("it has the latest commits, and cannot be read: {why}")))?;
     let (mut changes, mut last) = (Layer::new(), held);
-    for record in record::found(&bytes[HEAD_BYTES..], held.sum).iter().filter(|record| record.number > held.number) {
+    for record in record::found(&bytes[HEAD_BYTES..], held.sum).iter().filter(|record| record.number > held.number.0) {
         let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a record"))?;
         layers::add(&mut changes, batch);
-        last = Mark { number: record.number, sum: record.sum };
+        last = Mark { number: BatchNumber(record.number), sum: record.sum };
     }
-    if durable(&bytes).is_none_or(|durable| last.number < durable) {
+    if durable(&bytes).is_none_or(|durable| last.number.0 < durable) {
         return Err(EngineError::wrong_bytes(format!("{}: it lacks batches that were synced", path.display())));
     }
     Ok((changes, last))

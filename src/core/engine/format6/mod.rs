@@ -29,14 +29,14 @@ pub(crate) use self::rows::{KEY_VERSION, OWN_SETTINGS, decode, prophet_command, 
 use self::{file::OldFile, rows::Converter};
 use super::{
     EngineError, Table,
-    backend::has_older_layout,
-    files::{aside, make_aside, replace},
-    initialise,
+    tree::backend::has_older_layout,
+    tree::files::{aside, make_aside, replace},
+    tree::mark::initialise,
 };
 use crate::{config::ClusterSettings, env::Disk};
 
 /// The format that a start migrates.
-pub const FORMAT: u64 = 6;
+pub const FORMAT: u64 = super::MIGRATED_FORMAT;
 
 /// Bytes of rows in one transaction of the copy. redb keeps a list of each transaction's pages in memory.
 const TRANSACTION_BYTES: usize = 64 << 20;

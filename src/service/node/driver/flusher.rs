@@ -133,7 +133,8 @@ impl<E: Env> Work<E> {
             };
             // The look comes first, since a busy engine always has something to flush.
             if let Some(live) = look {
-                let look = move || reclaimer.look(&engine, &disk, &path, live).map(|found| (found, reclaimer));
+                let look =
+                    move || engine.look_for_slack(&mut reclaimer, &disk, &path, live).map(|found| (found, reclaimer));
                 let ((slack, due), reclaimer) = self.env.disk().offload(look).await?;
                 let mut state = lock(&self.state);
                 (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));

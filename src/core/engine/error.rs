@@ -1,0 +1,85 @@
+//! The errors of an engine.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+
+use super::{FORMAT_VERSION, MIGRATED_FORMAT, PLAIN_FORMAT};
+use crate::{
+    env::{DAMAGED, ReadFault},
+    types::brief,
+};
+
+/// A failure of the disk or of the stored data. The node exits, unless it can repair what is damaged.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum EngineError {
+    /// An error of redb or of the disk.
+    #[error("{0}")]
+    Disk(String),
+    /// A page or the journal cannot be read as it was written. The node may replace its files.
+    #[error("{1}")]
+    BadFile(ReadFault, String),
+    /// Another version of MatrixKV wrote the file.
+    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
+    Format {
+        /// The file.
+        path: PathBuf,
+        /// The file's version.
+        found: u64,
+    },
+    /// A row cannot be decoded.
+    #[error("a row is damaged: {0}")]
+    Damaged(String),
+    /// The long value of this key is damaged. The engine goes on, and [can repair it](super::Engine::repair).
+    #[error("store.values: the value of \"{}\" is not what was written there: {DAMAGED}", brief(.0))]
+    DamagedValue(Bytes),
+}
+
+/// The advice for an administrator whose folder has the format `found`.
+fn remedy(found: u64) -> &'static str {
+    match found {
+        MIGRATED_FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
+        FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
+        _ => {
+            "No release wrote this format, and it cannot be migrated. Start the build that wrote it, read the keys with \
+             its `matrixkv ctl scan`, and write them to a new cluster with `matrixkv ctl load`"
+        }
+    }
+}
+
+impl EngineError {
+    pub(super) fn disk(error: impl Into<redb::Error>) -> Self {
+        match error.into() {
+            redb::Error::Io(error) => Self::io(&error),
+            error @ redb::Error::Corrupted(_) => Self::wrong_bytes(error),
+            error => Self::Disk(error.to_string()),
+        }
+    }
+
+    /// An error of the disk, with its [`ReadFault`] if it has one.
+    pub fn io(error: &std::io::Error) -> Self {
+        match ReadFault::of(error) {
+            Some(fault) => Self::BadFile(fault, error.to_string()),
+            None => Self::Disk(error.to_string()),
+        }
+    }
+
+    pub(super) fn wrong_bytes(why: impl std::fmt::Display) -> Self {
+        Self::io(&ReadFault::WrongBytes.error(why.to_string()))
+    }
+
+    /// This error of the disk with another text. Its kind stays.
+    pub(super) fn reworded(self, text: impl FnOnce(String) -> String) -> Self {
+        match self {
+            Self::Disk(why) => Self::Disk(text(why)),
+            Self::BadFile(fault, why) => Self::BadFile(fault, text(why)),
+            other => other,
+        }
+    }
+}
+
+impl From<crate::wire::CodecError> for EngineError {
+    fn from(error: crate::wire::CodecError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}

@@ -1,0 +1,117 @@
+//! Reads the files of an engine that cannot be opened, since its journal or its [runs] are damaged. Both have newer
+//! rows than the tree, so the result may lack writes, and says for which keys. Nothing is committed.
+
+use std::{collections::BTreeMap, path::Path, sync::Arc};
+
+use redb::{Database, ReadableDatabase as _, ReadableTable as _};
+
+use crate::{
+    engine::{
+        EngineError, VALUES_FORMAT, View,
+        health::Health,
+        tree::deferred::Row,
+        tree::files::{CACHE_BYTES, beside, reattach},
+        tree::flushed::Tables,
+        tree::mark::format_in,
+        tree::mark::mark,
+        tree::runs::{self, LAST_PIECE, RUNS},
+        value_log::{self, ValueLog},
+        wal::journal::Journal,
+    },
+    env::Disk,
+    types::KeyRange,
+};
+
+/// The pieces of runs, by flush and number.
+type Pieces = BTreeMap<(u64, u32), Vec<u8>>;
+
+/// The readable rows of damaged files.
+pub struct Salvage {
+    view: View,
+    /// The keys whose last writes may be missing.
+    pub outdated: Option<KeyRange>,
+    health: Arc<Health>,
+    /// The view reads through it.
+    _database: Database,
+}
+
+impl Salvage {
+    /// Reads the engine at `path`. redb reads nothing after an error, and writes its header whenever it opens a file.
+    /// So each attempt takes a `new_disk`, which should keep writes from the real one.
+    pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<Salvage, EngineError> {
+        let open = |health| reattach(new_disk().open(path).map_err(EngineError::disk)?, CACHE_BYTES, health);
+        let health = Arc::<Health>::default();
+        let database = open(health.clone())?;
+        let read = database.begin_read().map_err(EngineError::disk)?;
+        let (_, found, is_whole) = Journal::read(&new_disk(), &beside(path), mark(&read)?)?;
+        let (mut deferred, mut long_values, mut outdated) = (Arc::default(), None, None);
+        if format_in(&read)? >= VALUES_FORMAT {
+            let (mut before, mut behind) = (Pieces::new(), Pieces::new());
+            let has_gap = read_pieces(&open(Arc::default())?, false, &mut before).is_err();
+            if has_gap {
+                // It ends at the damage, too.
+                let _ = read_pieces(&open(Arc::default())?, true, &mut behind);
+            }
+            let sliced = before.keys().chain(behind.keys()).filter(|(_, nth)| *nth == LAST_PIECE);
+            let sliced = Vec::from_iter(sliced.map(|(flush, _)| *flush));
+            let (before, behind) = (join(before), join(behind));
+            let (first, second) = (rows_of(&before), rows_of(&behind));
+            outdated = has_gap.then(|| between(first.last(), second.first()));
+            deferred = Arc::new(runs::waiting(&read, [first, second].concat(), &sliced).map_err(EngineError::disk)?);
+            let path = value_log::path_beside(path);
+            let file = new_disk().open(&path).map_err(EngineError::disk)?;
+            long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
+        }
+        let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
+        let view = View::new(Tables::open(&database, deferred, long_values)?, layers);
+        let outdated = if is_whole { outdated } else { Some(KeyRange::all()) };
+        Ok(Salvage { view, outdated, health, _database: database })
+    }
+
+    /// The rows; `None` once a read has met a damaged page.
+    pub fn view(&self) -> Option<View> {
+        self.health.error().is_none().then(|| self.view.clone())
+    }
+}
+
+fn read_pieces(database: &Database, is_backwards: bool, pieces: &mut Pieces) -> Result<(), redb::Error> {
+    let table = database.begin_read()?.open_table(RUNS)?;
+    let mut all = table.iter()?;
+    while let Some((key, piece)) = if is_backwards { all.next_back() } else { all.next() }.transpose()? {
+        pieces.insert(key.value(), piece.value().to_vec());
+    }
+    Ok(())
+}
+
+/// The bytes of each flush, and whether they begin with its first piece.
+fn join(pieces: Pieces) -> BTreeMap<u64, (bool, Vec<u8>)> {
+    let mut runs = BTreeMap::new();
+    for ((flush, nth), piece) in pieces {
+        runs.entry(flush).or_insert((nth == 0, Vec::new())).1.extend(piece);
+    }
+    runs
+}
+
+/// The whole rows of these runs. A piece may begin and end inside a row.
+fn rows_of(runs: &BTreeMap<u64, (bool, Vec<u8>)>) -> Vec<Row<'_>> {
+    let mut all = Vec::new();
+    for (flush, (has_start, bytes)) in runs {
+        let from = |start: usize| {
+            let mut rest = &bytes[start..];
+            let rows = Vec::from_iter(std::iter::from_fn(|| Row::take(&mut rest).filter(|row| row.flush.0 == *flush)));
+            // The rows of a run ascend. A run without its start has its end, so they fill the rest exactly.
+            let end = start + rows.iter().map(Row::bytes).sum::<usize>();
+            (*has_start || end == bytes.len() && rows.is_sorted_by_key(|row| row.key)).then_some(rows)
+        };
+        all.extend((0..bytes.len()).find_map(from).unwrap_or_default());
+    }
+    all
+}
+
+/// The keys of the rows that are missing between these two. Those of other flushes may be any.
+fn between(before: Option<&Row>, behind: Option<&Row>) -> KeyRange {
+    match before.zip(behind).filter(|(before, behind)| before.flush == behind.flush) {
+        Some((before, behind)) => KeyRange { start: [before.key, &[0]].concat(), end: behind.key.to_vec() },
+        None => KeyRange::all(),
+    }
+}

@@ -1,0 +1,46 @@
+//! Recounts what the tree keeps in memory from its files. It reads all rows, so only tests call it.
+
+use std::collections::BTreeMap;
+
+use redb::{ReadableDatabase as _, ReadableTable as _};
+
+use super::Tree;
+use crate::engine::{
+    EngineError, Table,
+    tree::runs,
+    value_log::{Stored, extents::Extents},
+};
+
+impl Tree {
+    /// Panics if the extents, their live bytes or the deferred rows are not those of the files.
+    pub fn audit(&self) -> Result<(), EngineError> {
+        if self.is_flushing() || self.tables.values.is_none() {
+            return Ok(());
+        }
+        let read = self.database.begin_read().map_err(EngineError::disk)?;
+        let sizes = self.extents.sizes();
+        let (saved, _) = Extents::open(&read, 0).map_err(EngineError::disk)?;
+        assert_eq!(saved.sizes(), sizes, "the file has other extents");
+
+        let mut recounted: BTreeMap<_, _> = sizes.iter().map(|(offset, (bytes, _))| (*offset, (*bytes, 0))).collect();
+        for table in Table::ALL.iter().filter(|table| table.has_long_values()) {
+            let rows = read.open_table(table.definition()).map_err(EngineError::disk)?;
+            for row in rows.iter().map_err(EngineError::disk)? {
+                let (key, row) = row.map_err(EngineError::disk)?;
+                let Stored::Pointer(pointer) = Stored::parse(row.value())? else { continue };
+                let extent = self.extents.containing(pointer.offset).expect("a row points into a free extent");
+                recounted.entry(extent).or_default().1 += pointer.record_bytes(key.value());
+            }
+        }
+        assert_eq!(recounted, sizes, "the live bytes of the extents are miscounted");
+
+        let (saved, _) = runs::open(&read).map_err(EngineError::disk)?;
+        assert!(saved.rows().eq(self.tables.deferred.rows()), "a start would find other deferred rows");
+        for value in saved.rows().filter_map(|row| row.value) {
+            if let Stored::Pointer(pointer) = Stored::parse(value)? {
+                assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,416 @@
+//! redb's storage: a file in which each block has a checksum.
+//!
+//! redb checks its own checksums only when it repairs a file. A bit that flips at rest would be served. So each block
+//! has a checksum that redb does not see. A wrong checksum ends the engine, and its node replaces the files.
+//!
+//! ```text
+//! checksum of the header, header, mark     two pages
+//! 512 checksums, the 512 blocks            again and again
+//! ```
+//!
+//! Invariants:
+//! - a checksum depends on the block's position, so that a misplaced block is noticed
+//!   (test `a_block_in_the_place_of_another_one_is_noticed`);
+//! - a block that was never written is all zeros, and so is its checksum. redb reads no such block, so for redb it is
+//!   a zeroed one (test `a_file_has_any_length_and_a_block_that_comes_back_is_empty`);
+//! - redb's header is the one block that is written in place. It lies with its checksum in the file's first sector, so
+//!   a power cut leaves the old pair or the new one. All other blocks are synced before anything refers to them
+//!   (test `a_commit_is_atomic_and_durable`);
+//! - a page of checksums is written in place, too. Disks write a sector as a whole, and the checksums of blocks in use
+//!   stay as they are (test `a_commit_is_atomic_and_durable`);
+//! - a checksum is in the file before its block is read, and before the next header, sync or change of the length
+//!   (test `a_sync_and_a_header_each_bring_the_checksums_into_the_file`);
+//! - all other blocks align with the pages of the system, so that a write changes no second page (by construction).
+
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+};
+
+use redb::StorageBackend;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::{
+    engine::{EngineError, health::Health},
+    env::{File, ReadFault},
+    threshold::{Threshold, threshold},
+};
+
+/// Bytes of a block: one page of redb's, or a part of a larger one.
+pub const BLOCK_BYTES: usize = 4096;
+
+/// Bytes of a checksum.
+pub const SUM_BYTES: usize = 8;
+
+/// Blocks whose checksums fill one block.
+const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
+
+/// Checksums that wait in memory, about.
+const UNWRITTEN_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * GROUP);
+
+/// Bytes of the header with its checksum, and of the mark behind them.
+const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
+
+/// Shows that the file has this layout. It follows the header.
+const MARK: [u8; 8] = *b"MKV-0010";
+const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
+
+/// The words for a block that redb needs, and that is zeroed with its checksum. No check of all blocks can find it.
+pub const ZEROED: &str = "has only zeros";
+
+/// The position in redb's header of four numbers: the pages of a region's head and of its data, the full regions, and
+/// the pages of data in the last region. Check this again when redb is upgraded.
+const LAYOUT_AT: usize = 16;
+
+/// Adapts a [`File`] to redb.
+#[derive(Debug)]
+pub struct Backend<F: File> {
+    file: F,
+    health: Arc<Health>,
+    /// Checksums that the file lacks, by their positions. redb writes its pages one by one and in no order, and
+    /// neighbours share a write here.
+    unwritten: Mutex<BTreeMap<usize, [u8; SUM_BYTES]>>,
+}
+
+/// Whether a file lacks the mark of this layout, as those before format 10 do.
+pub fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
+    let (length, mut mark) = (file.len()?, [0; MARK.len()]);
+    if length >= HEAD_BYTES as u64 {
+        file.read_at(MARK_AT as u64, &mut mark)?;
+    }
+    Ok(length > 0 && mark != MARK)
+}
+
+/// Bytes on the disk for so many blocks.
+fn length_of(blocks: usize) -> usize {
+    match blocks {
+        0 => 0,
+        1 => HEAD_BYTES,
+        _ => position(blocks - 1).block + BLOCK_BYTES,
+    }
+}
+
+/// The bytes on the disk for `bytes` of redb's.
+pub fn on_disk(bytes: u64) -> u64 {
+    length_of(bytes as usize / BLOCK_BYTES) as u64
+}
+
+/// The positions of a block and its checksum on the disk.
+struct Position {
+    sum: usize,
+    block: usize,
+}
+
+fn position(block: usize) -> Position {
+    let Some(block) = block.checked_sub(1) else { return Position { sum: 0, block: SUM_BYTES } };
+    let (start, nth) = (HEAD_BYTES + block / GROUP * (GROUP + 1) * BLOCK_BYTES, block % GROUP);
+    Position { sum: start + nth * SUM_BYTES, block: start + (1 + nth) * BLOCK_BYTES }
+}
+
+/// Blocks that lie behind each other on the disk, as their checksums do. The header is alone.
+fn runs(blocks: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    let mut next = blocks.start;
+    std::iter::from_fn(move || {
+        let start = next;
+        let end_of_group = start.checked_sub(1).map_or(1, |block| (block / GROUP + 1) * GROUP + 1);
+        next = end_of_group.min(blocks.end);
+        (start < blocks.end).then_some(start..next)
+    })
+}
+
+fn sum(block: usize, bytes: &[u8]) -> u64 {
+    // Zero is the checksum of a block that was never written.
+    xxh3_64_with_seed(bytes, block as u64).max(1)
+}
+
+/// The checksums of the blocks from `first` on.
+fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
+    let blocks = blocks.chunks_exact(BLOCK_BYTES).enumerate();
+    blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
+}
+
+/// Whether a reader may meet blocks that were never written.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Unwritten {
+    AreSound,
+    AreDamage,
+}
+
+pub fn check(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unwritten) -> io::Result<()> {
+    let (sums, _) = sums.as_chunks::<SUM_BYTES>();
+    for (nth, (bytes, found)) in blocks.chunks_exact(BLOCK_BYTES).zip(sums).enumerate() {
+        let (block, found) = (first + nth, u64::from_le_bytes(*found));
+        let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
+        if is_fresh && unwritten == Unwritten::AreDamage {
+            return Err(ReadFault::WrongBytes.error(format!("block {block} of the file {ZEROED}")));
+        }
+        if !is_fresh && found != sum(block, bytes) {
+            return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
+        }
+    }
+    Ok(())
+}
+
+impl<F: File> Backend<F> {
+    pub fn new(file: F, health: Arc<Health>) -> Backend<F> {
+        file.expect_scattered_use();
+        Backend { file, health, unwritten: Mutex::default() }
+    }
+
+    fn unwritten(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; SUM_BYTES]>> {
+        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes all checksums that the file lacks.
+    fn write_sums(&self) -> io::Result<()> {
+        let mut unwritten = self.unwritten();
+        for run in Vec::from_iter(&*unwritten).chunk_by(|(a, _), (b, _)| **a + SUM_BYTES == **b) {
+            self.file.write_at(*run[0].0 as u64, &Vec::from_iter(run.iter().flat_map(|(_, sum)| **sum)))?;
+        }
+        unwritten.clear();
+        Ok(())
+    }
+
+    fn kept<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|error| self.health.keep(EngineError::io(error)))
+    }
+
+    fn blocks(&self) -> io::Result<usize> {
+        let length = self.file.len()? as usize;
+        let Some(behind) = length.checked_sub(HEAD_BYTES) else { return Ok(0) };
+        let (groups, rest) = (behind / BLOCK_BYTES / (GROUP + 1), behind / BLOCK_BYTES % (GROUP + 1));
+        Ok(1 + groups * GROUP + rest.saturating_sub(1))
+    }
+
+    /// Fails if the file is shorter than redb's header says. redb syncs a longer file before that header, and a header
+    /// before it shortens the file.
+    pub fn check_length(&self) -> io::Result<()> {
+        let (blocks, mut header) = (self.blocks()?, [0; BLOCK_BYTES]);
+        if blocks > 0 {
+            self.read_blocks(0, &mut header, Unwritten::AreDamage)?;
+        }
+        let numbers = header[LAYOUT_AT..].as_chunks().0;
+        let [head, data, full, last] = std::array::from_fn(|nth| u32::from_le_bytes(numbers[nth]) as usize);
+        let needed = 1 + full * (head + data) + if last > 0 { head + last } else { 0 };
+        if blocks < needed {
+            return Err(ReadFault::WrongBytes.error(format!("the file is truncated after {blocks} blocks")));
+        }
+        Ok(())
+    }
+
+    /// Reads whole blocks.
+    pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: Unwritten) -> io::Result<()> {
+        for run in runs(first..first + out.len() / BLOCK_BYTES) {
+            let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
+            let (Position { sum, block }, mut sums) = (position(run.start), vec![0; run.len() * SUM_BYTES]);
+            if !self.file.read_cached_at(block as u64, part)? {
+                self.health.cold_pages.fetch_add(1, Ordering::Relaxed);
+                self.file.read_at(block as u64, part)?;
+            }
+            if self.unwritten().range(sum..sum + sums.len()).next().is_some() {
+                self.write_sums()?;
+            }
+            self.file.read_at(sum as u64, &mut sums)?;
+            check(run.start, part, &sums, unwritten)?;
+        }
+        Ok(())
+    }
+
+    /// Writes whole blocks.
+    fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
+        for run in runs(first..first + data.len() / BLOCK_BYTES) {
+            let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
+            let (Position { sum, block }, sums) = (position(run.start), sums(run.start, part));
+            if run.start == 0 || self.unwritten().len() >= UNWRITTEN_MAX.get() {
+                self.write_sums()?;
+            }
+            if run.start == 0 {
+                self.file.write_at(0, &[&sums, part].concat())?;
+                continue;
+            }
+            self.file.write_at(block as u64, part)?;
+            self.unwritten().extend((sum..).step_by(SUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
+        }
+        Ok(())
+    }
+
+    /// Calls `work` with the blocks around `length` bytes from `offset` on, and the place of these bytes in them.
+    fn around(
+        &self,
+        offset: u64,
+        length: usize,
+        unwritten: Unwritten,
+        work: impl FnOnce(usize, &mut [u8], Range<usize>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (first, within) = (offset as usize / BLOCK_BYTES, offset as usize % BLOCK_BYTES);
+        let mut blocks = vec![0; (within + length).next_multiple_of(BLOCK_BYTES)];
+        self.read_blocks(first, &mut blocks, unwritten)?;
+        work(first, &mut blocks, within..within + length)
+    }
+
+    fn resize(&self, blocks: usize) -> io::Result<()> {
+        self.write_sums()?;
+        let before = self.blocks()?;
+        if blocks < before && blocks > 1 {
+            // The blocks that go may come back, as zeros. Their checksums are in a block that may stay.
+            let gone = runs(blocks..before).next().expect("some go");
+            self.file.write_at(position(gone.start).sum as u64, &vec![0; gone.len() * SUM_BYTES])?;
+        }
+        self.file.set_len(length_of(blocks) as u64)?;
+        if before == 0 && blocks > 0 {
+            self.file.write_at(MARK_AT as u64, &MARK)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_aligned(offset: u64, length: usize) -> bool {
+    offset.is_multiple_of(BLOCK_BYTES as u64) && length.is_multiple_of(BLOCK_BYTES)
+}
+
+impl<F: File> StorageBackend for Backend<F> {
+    fn len(&self) -> io::Result<u64> {
+        Ok((self.kept(self.blocks())? * BLOCK_BYTES) as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if is_aligned(offset, out.len()) {
+            return self.kept(self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage));
+        }
+        self.kept(self.around(offset, out.len(), Unwritten::AreDamage, |_, blocks, bytes| {
+            out.copy_from_slice(&blocks[bytes]);
+            Ok(())
+        }))
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        assert!(len.is_multiple_of(BLOCK_BYTES as u64), "redb's files are made of pages");
+        self.kept(self.resize(len as usize / BLOCK_BYTES))
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.kept(self.write_sums().and_then(|()| self.file.sync()))
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if is_aligned(offset, data.len()) {
+            return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
+        }
+        self.kept(self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
+            blocks[bytes].copy_from_slice(data);
+            self.write_blocks(first, blocks)
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A file in memory.
+    #[derive(Debug, Default)]
+    struct Memory(Mutex<Vec<u8>>);
+
+    impl File for Memory {
+        fn len(&self) -> io::Result<u64> {
+            Ok(self.0.lock().unwrap().len() as u64)
+        }
+
+        fn occupied(&self) -> io::Result<u64> {
+            self.len()
+        }
+
+        fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+            out.copy_from_slice(&self.0.lock().unwrap()[offset as usize..][..out.len()]);
+            Ok(())
+        }
+
+        fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+            self.0.lock().unwrap()[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+            Ok(())
+        }
+
+        fn set_len(&self, len: u64) -> io::Result<()> {
+            self.0.lock().unwrap().resize(len as usize, 0);
+            Ok(())
+        }
+
+        fn sync(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn backend(count: u64) -> Backend<Memory> {
+        let backend = Backend::new(Memory::default(), Arc::default());
+        backend.set_len(count * BLOCK_BYTES as u64).unwrap();
+        assert_eq!(backend.len().unwrap(), count * BLOCK_BYTES as u64);
+        backend
+    }
+
+    #[test]
+    fn what_was_written_is_read_and_a_flipped_bit_is_noticed() {
+        let backend = backend(4);
+        let data: Vec<u8> = (0..2 * BLOCK_BYTES).map(|byte| byte as u8).collect();
+        backend.write(BLOCK_BYTES as u64, &data).unwrap();
+        backend.write(BLOCK_BYTES as u64 - 3, b"abcdef").unwrap();
+        let mut read = vec![0; 8];
+        backend.read(BLOCK_BYTES as u64 - 4, &mut read).unwrap();
+        assert_eq!(read, b"\0abcdef\x03");
+        // A bit of the third block, and then one of the checksum of a block that was never written.
+        for (at, block) in [(position(2).block + 100, 2), (position(3).sum + 1, 3)] {
+            backend.file.0.lock().unwrap()[at] ^= 4;
+            let error = backend.read_blocks(block, &mut [0; BLOCK_BYTES], Unwritten::AreSound).unwrap_err();
+            assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
+        }
+        backend.read(0, &mut vec![0; 2 * BLOCK_BYTES]).unwrap();
+    }
+
+    #[test]
+    fn a_block_in_the_place_of_another_one_is_noticed() {
+        let backend = backend(3);
+        backend.write(BLOCK_BYTES as u64, &[7; 2 * BLOCK_BYTES]).unwrap();
+        backend.sync_data().unwrap();
+        let mut file = backend.file.0.lock().unwrap();
+        file.copy_within(position(1).block..position(2).block, position(2).block);
+        file.copy_within(position(1).sum..position(2).sum, position(2).sum);
+        drop(file);
+        assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
+        assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
+    }
+
+    #[test]
+    fn a_sync_and_a_header_each_bring_the_checksums_into_the_file() {
+        for is_synced in [false, true] {
+            let backend = backend(6);
+            [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
+            if is_synced { backend.sync_data() } else { backend.write_blocks(0, &[1; BLOCK_BYTES]) }.unwrap();
+            let mut read = vec![0; 5 * BLOCK_BYTES];
+            Backend::new(backend.file, Arc::default()).read_blocks(1, &mut read, Unwritten::AreSound).unwrap();
+            assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
+        }
+    }
+
+    /// Writes across the ends of groups, and lengths that end in them.
+    #[test]
+    fn a_file_has_any_length_and_a_block_that_comes_back_is_empty() {
+        let block = |n: usize| vec![n as u8 | 1; BLOCK_BYTES];
+        for count in [1, 2, GROUP, GROUP + 1, GROUP + 2, 2 * GROUP + 3] {
+            let backend = backend(count as u64);
+            let data: Vec<u8> = (0..count).flat_map(block).collect();
+            backend.write(0, &data).unwrap();
+            let mut read = vec![0; data.len()];
+            backend.read(0, &mut read).unwrap();
+            assert!(read == data, "{count} blocks");
+            for left in [count - 1, count / 2].into_iter().filter(|left| *left > 0) {
+                backend.set_len((left * BLOCK_BYTES) as u64).unwrap();
+                backend.set_len((count * BLOCK_BYTES) as u64).unwrap();
+                backend.read_blocks(0, &mut read, Unwritten::AreSound).unwrap();
+                let (kept, back) = read.split_at(left * BLOCK_BYTES);
+                assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
+            }
+            assert!(!has_older_layout(&backend.file).unwrap());
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! The files as flushes change them: redb's B-tree, the deferred rows, and the extents of the value log. One flush runs
+//! at a time. Each change ends in a new state, [`Tree::tables`], which the caller passes on to the memtable.
+
+mod audit;
+pub mod backend;
+pub mod deferred;
+pub mod files;
+mod flush;
+pub mod flushed;
+pub mod mark;
+pub mod read_ahead;
+mod retired;
+pub mod rewrite;
+pub mod rows;
+pub mod runs;
+
+use std::{path::Path, sync::Arc};
+
+use redb::{Database, ReadableDatabase as _};
+
+use self::{
+    backend::on_disk,
+    files::{aside, close, folder_of, reattach, replace},
+    flush::Flush,
+    flushed::Tables,
+    mark::put_format,
+    retired::Retired,
+    rewrite::Rewrite,
+    runs::RUNS,
+};
+use super::{
+    EngineError, FORMAT_VERSION, Sizes, Table, VALUES_FORMAT,
+    health::Health,
+    memtable::layers::Layer,
+    numbers::{FlushNumber, StateNumber},
+    value_log::{
+        self, ValueLog,
+        extents::{EXTENTS, Extents},
+    },
+    wal::journal::Mark,
+};
+use crate::{
+    env::{Disk, File},
+    planted,
+    probe::probe,
+};
+
+/// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
+pub const PAGES_PER_ROWS: u64 = 2;
+
+/// A part of a rewrite copies this part of a segment.
+const REWRITE_PARTS: usize = 16;
+
+/// The files, and the work on them that is under way.
+pub struct Tree {
+    database: Database,
+    tables: Arc<Tables>,
+    extents: Extents,
+    /// The last flush that has begun.
+    last_flush: FlushNumber,
+    flush: Option<Flush>,
+    rewrite: Option<Rewrite>,
+    retired: Retired,
+    /// The bytes of redb's file for a byte of rows, when it was fullest.
+    density: f64,
+    sizes: Sizes,
+    health: Arc<Health>,
+}
+
+/// The reason for a checkpoint.
+pub enum Occasion {
+    /// redb gets at most so many rows, each of which may take a page.
+    Start { tree_rows_max: usize },
+    /// A batch does not fit the journal. That may happen again and again, so that no other flush collects garbage.
+    Commit,
+}
+
+/// The result of a part of a flush.
+pub struct FlushPart {
+    /// Whether the flush writes a segment of the journal.
+    pub has_batches: bool,
+    /// The share of the flush that is done; `None` if this was the last part.
+    pub share_done: Option<f64>,
+}
+
+impl Tree {
+    /// The tree in `database`, as far as format 11 has it.
+    pub fn plain(database: Database, sizes: Sizes, health: Arc<Health>) -> Result<Tree, EngineError> {
+        Ok(Tree {
+            tables: Tables::open(&database, Arc::default(), None)?,
+            database,
+            extents: Extents::default(),
+            last_flush: FlushNumber::default(),
+            flush: None,
+            rewrite: None,
+            retired: Retired::default(),
+            density: PAGES_PER_ROWS as f64,
+            sizes,
+            health,
+        })
+    }
+
+    /// Opens the value log and the deferred rows of format 12, for the redb file at `path`.
+    pub fn open_values<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        let path = value_log::path_beside(path);
+        let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
+        let file = disk.open(&path).map_err(|found| match found.kind() {
+            std::io::ErrorKind::NotFound => error("it is missing, and the long values with it"),
+            _ => EngineError::disk(found),
+        })?;
+        let length = file.len().map_err(EngineError::disk)?;
+        let read = self.database.begin_read().map_err(EngineError::disk)?;
+        let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
+        if length < extents.end() {
+            return Err(EngineError::wrong_bytes(format!("{}: it ends before its last value", path.display())));
+        }
+        let (deferred, last_run) = runs::open(&read).map_err(EngineError::disk)?;
+        self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
+        self.extents = extents;
+        self.retired.add_gaps(gaps);
+        let values = Arc::new(ValueLog::new(file, path, self.health.clone()));
+        let tables = Tables::open(&self.database, Arc::new(deferred), Some(values))?;
+        self.advance(tables, Vec::new());
+        Ok(())
+    }
+
+    /// The present state.
+    pub fn tables(&self) -> &Arc<Tables> {
+        &self.tables
+    }
+
+    /// `tables` are the next state, which does not need these `extents`.
+    fn advance(&mut self, tables: Arc<Tables>, extents: Vec<(u64, StateNumber)>) {
+        self.retired.add_state(&std::mem::replace(&mut self.tables, tables), extents);
+    }
+
+    /// The next state has redb's last commit, and the same deferred rows.
+    fn reopen_tables(&mut self) -> Result<(), EngineError> {
+        assert!(!self.is_flushing(), "a state would show half of a flush");
+        let tables = Tables::open(&self.database, self.tables.deferred.clone(), self.tables.values.clone())?;
+        self.advance(tables, Vec::new());
+        Ok(())
+    }
+
+    /// See [`mark::count_start`]. The next state holds no pages from before it.
+    pub fn count_start(&mut self) -> Result<u64, EngineError> {
+        let start = mark::count_start(&self.database).map_err(EngineError::disk)?;
+        self.reopen_tables().map(|()| start)
+    }
+
+    /// Raises the file at `path`, which is this one, from format 11 to 12.
+    pub fn add_value_log<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        // They begin anew, in the new format.
+        self.rewrite = None;
+        self.flush = None;
+        let begin = |database: &Database| -> Result<_, redb::Error> {
+            disk.create(&value_log::path_beside(path))?.sync()?;
+            disk.sync_dir(folder_of(path))?;
+            let mut transaction = database.begin_write()?;
+            transaction.set_quick_repair(true);
+            transaction.open_table(EXTENTS)?;
+            transaction.open_table(RUNS)?;
+            Ok(transaction)
+        };
+        let transaction = begin(&self.database).map_err(EngineError::disk)?;
+        put_format(&transaction, VALUES_FORMAT)?;
+        transaction.commit().map_err(EngineError::disk)?;
+        self.open_values(disk, path)
+    }
+
+    /// Raises the file from format 12 to 13.
+    pub fn add_heads(&mut self) -> Result<(), EngineError> {
+        // A copy under way may have the old number of the format already.
+        self.rewrite = None;
+        let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        transaction.set_quick_repair(true);
+        transaction.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;
+        put_format(&transaction, FORMAT_VERSION)?;
+        transaction.commit().map_err(EngineError::disk)?;
+        self.reopen_tables()
+    }
+}
+
+/// Flushes.
+impl Tree {
+    pub fn last_flush(&self) -> FlushNumber {
+        self.last_flush
+    }
+
+    pub fn is_flushing(&self) -> bool {
+        self.flush.is_some()
+    }
+
+    /// The share of the flush under way that is done.
+    pub fn share_flushed(&self) -> Option<f64> {
+        self.flush.as_ref().map(Flush::share_done)
+    }
+
+    /// Begins the flush of these layers, the oldest of which comes first. `mark` is that of their last batch.
+    pub fn begin_flush(&mut self, layers: &[Arc<Layer>], mark: Mark) {
+        assert!(!self.is_flushing(), "two flushes are under way");
+        let mut flush = Flush::begin(self, layers.iter().map(|layer| &**layer), Some(mark));
+        flush.collect_garbage(self);
+        self.flush = Some(flush);
+    }
+
+    /// Begins a flush that only moves deferred rows into the tree.
+    pub fn begin_moving_deferred(&mut self) {
+        self.flush = Some(self.flush_without_batches());
+    }
+
+    /// Begins a flush that collects extents from before the flush `before`, if some have at most `live_share` of live
+    /// bytes. Whether there are any.
+    pub fn begin_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
+        let mut flush = self.flush_without_batches();
+        if live_share.is_some_and(|share| flush.collect_sparse(self, share, before)) {
+            self.flush = Some(flush);
+        }
+        self.is_flushing()
+    }
+
+    fn flush_without_batches(&mut self) -> Flush {
+        assert!(!self.is_flushing(), "two flushes are under way");
+        let mut flush = Flush::begin(self, [], None);
+        flush.slice_min = self.sizes.segment_rows;
+        flush
+    }
+
+    /// Does the next part of the flush under way, if there is one.
+    pub fn flush_part(&mut self) -> Result<Option<FlushPart>, EngineError> {
+        let Some(mut flush) = self.flush.take() else { return Ok(None) };
+        let has_batches = flush.has_batches();
+        if !flush.part(self, true)? {
+            probe!(Engine, "a flush takes several parts");
+            self.flush = Some(flush);
+        }
+        Ok(Some(FlushPart { has_batches, share_done: self.share_flushed() }))
+    }
+
+    /// Makes the rows of these layers durable at once, under `mark`.
+    pub fn checkpoint<'a>(
+        &mut self,
+        layers: impl IntoIterator<Item = &'a Layer>,
+        mark: Mark,
+        occasion: Occasion,
+    ) -> Result<(), EngineError> {
+        // The flush under way must not write its older rows over these. A copy would lack its parts.
+        if self.flush.take().is_some() {
+            self.rewrite = None;
+        }
+        let mut flush = Flush::begin(self, layers, Some(mark));
+        if let Occasion::Start { tree_rows_max } = occasion {
+            flush.tree_rows_max = tree_rows_max;
+        }
+        let must_collect = matches!(occasion, Occasion::Commit);
+        planted!(CheckpointKeepsGarbage, let must_collect = false);
+        if must_collect {
+            flush.collect_garbage(self);
+        }
+        flush.at_once(self)
+    }
+}
+
+/// Space.
+impl Tree {
+    pub fn sizes(&self) -> &Sizes {
+        &self.sizes
+    }
+
+    pub fn extents(&self) -> &Extents {
+        &self.extents
+    }
+
+    /// Bytes of the extents that cannot be freed, since deferred rows may point into them.
+    pub fn bytes_kept_for_deferred(&self) -> u64 {
+        self.tables.deferred.oldest.map_or(0, |oldest| self.extents.bytes_since(oldest))
+    }
+
+    /// Bytes of the replaced files that views keep open.
+    pub fn bytes_of_old_files(&self) -> u64 {
+        self.retired.bytes_of_files()
+    }
+
+    /// Bytes of the disk that redb uses. Reads all pages.
+    pub fn bytes_used(&self) -> Result<u64, EngineError> {
+        let transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        let stats = transaction.stats().map_err(EngineError::disk)?;
+        transaction.abort().map_err(EngineError::disk)?;
+        Ok(on_disk(stats.allocated_pages() * stats.page_size() as u64))
+    }
+
+    pub fn density(&self) -> f64 {
+        self.density
+    }
+
+    /// The file has been seen with this density.
+    pub fn note_density(&mut self, density: f64) {
+        self.density = self.density.min(density);
+    }
+
+    /// Whether [`Self::release`] would give space back.
+    pub fn can_release(&self) -> bool {
+        !self.is_flushing() && self.retired.has_unseen()
+    }
+
+    /// Gives the space back that no view can see. It waits for the end of a flush, whose extent is not listed yet.
+    pub fn release(&mut self) -> Result<(), EngineError> {
+        if self.is_flushing() {
+            return Ok(());
+        }
+        // The last one goes first, so that each can shorten the file.
+        for offset in self.retired.take_unseen().into_iter().rev() {
+            self.extents.release(offset, self.tables.long_values()).map_err(EngineError::disk)?;
+        }
+        Ok(())
+    }
+
+    pub fn is_rewriting(&self) -> bool {
+        self.rewrite.is_some()
+    }
+
+    /// Begins a copy of the file at `path`, which is this one.
+    pub fn begin_rewrite<D: Disk>(&mut self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        self.rewrite = Some(Rewrite::begin(disk, path, self.sizes.copy_cache_bytes(), &self.health)?);
+        Ok(())
+    }
+
+    /// Closes the copy. Its file stays.
+    pub fn abandon_rewrite(&mut self) {
+        self.rewrite = None;
+    }
+
+    /// Copies a part of the file, which occupies `bytes`. Whether that was the last one, and the copy has replaced it.
+    pub fn rewrite_part<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
+        assert!(!self.is_flushing(), "a copy would get half of a flush");
+        let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
+        if rewrite.copy_part(&self.database, (self.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
+            self.rewrite = Some(rewrite);
+            return Ok(false);
+        }
+        probe!(DiskSpace, "a running node rewrites a file that is mostly free");
+        close(disk, &aside(path), rewrite.finish(&self.database)?, &self.health)?;
+        replace(disk, path)?;
+        // redb cannot enlarge the cache of an open file.
+        let file = disk.open(path).map_err(EngineError::disk)?;
+        let database = reattach(file, self.sizes.file_cache_bytes(), self.health.clone())?;
+        let old = std::mem::replace(&mut self.database, database);
+        self.reopen_tables()?;
+        self.retired.add_file(old, bytes);
+        self.density = PAGES_PER_ROWS as f64;
+        Ok(true)
+    }
+}

@@ -1,0 +1,138 @@
+//! Reads the long values of a scan. A flush writes its values in the order of their keys, so those of neighbouring rows
+//! often lie side by side, and one system call reads several. A value that a newer change hides is not read at all.
+//!
+//! Invariant: a value that cannot be read with its neighbours is read alone when the scan reaches it. So damage fails
+//! the same row as without this module
+//! (test `a_scan_reads_the_neighbours_of_a_damaged_value_and_no_hidden_value`).
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+
+use crate::{
+    engine::{
+        EngineError, Table,
+        tree::flushed::{Scanned, Tables},
+        value_log::{Stored, pointer::ValuePointer},
+    },
+    probe::probe,
+    threshold::{Threshold, threshold},
+};
+
+/// Rows that are looked at together. Their number doubles up to this, so that a short scan reads little in vain.
+const ROWS_MAX: usize = 32;
+/// No row is added once the long values among them have so many bytes.
+const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
+/// Bytes between two values that are cheaper to read than another system call.
+const GAP_BYTES_MAX: u64 = 4 << 10;
+
+/// A value, or the pointer from which it has yet to be read.
+pub enum Located {
+    Value(Bytes),
+    Pointer(ValuePointer),
+}
+
+impl From<Bytes> for Located {
+    fn from(value: Bytes) -> Located {
+        Located::Value(value)
+    }
+}
+
+impl Scanned for Located {
+    fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Located, EngineError> {
+        Ok(match row {
+            Stored::Value(value) => Located::Value(Bytes::copy_from_slice(value)),
+            Stored::Pointer(pointer) => Located::Pointer(pointer),
+        })
+    }
+}
+
+type Row<T> = Result<(Vec<u8>, T), EngineError>;
+
+/// The rows of a scan, with their values.
+pub struct ReadAhead<I> {
+    rows: I,
+    tables: Arc<Tables>,
+    table: Table,
+    /// Rows that were taken from `rows`, and not given on yet.
+    ahead: VecDeque<Row<Located>>,
+    /// The number of rows for the next look ahead.
+    next_rows: usize,
+    buffer: Vec<u8>,
+}
+
+impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
+    pub fn new(rows: I, tables: Arc<Tables>, table: Table) -> Self {
+        ReadAhead { rows, tables, table, ahead: VecDeque::new(), next_rows: 1, buffer: Vec::new() }
+    }
+
+    /// Takes the rows from `first` on. Gives the pointers to their long values, each with the index of its row.
+    fn look_ahead(&mut self, first: Row<Located>) -> Vec<(ValuePointer, usize)> {
+        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_rows), 0);
+        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_rows) {
+            let has_failed = row.is_err();
+            if let Ok((_, Located::Pointer(pointer))) = row {
+                pointers.push((pointer, self.ahead.len()));
+                bytes += u64::from(pointer.bytes);
+            }
+            self.ahead.push_back(row);
+            if has_failed || bytes >= BYTES_MAX.get() {
+                break;
+            }
+        }
+        self.next_rows = ROWS_MAX.min(2 * self.next_rows);
+        pointers
+    }
+
+    /// Replaces those of `pointers` by their values that have a neighbour in the file.
+    fn read_neighbours(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
+        let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.bytes);
+        // A long value has a read of its own, which saves its copy.
+        pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
+        pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
+        let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + GAP_BYTES_MAX).contains(&b.offset));
+        for run in runs {
+            let [(first, _), .., (last, _)] = run else { continue };
+            probe!(Engine, "a scan reads several long values at once");
+            let length = (end(last) - first.offset) as usize;
+            self.buffer.resize(self.buffer.len().max(length), 0);
+            if !self.tables.long_values().read_at(first.offset, &mut self.buffer[..length])? {
+                continue;
+            }
+            for (pointer, index) in run {
+                let Ok((key, located)) = &mut self.ahead[*index] else { unreachable!("this row has a pointer") };
+                let value = &self.buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
+                if pointer.is_of(key, value) {
+                    // A slice would keep the whole buffer in memory, and answers count only the value.
+                    *located = Located::Value(Bytes::copy_from_slice(value));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn with_value(&self, (key, located): (Vec<u8>, Located)) -> Row<Bytes> {
+        let value = match located {
+            Located::Value(value) => value,
+            Located::Pointer(pointer) => self.tables.long_values().read(self.table, &key, &pointer)?,
+        };
+        Ok((key, value))
+    }
+}
+
+impl<I: Iterator<Item = Row<Located>>> Iterator for ReadAhead<I> {
+    type Item = Row<Bytes>;
+
+    fn next(&mut self) -> Option<Row<Bytes>> {
+        if self.ahead.is_empty() {
+            let pointers = match self.rows.next()? {
+                Ok((key, Located::Value(value))) => return Some(Ok((key, value))),
+                first => self.look_ahead(first),
+            };
+            if let Err(error) = self.read_neighbours(pointers) {
+                return Some(Err(error));
+            }
+        }
+        self.ahead.pop_front().map(|row| self.with_value(row?))
+    }
+}

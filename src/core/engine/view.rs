@@ -1,0 +1,181 @@
+//! The engine as of one commit.
+
+use std::{cell::Cell, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{
+    EngineError, Glimpse, Table, heads,
+    key::Key,
+    memtable::layers::{self, Layer, Merged},
+    tree::{
+        flushed::{Prefetched, Scanned, Scrubbed, Tables},
+        read_ahead::ReadAhead,
+    },
+};
+
+thread_local!(static ROWS_SCANNED: Cell<u64> = const { Cell::new(0) });
+
+/// The rows that scans have read on this thread. The simulator charges CPU time for them, and no decision reads it.
+pub fn rows_scanned() -> u64 {
+    ROWS_SCANNED.get()
+}
+
+/// The state right after a commit. Cheap to clone.
+#[derive(Clone)]
+pub struct View(Arc<State>);
+
+struct State {
+    tables: Arc<Tables>,
+    /// The oldest first.
+    layers: Vec<Arc<Layer>>,
+    /// False if [`Table::Heads`] is empty, as it mostly is. That saves each read and write a look into it.
+    may_have_heads: bool,
+}
+
+impl View {
+    pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>) -> View {
+        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
+        let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
+        View(Arc::new(State { tables, layers, may_have_heads }))
+    }
+
+    /// The number of memtable layers into which a read may look.
+    pub(crate) fn layers(&self) -> usize {
+        self.0.layers.len()
+    }
+
+    pub(super) fn is_format_raised(&self) -> bool {
+        self.0.tables.values.is_some()
+    }
+
+    pub(super) fn allows_heads(&self) -> bool {
+        self.0.tables.heads.is_some()
+    }
+
+    /// False if [`Table::Heads`] is empty.
+    pub(super) fn may_have_heads(&self) -> bool {
+        self.0.may_have_heads
+    }
+
+    /// The value at `key`.
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get_as(table, key)
+    }
+
+    /// As [`Self::get`], without a read of a long value.
+    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
+        self.get_as(table, key)
+    }
+
+    #[inline]
+    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.0.may_have_heads
+            && let Some(row) = self.joined(table, key)?
+        {
+            return Ok(Some(row));
+        }
+        self.stored(table, key)
+    }
+
+    /// See [`heads::joined`].
+    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
+    }
+
+    /// The row as its table has it, without a newer head.
+    #[inline]
+    pub(super) fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        match layers::find(&self.0.layers, table, key) {
+            Some(change) => Ok(change.clone().map(T::from)),
+            None => self.0.tables.get(table, &Key::new(key)),
+        }
+    }
+
+    /// False if [`Self::get`] would wait for the disk to read a long value.
+    pub(crate) fn is_value_cached(&self, table: Table, key: &[u8]) -> bool {
+        let (key, State { tables, layers, .. }) = (Key::new(key), &*self.0);
+        let pointer = || tables.pointer(table, &key).ok().flatten().zip(tables.values.as_ref());
+        layers::find(layers, table, &key).is_some()
+            || pointer().is_none_or(|(pointer, values)| values.is_cached(&pointer))
+    }
+
+    /// Brings the row at `key` into the caches without keeping it, and gives its length.
+    pub(crate) fn prefetch(&self, table: Table, key: &[u8]) -> Result<usize, EngineError> {
+        Ok(self.stored(table, key)?.map_or(0, |Prefetched(bytes)| bytes))
+    }
+
+    /// As [`Self::prefetch`], for the rows of [`Self::scan`]. Each length includes the key.
+    pub(crate) fn prefetch_range(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<usize, EngineError>> + use<>, EngineError> {
+        Ok(self.scan_stored(table, start, end)?.map(|row| row.map(|(key, Prefetched(bytes))| key.len() + bytes)))
+    }
+
+    /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
+    pub fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        Ok(self.with_heads(table, ReadAhead::new(self.scan_stored(table, start, end)?, self.0.tables.clone(), table)))
+    }
+
+    /// As [`Self::scan`], without a read of a long value.
+    pub(crate) fn scan_glimpses(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
+        self.scan_as(table, start, end)
+    }
+
+    /// As [`Self::scan`], and reads all bytes that these rows have on the disk.
+    pub(crate) fn scrub(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
+    }
+
+    fn scan_as<T: Scanned>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
+        Ok(self.with_heads(table, self.scan_stored(table, start, end)?))
+    }
+
+    /// Counts the stored `rows` of a scan, and gives each its newer head.
+    fn with_heads<T: Scanned, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>>(
+        &self,
+        table: Table,
+        rows: I,
+    ) -> impl Iterator<Item = I::Item> + use<T, I> {
+        let with_heads = self.0.may_have_heads.then(|| self.clone());
+        rows.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1)).map(move |row| match (&with_heads, row) {
+            (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
+            (_, row) => row,
+        })
+    }
+
+    pub(super) fn scan_stored<T: Scanned>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
+        // redb accepts a reversed range, but it is a mistake of ours.
+        assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
+        let rows = self.0.tables.clone().scan(table, start, end)?;
+        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, start, end, rows))
+    }
+}
