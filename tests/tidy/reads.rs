@@ -24,10 +24,10 @@ const UNGUARDED: [&str; 27] = [
     "store/keyspace/garbage.rs",
     "store/snapshot/install.rs",
     "store/snapshot/receive.rs",
-    "store/snapshot/send.rs",
+    "store/snapshot/chunk.rs",
     // They look for TTLs, and prefetch.
     "store/lifetimes/mod.rs",
-    "store/rows_needed.rs",
+    "store/readers/prefetch.rs",
     // They find and repair damage. A copy goes to another store, and is taken by its hash.
     "store/change/last_copies.rs",
     "store/inspect/rehearse.rs",

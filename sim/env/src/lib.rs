@@ -123,7 +123,8 @@ impl Env for SimEnv {
     }
 
     async fn compute(&self, work: Work) {
-        let takes = self.0.cpu.enqueue(time::now().unwrap_or(0), work);
+        // A read on this thread has held the work up as well.
+        let takes = self.0.cpu.enqueue(time::now().unwrap_or(0), work) + self.disk().take_read_time();
         if !takes.is_zero() {
             time::pause(takes).await;
         }

@@ -9,7 +9,7 @@
 //! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     path::{Path, PathBuf},
 };
 
@@ -81,7 +81,7 @@ pub struct Victim {
     pub failed_opens: u64,
     /// Starts that have given space back.
     pub compacted: u64,
-    /// Whether it raises the file to formats 12 and 13 at some time.
+    /// Whether it raises the file to formats 12 to 14 at some time.
     may_raise: bool,
     /// The last entry of the log. A crash may have lost it.
     entry: Bytes,
@@ -134,6 +134,10 @@ impl Victim {
             KillKind::Error => self.disk.arm_error(operation),
             KillKind::Kill => {}
         }
+        // A start with less memory has to move the deferred rows into the tree.
+        let segments = if self.random.chance(0.15) { 0 } else { self.random.between(2, 32) as usize };
+        self.sizes.deferred_bytes = (segments * self.sizes.segment_bytes).max(256);
+        self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { Sizes::default().cache_bytes };
         // Often through a compaction, which is a good place to die in.
         let engine = if self.random.chance(0.4) {
             open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
@@ -239,6 +243,14 @@ impl Victim {
             for key in keys.map(u64::to_be_bytes) {
                 is_equal &= view.get(Table::Data, &key)?.as_ref() == rows.get(&key[..]);
             }
+            let (mut flagged, mut next) = (BTreeSet::new(), Some(start.clone()));
+            while let Some(from) = next {
+                let found = view.flagged_keys(&from, &end, 1 + first as usize % 7)?;
+                flagged.extend(found.keys);
+                next = found.next;
+            }
+            is_equal &=
+                found.iter().all(|(key, row)| row.first().is_none_or(|kind| *kind == 0) || flagged.contains(key));
             Ok(is_equal)
         };
         match is_equal() {
@@ -257,8 +269,12 @@ impl Victim {
         if self.may_raise && self.random.chance(0.05) {
             match engine.is_format_raised() {
                 false => engine.raise_format(&disk, &path())?,
-                true => engine.allow_heads(&disk, &path())?,
+                true if !engine.allows_heads() => engine.allow_heads(&disk, &path())?,
+                true => engine.allow_index(&disk, &path())?,
             }
+        }
+        if engine.must_index() && self.random.chance(0.5) {
+            engine.index_part()?;
         }
         if shrinking.is_none_or(|last| last.is_done()) {
             *shrinking = self.random.chance(0.2).then(|| Shrinking::new(Live::default(), 1, 0, 0.75));
@@ -294,7 +310,8 @@ impl Victim {
                     batch.put_head(&key, row.clone(), row.len() - LOCK.len());
                 }
             } else {
-                let byte = self.random.below(256) as u8;
+                // The first byte says whether the index has the row.
+                let byte = self.random.below(512).saturating_sub(256) as u8;
                 let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };
                 let mut value = vec![byte; self.random.below(bytes_max) as usize];
                 if engine.is_format_raised() && self.random.chance(0.1) {

@@ -8,6 +8,7 @@ mod addresses;
 mod backups;
 mod bugs;
 mod causes;
+mod cold;
 mod connections;
 mod copies;
 mod crashes;

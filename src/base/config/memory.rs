@@ -2,11 +2,16 @@
 //! for memory that is not counted: copies on their way, tasks, connections.
 
 use super::Limits;
+use crate::threshold::{Threshold, threshold};
 
 /// Bytes if neither the file nor the system gives a number, as in the simulator.
 const DEFAULT: u64 = 256 << 20;
 /// redb needs some memory.
 const CACHE_MIN: u64 = 4 << 20;
+/// In a server only the memory limits the page cache.
+const CACHE_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
+/// The runs of deferred rows have so many segments at most, since a start reads them all.
+const DEFERRED_SEGMENTS_MAX: usize = 32;
 /// No reserve makes a segment of the journal shorter than this.
 const SEGMENT_MIN: u64 = 1 << 20;
 /// A view keeps the data file from reusing pages, so their number is limited however much memory there is.
@@ -44,7 +49,7 @@ impl Limits {
 
     /// Bytes of the page caches of `store.redb` and of the copy that a compaction writes.
     pub fn cache_bytes(&self) -> usize {
-        usize::try_from((self.memory() / 4).max(CACHE_MIN)).unwrap_or(usize::MAX)
+        usize::try_from((self.memory() / 4).max(CACHE_MIN).min(CACHE_MAX.get())).unwrap_or(usize::MAX)
     }
 
     /// Bytes of a segment of the journal of `store.redb`. Two segments are in memory at most.
@@ -52,6 +57,11 @@ impl Limits {
         // The rows of both segments take their space only when they are flushed, out of the reserve or the ballast.
         let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(SEGMENT_MIN) };
         self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory() / 32)).unwrap_or(usize::MAX))
+    }
+
+    /// Bytes of the flushed rows that wait in memory until their neighbours make a page of `store.redb` worth writing.
+    pub fn deferred_bytes(&self) -> usize {
+        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).min(DEFERRED_SEGMENTS_MAX * self.segment_bytes())
     }
 
     /// Snapshots that a store sends at once; more wait until raft asks for them again. Each holds a view, and so the

@@ -186,6 +186,9 @@ pub trait File: Debug + Send + Sync + 'static {
         self.read_at(offset, out).map(|()| true)
     }
 
+    /// Lets the system begin to read these bytes into its cache, and does not wait for them. It is only advice.
+    fn read_ahead(&self, _offset: u64, _bytes: u64) {}
+
     /// It will be read and written in small pieces at any places, so the system should not read ahead.
     fn expect_scattered_use(&self) {}
 

@@ -90,6 +90,9 @@ impl ClusterVersion {
     /// store that is gone, and a member of Prophet that was replaced joins again.
     pub const RESTORES: ClusterVersion = ClusterVersion(16);
 
+    /// Stores raise their data to format 14, which has an index of the rows with locks and TTLs.
+    pub const INDEX: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{FORMAT_VERSION, MIGRATED_FORMAT, PLAIN_FORMAT};
+use super::{FORMAT_VERSION, MIGRATED_FORMAT, PLAIN_FORMAT, Table};
 use crate::{
     env::{DAMAGED, ReadFault},
     types::brief,
@@ -33,6 +33,22 @@ pub enum EngineError {
     /// The long value of this key is damaged. The engine goes on, and [can repair it](super::Engine::repair).
     #[error("store.values: the value of \"{}\" is not what was written there: {DAMAGED}", brief(.0))]
     DamagedValue(Bytes),
+    /// A read that [may not wait](super::Patience::Fails) needs a row that is in no cache. The engine goes on.
+    #[error("a row is not in memory")]
+    Cold(Box<Miss>),
+}
+
+/// The row at which a read would have waited for the disk.
+#[derive(Debug, Clone)]
+pub struct Miss {
+    /// Its table.
+    pub table: Table,
+    /// Its key. For a scan it may be any key behind the last row that was read.
+    pub key: Vec<u8>,
+    /// Whether its long value is cold, and not its page of the tree.
+    pub is_value: bool,
+    /// The end of the range, if a scan has missed a page of the tree.
+    pub scan_end: Option<Vec<u8>>,
 }
 
 /// The advice for an administrator whose folder has the format `found`.

@@ -13,23 +13,16 @@ use bytes::Bytes;
 
 use super::{EngineError, value_log::pointer::ValuePointer};
 
-/// Numbers of reads that had to wait for the disk.
-#[derive(Clone, Copy)]
-pub struct ColdReads {
-    /// Of redb's pages.
-    pub pages: u64,
-    /// Of long values.
-    pub values: u64,
-}
+/// A flush prefetches so many times after a miss, since its small tables are mostly cached.
+const MISS_MEMORY: u64 = 32;
 
-/// The first error of a disk, and its slow and damaged reads.
+/// The first error of a disk, and what reads have met on it.
 #[derive(Debug, Default)]
 pub struct Health {
     /// The first error. redb swallows errors when it closes a file or writes pages early, so each commit checks this.
     error: OnceLock<EngineError>,
-    /// The reads of pages, and of long values, that had to wait for the disk.
-    pub cold_pages: AtomicU64,
-    pub cold_values: AtomicU64,
+    /// Counts down from the last read of a page that was in no cache, see [`Health::take_has_missed`].
+    missed: AtomicU64,
     /// Removed rows that scans have passed over, since they were last flushed for that reason.
     pub passed_removals: AtomicU64,
     pub damage: DamageList,
@@ -39,6 +32,16 @@ impl Health {
     /// The first error.
     pub fn error(&self) -> Option<&EngineError> {
         self.error.get()
+    }
+
+    /// A page of redb was in no cache.
+    pub fn note_miss(&self) {
+        self.missed.store(MISS_MEMORY, Ordering::Relaxed);
+    }
+
+    /// Whether a page was missed lately: since one of the last few calls.
+    pub fn take_has_missed(&self) -> bool {
+        self.missed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// Fails with the first error, if there was one.

@@ -28,8 +28,11 @@ mod health;
 mod key;
 mod memtable;
 mod numbers;
+mod patience;
+mod prefetch;
 mod reclaim;
 mod repair;
+mod table_keys;
 mod tables;
 mod tree;
 mod value_log;
@@ -37,9 +40,11 @@ mod view;
 mod wal;
 
 pub use batch::Batch;
-pub use error::EngineError;
+pub use error::{EngineError, Miss};
 pub use handle::Engine;
-pub use health::{ColdReads, DAMAGED_VALUES_MAX};
+pub use health::DAMAGED_VALUES_MAX;
+pub use patience::Patience;
+pub use prefetch::{Depth, Prefetcher};
 pub use reclaim::{Reclaimer, shrink::Shrinking, usage::Live};
 pub use repair::{
     DamagedValue,
@@ -47,17 +52,22 @@ pub use repair::{
     scrub::Blocks,
     search::{ValueId, ValueSearch},
 };
-pub use tables::{Table, group_key, log_key, shard_of, stage_key};
-pub(crate) use tables::{entry_key, shard_key};
+pub(crate) use table_keys::{entry_key, shard_key};
+pub use table_keys::{group_key, log_key, shard_of, stage_key};
+pub use tables::Table;
 pub use tree::backend::ZEROED;
+pub use tree::index::Flagged;
 pub use value_log::row_hash;
 pub(crate) use value_log::{Glimpse, Outline};
 pub use view::{View, rows_scanned};
 
 use self::tree::files::CACHE_BYTES;
 
-/// The newest version of rows and files. An engine opens it and the two before; a node migrates [`format6`] first.
-pub const FORMAT_VERSION: u64 = 13;
+/// The newest version of rows and files. An engine opens all from 11 on; a node migrates [`format6`] first.
+pub const FORMAT_VERSION: u64 = 14;
+
+/// The format of a file until [`Engine::allow_index`]: locks have a table of their own.
+const HEADS_FORMAT: u64 = 13;
 
 /// The format of a file until [`Engine::allow_heads`]: long values have a file of their own.
 const VALUES_FORMAT: u64 = 12;
@@ -84,6 +94,8 @@ pub struct Sizes {
     /// Rows that wait in memory for one flush at most. Each may change another page of redb, so this limits the space
     /// that a flush needs on the disk. In format 12 a user's key counts as half a row.
     pub segment_rows: usize,
+    /// Bytes of the runs whose rows wait in memory for their turn in the B-tree. More of them save writes.
+    pub deferred_bytes: usize,
     /// Whether a start writes the journal's batches to redb at once, however long that takes. It then changes no more
     /// pages than two segments have rows.
     pub must_checkpoint: bool,
@@ -106,6 +118,7 @@ impl Default for Sizes {
             cache_bytes: CACHE_BYTES,
             segment_bytes: SEGMENT_BYTES,
             segment_rows: SEGMENT_ROWS,
+            deferred_bytes: 2 * SEGMENT_BYTES,
             must_checkpoint: false,
         }
     }

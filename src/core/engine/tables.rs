@@ -1,27 +1,24 @@
-//! The tables and their keys. Keys are compared as bytes.
+//! The tables. Their [keys](super::table_keys) are compared as bytes.
 
 use redb::TableDefinition;
-
-use super::EngineError;
-use crate::types::ShardId;
 
 /// A table. `Log` and `Hard` belong to the raft log, the others to the data. The journal stores a table's position in
 /// this list, so new ones come last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::VariantArray)]
 pub enum Table {
-    /// Raft entries, by [`log_key`].
+    /// Raft entries, by [`log_key`](super::log_key).
     Log,
-    /// Term, vote and commit of each group, by [`group_key`].
+    /// Term, vote and commit of each group, by [`group_key`](super::group_key).
     Hard,
-    /// Applied index, membership and the machine's own row of each group, by [`group_key`].
+    /// Applied index, membership and the machine's own row of each group, by [`group_key`](super::group_key).
     Group,
-    /// The lowest replica id of a shard that may still be created, by [`group_key`].
+    /// The lowest replica id of a shard that may still be created, by [`group_key`](super::group_key).
     Tombstone,
     /// Ranges of destroyed replicas whose rows are still to be removed, by shard and replica.
     Garbage,
-    /// Staged rows of incoming snapshots, by [`stage_key`].
+    /// Staged rows of incoming snapshots, by [`stage_key`](super::stage_key).
     Stage,
-    /// Snapshots that are being installed, by [`group_key`].
+    /// Snapshots that are being installed, by [`group_key`](super::group_key).
     Install,
     /// The users' keys (in the store's engine), metadata rows (in Prophet's).
     Data,
@@ -58,35 +55,4 @@ impl Table {
             Table::Heads => "heads",
         })
     }
-}
-
-/// The key of a group's row in `Hard` and `Group`.
-pub fn group_key(shard: ShardId) -> Vec<u8> {
-    shard_key(shard).to_vec()
-}
-
-/// As [`group_key`], without an allocation.
-pub(crate) fn shard_key(shard: ShardId) -> [u8; 8] {
-    shard.0.to_be_bytes()
-}
-
-/// The shard at the beginning of a key of [`group_key`] or [`log_key`].
-pub fn shard_of(key: &[u8]) -> Result<ShardId, EngineError> {
-    let damaged = || EngineError::Damaged(format!("the key {key:?} does not begin with a shard"));
-    key.first_chunk().map(|shard| ShardId(u64::from_be_bytes(*shard))).ok_or_else(damaged)
-}
-
-/// The key of an entry in `Log`: entries of a group lie together, in order.
-pub fn log_key(shard: ShardId, index: u64) -> Vec<u8> {
-    entry_key(shard, index).to_vec()
-}
-
-/// As [`log_key`], without an allocation.
-pub(crate) fn entry_key(shard: ShardId, index: u64) -> [u8; 16] {
-    (u128::from(shard.0) << 64 | u128::from(index)).to_be_bytes()
-}
-
-/// The key of a staged row. The rows of a snapshot lie together, in order.
-pub fn stage_key(stage: u64, key: &[u8]) -> Vec<u8> {
-    [&stage.to_be_bytes(), key].concat()
 }

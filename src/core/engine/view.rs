@@ -1,15 +1,16 @@
 //! The engine as of one commit.
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
-    EngineError, Glimpse, Table, heads,
-    key::Key,
+    EngineError, Glimpse, Prefetcher, Table, heads,
+    key::{Key, end_of},
     memtable::layers::{self, Layer, Merged},
     tree::{
-        flushed::{Prefetched, Scanned, Scrubbed, Tables},
+        flushed::{Scanned, Scrubbed, Tables},
+        index::{self, Flagged},
         read_ahead::ReadAhead,
     },
 };
@@ -92,27 +93,26 @@ impl View {
         }
     }
 
-    /// False if [`Self::get`] would wait for the disk to read a long value.
-    pub(crate) fn is_value_cached(&self, table: Table, key: &[u8]) -> bool {
-        let (key, State { tables, layers, .. }) = (Key::new(key), &*self.0);
-        let pointer = || tables.pointer(table, &key).ok().flatten().zip(tables.values.as_ref());
-        layers::find(layers, table, &key).is_some()
-            || pointer().is_none_or(|(pointer, values)| values.is_cached(&pointer))
+    /// A handle that brings the rows of this view into the caches.
+    pub fn prefetcher(&self) -> Prefetcher {
+        Prefetcher::new(self.0.tables.clone())
     }
 
-    /// Brings the row at `key` into the caches without keeping it, and gives its length.
-    pub(crate) fn prefetch(&self, table: Table, key: &[u8]) -> Result<usize, EngineError> {
-        Ok(self.stored(table, key)?.map_or(0, |Prefetched(bytes)| bytes))
-    }
-
-    /// As [`Self::prefetch`], for the rows of [`Self::scan`]. Each length includes the key.
-    pub(crate) fn prefetch_range(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<usize, EngineError>> + use<>, EngineError> {
-        Ok(self.scan_stored(table, start, end)?.map(|row| row.map(|(key, Prefetched(bytes))| key.len() + bytes)))
+    /// Finds the next rows of [`Table::Data`] with `start <= key < end` whose first byte is not zero. It looks at about
+    /// `rows_max` rows. From format 14 on it reads no other row from the disk.
+    pub fn flagged_keys(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<Flagged, EngineError> {
+        let mut found = Flagged::new(end, rows_max);
+        for layer in &self.0.layers {
+            for table in [Table::Data, Table::Heads] {
+                let Some(rows) = layer.get(&table) else { continue };
+                let is_flagged = |row: &[u8]| table == Table::Heads || index::is_flagged(row);
+                let rows = rows.range((Bound::Included(start), end_of(found.end())));
+                found.add(rows.map(|(key, row)| (&key[..], row.as_deref().is_some_and(is_flagged))));
+            }
+        }
+        self.0.tables.find_flagged(start, &mut found)?;
+        ROWS_SCANNED.set(ROWS_SCANNED.get() + found.rows_seen as u64);
+        Ok(found)
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending.

@@ -228,6 +228,13 @@ impl Log {
         std::mem::take(self.wanted.get_mut())
     }
 
+    /// Puts back one of [`Self::take_wanted`] that was not read, as the first of them.
+    pub fn want_again(&mut self, wanted: Wanted) {
+        let all = self.wanted.get_mut();
+        all.retain(|other| !other.is(&wanted));
+        all.insert(0, wanted);
+    }
+
     /// Reads entries of about `bytes_max` into memory, in place of those that were read before.
     pub fn read(&mut self, wanted: &Wanted, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
@@ -235,7 +242,11 @@ impl Log {
         let mut bytes = 0;
         // If they were removed meanwhile, raft-rs finds out when it asks again.
         for entry in entries_from(self.shard, wanted.from.max(self.truncated + 1), view)? {
-            let entry = entry?;
+            let entry = match entry {
+                // The follower asks for the rest when it has these.
+                Err(EngineError::Cold(_)) if !self.read.is_empty() => break,
+                entry => entry?,
+            };
             bytes += u64::from(entry.compute_size());
             if bytes > bytes_max && !self.read.is_empty() {
                 break;

@@ -59,9 +59,10 @@ pub trait Machine: Sized + Send + 'static {
     /// Applies a committed command. The result depends on nothing but the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
-    /// Takes back the commands since it had this `row`. Only a machine with long values needs it.
-    fn roll_back(&mut self, _row: &[u8]) -> Result<(), EngineError> {
-        unreachable!("it has no long values")
+    /// Takes back the commands since it had this `row`. If it `is_repeated`, the same commands come next, with the
+    /// same results. Only a machine with users' rows needs it.
+    fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
+        unreachable!("it has no users' rows")
     }
 
     /// Removes the row of `key`, which no replica can read. This is no command, see [`Group::discard`].

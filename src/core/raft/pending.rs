@@ -1,7 +1,7 @@
 //! Requests that wait for their result: proposals by log index, reads by ReadIndex context. None waits beyond a change
 //! of role or term.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -86,6 +86,8 @@ pub(super) struct Reads {
     pub asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// By read index: when the oldest round began, and reads that a quorum has confirmed, until that index is applied.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
+    /// Confirmed reads whose rows are on their way from the disk.
+    pub parked: BTreeSet<Token>,
     /// The oldest first.
     direct: Vec<Direct>,
     /// Whether rounds may ask the stores directly.
@@ -144,6 +146,7 @@ impl Reads {
 
     pub fn len(&self) -> usize {
         self.queued.len()
+            + self.parked.len()
             + self.len_direct()
             + self.asked.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
@@ -207,6 +210,13 @@ impl Reads {
         }
     }
 
+    /// A parked read is due again once `index` is applied, unless it was given up.
+    pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
+        if self.parked.remove(&token) {
+            self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
+        }
+    }
+
     pub fn is_due(&self, applied: u64) -> bool {
         self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
@@ -232,6 +242,6 @@ impl Reads {
         let queued = std::mem::take(&mut self.queued).into_iter();
         let asked = std::mem::take(&mut self.asked).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);
-        queued.chain(asked).chain(confirmed).collect()
+        queued.chain(asked).chain(confirmed).chain(std::mem::take(&mut self.parked)).collect()
     }
 }

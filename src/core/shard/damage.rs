@@ -1,5 +1,5 @@
-//! A shard beside a damaged value: it takes back the commands of an entry that has met one, and removes a row that no
-//! replica can read.
+//! A shard beside a damaged value: it takes back the commands of an entry that has met one or a cold row, and removes
+//! a row that no replica can read.
 
 use bytes::Bytes;
 
@@ -12,11 +12,17 @@ use crate::{
 
 impl KvMachine {
     /// Becomes the `earlier` machine again. The changes up to that one may not be taken out yet.
-    pub(super) fn return_to(&mut self, earlier: KvMachine) {
+    pub(super) fn return_to(&mut self, earlier: KvMachine, is_repeated: bool) {
         planted!(KeepHalfAnEntry, return);
         let mut news = std::mem::take(&mut self.news);
         news.retain(|changed| changed.revision <= earlier.revision);
-        *self = KvMachine { news, ..earlier.opened() };
+        let undone = std::mem::replace(self, KvMachine { news, ..earlier.opened() });
+        // Without these each cold row would fail the transactions that watch a missing key, or ask for their outcome.
+        // A commit among the undone commands is in the log, and takes effect again.
+        if is_repeated {
+            self.removals = undone.removals.up_to(self.revision);
+            self.commits = undone.commits;
+        }
     }
 
     /// Removes the row of `key` without reading it, with its lock and the write ids that it remembers.

@@ -47,8 +47,8 @@ impl Machine for KvMachine {
         }
     }
 
-    fn roll_back(&mut self, row: &[u8]) -> Result<(), EngineError> {
-        self.return_to(decode(row)?);
+    fn roll_back(&mut self, row: &[u8], is_repeated: bool) -> Result<(), EngineError> {
+        self.return_to(decode(row)?, is_repeated);
         Ok(())
     }
 

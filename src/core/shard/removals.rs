@@ -44,6 +44,12 @@ impl Removals {
         self.last.push_back((xxh3_64(key), revision));
     }
 
+    /// Without the removals after `revision`.
+    pub fn up_to(mut self, revision: u64) -> Removals {
+        self.last.retain(|(_, removed)| *removed <= revision);
+        Removals { floor: self.floor.min(revision), ..self }
+    }
+
     /// `key` was not removed after this revision.
     pub fn latest(&self, key: &[u8]) -> u64 {
         let hash = xxh3_64(key);

@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// Rows that one turn touches.
-const SLICE_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
+pub(super) const SLICE_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
 
 /// The rest of a turn's budget.
 pub struct Budget {
@@ -25,6 +25,15 @@ impl Budget {
     pub fn take(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes as u64);
         self.rows = self.rows.saturating_sub(1);
+    }
+
+    /// Counts so many rows that were only looked at.
+    pub fn take_rows(&mut self, rows: usize) {
+        self.rows = self.rows.saturating_sub(rows);
+    }
+
+    pub fn rows_left(&self) -> usize {
+        self.rows
     }
 
     /// Whether the rest must wait for another turn.

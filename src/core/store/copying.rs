@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Store, lifecycle::replica::State};
+use super::{Store, lifecycle::replica::State, readers::job::Slice};
 use crate::{
     engine::{Batch, EngineError},
     types::Instant,
@@ -41,9 +41,11 @@ pub enum Commit {
 
 impl Store {
     pub(super) fn has_rows_to_copy(&self) -> bool {
-        self.may_sweep()
+        let is_free = |slice| !self.readers.is_reading(slice);
+        self.may_sweep() && is_free(Slice::Garbage)
             || self.features.receiving.has_rows_to_copy()
-            || !self.replicas.in_state(State::Installing).is_empty()
+            || self.features.receiving.has_stale_rows() && is_free(Slice::Stages)
+            || !self.replicas.in_state(State::Installing).is_empty() && is_free(Slice::Installations)
     }
 
     /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.

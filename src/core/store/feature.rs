@@ -6,7 +6,7 @@
 
 use super::{
     StoreConfig, StoreReady, change::recover::Recoveries, keyspace::KeySpace, lifecycle::replica::Replicas,
-    requests::waiting::WaitingRequests,
+    readers::Readers, requests::waiting::WaitingRequests,
 };
 use crate::types::{Incarnation, Instant, ShardId, StoreId};
 
@@ -45,6 +45,7 @@ pub struct Conditions<'a> {
     pub replicas: &'a Replicas,
     pub keys: &'a KeySpace,
     pub recoveries: &'a Recoveries,
+    pub readers: &'a Readers,
     /// Whether a cut has paused writes.
     pub are_writes_paused: bool,
 }

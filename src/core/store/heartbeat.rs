@@ -42,6 +42,7 @@ impl Store {
         for late in self.features.sending.tick(&mut self.replicas, &self.config, &self.windows) {
             self.end_snapshot(late, false);
         }
+        self.tick_readers();
         self.features.exports.tick();
         self.features.receiving.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;

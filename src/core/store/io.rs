@@ -4,15 +4,16 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 
+use super::{ReadJob, ReadResult};
 use crate::{
     config::{ClusterSettings, Config},
     engine::View,
     raft::GroupConfig,
-    types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
         Fullness, Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
-        ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
+        ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
 
@@ -100,8 +101,8 @@ pub enum Input {
     },
     /// Several raft messages.
     Rafts(Vec<RaftMessage>),
-    /// The rows of the last [`Send::ReadAhead`] of this snapshot are in memory.
-    ReadAhead(SnapshotId),
+    /// The result of a [`Send::Read`].
+    Read(Box<ReadResult>),
     /// A step of a cut.
     Cut(Ticket, CutId, Box<CutStep>),
     /// Time has passed since the pause for a cut was asked for. Ticks are too coarse for that.
@@ -239,15 +240,8 @@ pub enum Send {
         /// Those of all shards.
         confirmations: Vec<Confirmation>,
     },
-    /// Asks the driver to bring the next rows of a snapshot into memory, and to answer with [`Input::ReadAhead`].
-    ReadAhead {
-        /// The snapshot.
-        id: SnapshotId,
-        /// The keys that are not sent yet.
-        range: KeyRange,
-        /// Bytes of the first rows among them.
-        bytes: u64,
-    },
+    /// Asks the node to run this on a reader thread, and to answer with [`Input::Read`].
+    Read(Box<ReadJob>),
     /// Asks the node to end a transaction, unless its coordinator works on it.
     Overdue(Box<Overdue>),
     /// The answer to [`Input::Cut`].

@@ -35,8 +35,8 @@ mod lifetimes;
 mod log_budget;
 mod peer_stores;
 mod pinned_view;
+mod readers;
 mod requests;
-mod rows_needed;
 mod scrub;
 mod snapshot;
 mod status;
@@ -54,7 +54,8 @@ pub use inspect::{
 pub use io::{
     Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket,
 };
-pub use rows_needed::{has_values_cached, may_bring_writes, read_chunk_ahead, read_rows_of};
+pub use readers::job::{Lane, ReadJob, ReadResult};
+pub use requests::scans::ScanResult;
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 
 use self::{
@@ -64,6 +65,7 @@ use self::{
     features::Features,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
+    readers::Readers,
     requests::{throttle::Throttle, waiting::WaitingRequests},
     snapshot::receive::Receivings,
     tokens::{Proposer, Tokens},
@@ -106,8 +108,7 @@ pub struct Store {
     copying: Copying,
     /// See [`Store::omit_proofs`].
     has_observer: bool,
-    /// See [`Self::let_driver_scan`].
-    detaches_scans: bool,
+    readers: Readers,
     waiting: WaitingRequests,
     tokens: Tokens,
     /// The newest version of the cluster that a request has needed.
@@ -159,7 +160,7 @@ impl Store {
             confirmations: confirm::Confirmations::default(),
             copying: Copying::default(),
             has_observer: true,
-            detaches_scans: false,
+            readers: Readers::default(),
             waiting: WaitingRequests::default(),
             tokens: Tokens::default(),
             newest_used: ClusterVersion::FIRST,

@@ -12,10 +12,11 @@ use super::{
     damage, disk_space,
     feature::{Conditions, context},
     lifecycle::replica::State,
+    readers::job::Done,
     requests::polls::Sources,
 };
 use crate::{
-    engine::{Batch, EngineError, View},
+    engine::{Batch, EngineError, Patience, View},
     invariant::invariant,
     planted,
     probe::probe,
@@ -74,7 +75,7 @@ impl Store {
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Fullness(store, fullness) => self.full_peers.hear(store, fullness, self.peers.ticks),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
-            Input::ReadAhead(id) => self.features.sending.has_read_ahead(id),
+            Input::Read(result) => self.take_read(*result),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
             Input::CutTime { cut, is_over } => {
                 let must_end = self.features.cuts.note_time(cut, is_over);
@@ -157,8 +158,10 @@ impl Store {
                 replicas: &self.replicas,
                 keys: &self.keys,
                 recoveries: &self.recoveries,
+                readers: &self.readers,
                 are_writes_paused: self.features.cuts.is_paused(),
             })
+            || self.readers.has_work()
             || !self.out.is_empty()
     }
 
@@ -175,6 +178,14 @@ impl Store {
     /// input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
         assert!(self.turns.turned.is_empty(), "ready before advance");
+        self.check_readers()?;
+        let patience = if self.readers.is_enabled() { Patience::Undecided } else { Patience::Waits };
+        patience.run(|| self.run_phases(batch))?;
+        self.send_jobs();
+        Ok(std::mem::take(&mut self.out))
+    }
+
+    fn run_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.answered_bytes = 0;
 
         // 1. Replicas. They are opened from the view, so the last batch's come before this batch creates more.
@@ -191,7 +202,7 @@ impl Store {
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
-        for order in self.features.last_copies.work(&view, &context!(self))? {
+        for order in self.features.last_copies.work(&view, &mut self.readers, &context!(self))? {
             self.follow_order(order);
         }
         self.work_on_lifetimes(&view)?;
@@ -223,21 +234,22 @@ impl Store {
 
         // 5. Transfers. Phase 4 has announced new snapshots, and its reads had the first share of the memory for
         // answers.
-        let broken = self.features.sending.work(&self.config, &mut self.out)?;
+        let broken = self.features.sending.work(&self.config, &mut self.readers, &mut self.out)?;
         self.quarantine_all(broken);
-        while self.may_answer_more()
+        while self.may_read_page()
             && let Some((export, pinned)) = self.features.exports.next_asked()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
-            let page = self.features.exports.serve(export, &pinned, &self.damage, &context!(self))?;
-            self.send_page(page);
+            let page = self.features.exports.begin_page(export, pinned, &context!(self));
+            self.read_page(page.shard(), || Done::ExportPage(page.read()))?;
         }
         // A reservation ends only now that raft has taken the snapshot, and the replica holds the keys.
         self.acknowledge_installed(installed, batch);
 
         // 6. Removals. They follow the groups, which would otherwise write rows of an erased replica. A recovery takes
         // its rows before they can become garbage.
-        self.work_on_recoveries(batch)?;
+        // A recovery counts rows only if it divides a shard, and a shard that has lost its majority serves nothing.
+        Patience::Waits.run(|| self.work_on_recoveries(batch))?;
         self.destroy_removed(batch)?;
         self.copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| Commit::Deferred))?;
 
@@ -247,7 +259,7 @@ impl Store {
         self.features.polls.work(&sources, &mut self.out);
         self.send_confirmations();
         self.status.report(&self.replicas, &mut self.out);
-        Ok(std::mem::take(&mut self.out))
+        Ok(())
     }
 
     /// A read meets a damaged page as well as an entry does, so each error of the turn names the shard.
@@ -267,6 +279,9 @@ impl Store {
         group.limit_log_reads(read_bytes_max);
         group.limit_row_reads(self.turns.row_bytes_left);
         group.set_has_observer(self.has_observer);
+        if self.readers.is_enabled() {
+            group.put_off_cold_entries();
+        }
         // The changes of a group that fails are left out.
         batch.begin_part();
         let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
@@ -283,6 +298,7 @@ impl Store {
                 }
                 self.turns.turned.push(shard);
                 let has_claim = group.claim().is_some();
+                let (miss, log_miss) = (group.take_miss(), group.take_log_miss());
                 if group.stalled_at().is_some() {
                     self.damage.stalled.insert(shard);
                 }
@@ -296,6 +312,12 @@ impl Store {
                 }
                 if has_claim {
                     self.features.absorptions.note_claim(shard);
+                }
+                if let Some(miss) = miss {
+                    self.prefetch_entries(shard, miss, batch.view());
+                }
+                if let Some(miss) = log_miss {
+                    self.prefetch_log(shard, miss, read_bytes_max, batch.view());
                 }
                 self.features.polls.stir(shard);
                 self.collect(shard, ready, batch)?;

@@ -95,7 +95,7 @@ impl From<EngineError> for NodeError {
             EngineError::BadFile(fault, why) => NodeError::BadFile(fault, why),
             // A read error makes a value count as damaged too, so this proves nothing.
             EngineError::DamagedValue(_) => NodeError::BadFile(ReadFault::Unreadable, error.to_string()),
-            EngineError::Disk(_) | EngineError::Damaged(_) => NodeError::Disk(error.to_string()),
+            EngineError::Disk(_) | EngineError::Damaged(_) | EngineError::Cold(_) => NodeError::Disk(error.to_string()),
         }
     }
 }

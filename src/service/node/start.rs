@@ -32,7 +32,6 @@ use super::{
         isolation, rejoin, sampler,
     },
     store_tasks::{
-        cold::Cold,
         heartbeat::HeartbeatClient,
         store::{StoreTask, run_store},
         users::Users,
@@ -245,7 +244,6 @@ impl<E: Env> Node<E> {
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
             layer: layer.clone(),
-            cold: Cold::new(context.clone(), store.clone(), disk_state.clone()),
             discovered: discovered.clone(),
         };
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));

@@ -52,8 +52,14 @@ impl File for SimFile {
     }
 
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
-        let is_cold = self.disk.admitted()?.is_cold();
+        let is_cold = self.disk.admitted()?.is_cold(&self.path, offset, out.len() as u64);
         if is_cold { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
+    }
+
+    fn read_ahead(&self, offset: u64, bytes: u64) {
+        if let Ok(mut machine) = self.disk.admitted() {
+            machine.read_ahead(&self.path, offset, bytes);
+        }
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {

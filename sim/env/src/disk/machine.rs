@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::{env::ReadFault, types::Rng};
 
-use super::{Among, DiskCounters, names::Names};
+use super::{Among, DiskCounters, cache::PageCache, names::Names};
 use crate::{Trace, bandwidth::Bandwidth, time};
 
 /// Bytes of a disk, by default.
@@ -18,6 +18,11 @@ pub(super) const CAPACITY: u64 = 1 << 40;
 
 /// How long an operation takes, by default.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(2));
+
+/// The sizes of a small page cache. The smallest loses pages between a prefetch and their use.
+const CACHED_PAGES: [usize; 3] = [2, 8, 32];
+/// How long a read takes that misses such a cache.
+const READ_LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(1));
 
 /// An operation of a disk. Power may be lost inside each of them except a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,8 +98,8 @@ pub(super) struct Machine {
     latency_rng: Rng,
     power_rng: Rng,
     pub(super) flip_rng: Rng,
-    /// On a machine with little memory: decides which reads miss the cache.
-    cache_rng: Option<Rng>,
+    /// `None` on a machine whose files all fit its memory.
+    pub(super) cache: Option<PageCache>,
 }
 
 impl Machine {
@@ -126,7 +131,10 @@ impl Machine {
             latency_rng: rng.fork(),
             power_rng: rng.fork(),
             flip_rng: rng.fork(),
-            cache_rng: rng.chance(0.25).then(|| rng.fork()),
+            cache: rng.chance(0.25).then(|| {
+                let pages = CACHED_PAGES[rng.below(CACHED_PAGES.len() as u64) as usize];
+                PageCache::new(pages, rng.duration(READ_LATENCY.0, READ_LATENCY.1))
+            }),
         }
     }
 
@@ -167,19 +175,37 @@ impl Machine {
             self.alarm.take().into_iter().for_each(|alarm| alarm());
             return Err(io::Error::other("the power is gone"));
         }
+        if let (Some(cache), Operation::Write { offset, bytes }) = (&mut self.cache, operation) {
+            cache.write(path, offset, bytes);
+        }
         self.note(operation);
         work(&mut self.names)
     }
 
-    /// Whether this read misses the cache.
-    pub(super) fn is_cold(&mut self) -> bool {
-        self.cache_rng.as_mut().is_some_and(|rng| rng.chance(0.2))
+    /// Whether a read of these bytes would wait for the disk.
+    pub(super) fn is_cold(&self, path: &Path, offset: u64, bytes: u64) -> bool {
+        self.cache.as_ref().is_some_and(|cache| !cache.has(self.now(), path, offset, bytes))
+    }
+
+    pub(super) fn read_ahead(&mut self, path: &Path, offset: u64, bytes: u64) {
+        let now = self.now();
+        self.counters.pages_read += self.cache.as_mut().map_or(0, |cache| cache.read_ahead(now, path, offset, bytes));
+    }
+
+    /// The time for which reads have waited since the last call.
+    pub(super) fn take_read_time(&mut self) -> Duration {
+        self.cache.as_mut().map_or(Duration::ZERO, PageCache::take_owed)
     }
 
     /// Fails if this read is the one that does.
     pub(super) fn read(&mut self, path: &Path, offset: u64, bytes: u64) -> io::Result<()> {
         if let Some(now) = time::now() {
             self.trace.note(now, self.node, "disk read at {}, {} bytes", [offset, bytes]);
+        }
+        if self.is_cold(path, offset, bytes) {
+            self.read_ahead(path, offset, bytes);
+            self.cache.iter_mut().for_each(PageCache::wait);
+            self.counters.read_waits += 1;
         }
         self.reads.iter_mut().for_each(|reads| reads.push((path.to_owned(), offset, bytes)));
         if is_due(&mut self.read_error_in, Operation::Read, path) {

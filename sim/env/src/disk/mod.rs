@@ -13,10 +13,12 @@
 //!   operation fails and so does everything after it, [`Disk::offload`] never resolves, and the network is notified at
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
-//! Limits of the model: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its
-//! syncs, which wait for all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless
-//! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other such work.
+//! Limits of the model: single writes take no time, and reads only on the quarter of all machines that has a small
+//! [page cache](cache). What is done inside [`Disk::offload`] takes time by those reads and by its syncs, which wait for
+//! all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless [`SimDisk::interleave`]
+//! was called. Even then it interleaves only with tasks, and not with other such work.
 
+mod cache;
 mod content;
 mod coroutine;
 mod file;
@@ -37,6 +39,7 @@ use matrixkv::env::{Disk, Lock, Space};
 pub use file::SimFile;
 
 use self::{
+    cache::PageCache,
     coroutine::Pausing,
     machine::{CAPACITY, Countdown, Machine, Operation},
     names::Names,
@@ -51,6 +54,9 @@ const COMMIT_SYNCS_MAX: u64 = 16;
 
 /// How often what waits for a stall looks whether it is over.
 const GLANCE: Duration = Duration::from_millis(20);
+
+/// The time until another thread begins a read.
+const WAKE_UP: Duration = Duration::from_micros(20);
 
 /// Interleaved work pauses for this part of a sync's time. Other work waits meanwhile, so it must not be much.
 const PAUSE_PART: u32 = 4;
@@ -69,6 +75,10 @@ pub struct DiskCounters {
     pub full: u64,
     pub bits_flipped: u64,
     pub interleavings: u64,
+    /// Pages that a small page cache has lacked.
+    pub pages_read: u64,
+    /// Reads that have waited for such pages.
+    pub read_waits: u64,
 }
 
 /// A handle to a disk: the world's, which never dies, or a process's, see [`SimDisk::mount`]. Cheap to clone.
@@ -266,6 +276,16 @@ impl SimDisk {
         self.machine().latency = (low, high);
     }
 
+    /// The machine gets an empty page cache of so many pages. A read of another page takes `latency`.
+    pub fn set_page_cache(&self, pages: usize, latency: Duration) {
+        self.machine().cache = Some(PageCache::new(pages, latency));
+    }
+
+    /// The time for which reads have waited outside of offloaded work since the last call.
+    pub(super) fn take_read_time(&self) -> Duration {
+        self.machine().take_read_time()
+    }
+
     /// From now on offloaded work pauses before each sync of a file, and other tasks run meanwhile.
     pub fn interleave(&self) {
         self.machine().interleaves = true;
@@ -403,7 +423,7 @@ impl SimDisk {
                 let pause = {
                     let mut machine = disk.machine();
                     machine.counters.interleavings += 1;
-                    machine.draw_latency() / PAUSE_PART
+                    machine.draw_latency() / PAUSE_PART + machine.take_read_time()
                 };
                 time::pause(pause).await;
             }
@@ -517,16 +537,31 @@ impl Disk for SimDisk {
             let (counting, interleaves) = (disk.clone(), disk.machine().interleaves);
             let work = move || {
                 let before = counting.counters().syncs;
-                (work(), counting.counters().syncs - before)
+                (work(), counting.counters().syncs - before, counting.take_read_time())
             };
-            let (value, syncs) = if interleaves { disk.interleaved(Box::new(work)).await } else { work() };
+            let (value, syncs, reads) = if interleaves { disk.interleaved(Box::new(work)).await } else { work() };
             let more: Duration = (1..syncs).map(|_| disk.machine().draw_latency()).sum();
             let written = if syncs > 0 { disk.machine().writes.drained_at(began) } else { began };
-            let end = written + (first + more).as_nanos() as u64;
+            let end = written + (first + more + reads).as_nanos() as u64;
             if syncs <= COMMIT_SYNCS_MAX && Duration::from_nanos(end - began) > disk.slowest_commit() {
                 disk.machine().slowest = began..end;
             }
             disk.wait_until(end).await;
+            value
+        }
+    }
+
+    /// Takes as long as its reads do. It takes no lock of the engine's flush, so it also runs while other work pauses.
+    fn offload_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        let disk = self.clone();
+        async move {
+            let now = || time::now().expect("offloaded work runs inside the runtime");
+            disk.wait_until(now() + WAKE_UP.as_nanos() as u64).await;
+            let value = work();
+            disk.wait_until(now() + disk.take_read_time().as_nanos() as u64).await;
             value
         }
     }

@@ -54,7 +54,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
                 writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
             }
         }
-        Send::ReadAhead { .. } | Send::Scan(_) | Send::Activity(_) | Send::Examined { .. } => {}
+        Send::Read(_) | Send::Scan(_) | Send::Activity(_) | Send::Examined { .. } => {}
     }
 }
 

@@ -12,9 +12,11 @@
 //!   file, and the row [`OWN_SETTINGS`] makes the first leader propose its settings to all.
 //!
 //! Invariants:
-//! - until its rename a file and its journal have all their data in format 6, and after it in today's format;
-//! - no file is renamed before all are copied, so a full disk leaves a folder that the older build opens;
-//! - memory does not grow with the data, but for redb's map of free pages.
+//! - until its rename a file and its journal have all their data in format 6, and after it in today's format
+//!   (test `a_power_cut_at_any_step_of_a_migration_loses_nothing`);
+//! - no file is renamed before all are copied, so a full disk leaves a folder that the older build opens
+//!   (test `a_full_disk_refuses_a_migration_and_keeps_the_old_files`);
+//! - memory does not grow with the data, but for redb's map of free pages (by construction).
 
 mod file;
 mod rows;
@@ -29,9 +31,11 @@ pub(crate) use self::rows::{KEY_VERSION, OWN_SETTINGS, decode, prophet_command, 
 use self::{file::OldFile, rows::Converter};
 use super::{
     EngineError, Table,
-    tree::backend::has_older_layout,
-    tree::files::{aside, make_aside, replace},
-    tree::mark::initialise,
+    tree::{
+        backend::has_older_layout,
+        files::{aside, make_aside, replace},
+        mark::initialise,
+    },
 };
 use crate::{config::ClusterSettings, env::Disk};
 

@@ -115,7 +115,37 @@ impl Engine {
         })
     }
 
-    /// Recounts extents, live bytes and runs from the files, and panics at a difference. It is for tests, and does
+    /// As [`Self::allow_heads`], and on to format 14, which has an [index](crate::engine::View::flagged_keys) of the
+    /// rows with locks and TTLs. [`Self::index_part`] adds the rows that the file has already.
+    pub fn allow_index<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        self.allow_heads(disk, path)?;
+        self.with_tree(|tree| {
+            if !self.allows_index() {
+                while self.flush_part(tree)? {}
+                tree.add_index()?;
+                self.publish(tree);
+            }
+            Ok(())
+        })
+    }
+
+    /// Whether the index lacks rows from before format 14. It never blocks.
+    pub fn must_index(&self) -> bool {
+        self.memtable().tables().index.as_ref().is_some_and(|index| !index.is_complete())
+    }
+
+    /// Adds a part of those rows to the index, unless a flush is under way.
+    pub fn index_part(&self) -> Result<(), EngineError> {
+        self.with_tree(|tree| {
+            if !tree.is_flushing() {
+                tree.index_part()?;
+                self.publish(tree);
+            }
+            Ok(())
+        })
+    }
+
+    /// Recounts extents, live bytes, runs and the index, and panics at a difference. It is for tests, and does
     /// nothing while a flush is under way.
     pub fn audit(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| tree.audit())

@@ -24,7 +24,7 @@ use std::{
 use redb::ReadableDatabase as _;
 
 use super::{
-    ColdReads, EngineError, FORMAT_VERSION, PLAIN_FORMAT, Sizes, VALUES_FORMAT, View, format6,
+    EngineError, FORMAT_VERSION, PLAIN_FORMAT, Sizes, VALUES_FORMAT, View, format6,
     health::Health,
     memtable::{Memtable, layers},
     numbers::BatchNumber,
@@ -202,18 +202,17 @@ impl Engine {
         self.0.writes_through.load(Ordering::Relaxed)
     }
 
-    /// The reads that had to wait for the disk, since the file was opened.
-    pub fn cold_reads(&self) -> ColdReads {
-        let Health { cold_pages, cold_values, .. } = &*self.0.health;
-        ColdReads { pages: cold_pages.load(Ordering::Relaxed), values: cold_values.load(Ordering::Relaxed) }
-    }
-
     /// The committed state.
     pub fn view(&self) -> View {
         self.memtable().view()
     }
 
-    /// Whether the file has format 13.
+    /// Whether the file has format 14.
+    pub fn allows_index(&self) -> bool {
+        self.memtable().tables().index.is_some()
+    }
+
+    /// Whether the file has format 13 or a later one.
     pub fn allows_heads(&self) -> bool {
         self.memtable().tables().heads.is_some()
     }

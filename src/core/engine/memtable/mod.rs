@@ -10,9 +10,11 @@ use crate::{
         Table, View,
         memtable::layers::Layer,
         tree::flushed::Tables,
-        wal::journal::Mark,
-        wal::record::AllChanges,
-        wal::references::{self, References},
+        wal::{
+            journal::Mark,
+            record::AllChanges,
+            references::{self, References},
+        },
     },
     planted,
 };

@@ -9,12 +9,14 @@ use crate::{
     engine::{
         EngineError, VALUES_FORMAT, View,
         health::Health,
-        tree::deferred::Row,
-        tree::files::{CACHE_BYTES, beside, reattach},
-        tree::flushed::Tables,
-        tree::mark::format_in,
-        tree::mark::mark,
-        tree::runs::{self, LAST_PIECE, RUNS},
+        tree::{
+            deferred::{Row, Run},
+            files::{CACHE_BYTES, beside, reattach},
+            flushed::Tables,
+            mark::format_in,
+            mark::mark,
+            runs::{self, LAST_PIECE, RUNS},
+        },
         value_log::{self, ValueLog},
         wal::journal::Journal,
     },
@@ -57,7 +59,10 @@ impl Salvage {
             let (before, behind) = (join(before), join(behind));
             let (first, second) = (rows_of(&before), rows_of(&behind));
             outdated = has_gap.then(|| between(first.last(), second.first()));
-            deferred = Arc::new(runs::waiting(&read, [first, second].concat(), &sliced).map_err(EngineError::disk)?);
+            let rows = [first, second].concat();
+            let run = |rows: &[Row]| Run::new(rows[0].flush, rows.iter().map(|row| (row.key, row.value)));
+            let runs = rows.chunk_by(|a, b| a.flush == b.flush).map(run).collect();
+            deferred = Arc::new(runs::waiting(&read, runs, &sliced).map_err(EngineError::disk)?);
             let path = value_log::path_beside(path);
             let file = new_disk().open(&path).map_err(EngineError::disk)?;
             long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));

@@ -1,18 +1,18 @@
 //! Recounts what the tree keeps in memory from its files. It reads all rows, so only tests call it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redb::{ReadableDatabase as _, ReadableTable as _};
 
 use super::Tree;
 use crate::engine::{
     EngineError, Table,
-    tree::runs,
+    tree::{index, runs, table::Cursor},
     value_log::{Stored, extents::Extents},
 };
 
 impl Tree {
-    /// Panics if the extents, their live bytes or the deferred rows are not those of the files.
+    /// Panics if the extents, their live bytes, the deferred rows or the index are not those of the files.
     pub fn audit(&self) -> Result<(), EngineError> {
         if self.is_flushing() || self.tables.values.is_none() {
             return Ok(());
@@ -34,13 +34,29 @@ impl Tree {
         }
         assert_eq!(recounted, sizes, "the live bytes of the extents are miscounted");
 
-        let (saved, _) = runs::open(&read).map_err(EngineError::disk)?;
+        let saved = runs::open(&read, usize::MAX).map_err(EngineError::disk)?.expect("there is no limit");
         assert!(saved.rows().eq(self.tables.deferred.rows()), "a start would find other deferred rows");
         for value in saved.rows().filter_map(|row| row.value) {
             if let Stored::Pointer(pointer) = Stored::parse(value)? {
                 assert!(self.extents.containing(pointer.offset).is_some(), "a deferred row points into a free extent");
             }
         }
+        let Some(index) = &self.tables.index else { return Ok(()) };
+        let flagged = keys(self.tables.in_tree(Table::Data).cursor(&[], &[]), index::is_stored_flagged)?;
+        let listed = keys(index.keys().cursor(&[], &[]), |_| true)?;
+        assert!(listed.is_subset(&flagged), "the index has a row without a flag");
+        assert!(listed == flagged || !index.is_complete(), "the index lacks a flagged row");
         Ok(())
     }
+}
+
+fn keys(mut rows: Cursor, is_wanted: fn(&[u8]) -> bool) -> Result<BTreeSet<Vec<u8>>, EngineError> {
+    let mut keys = BTreeSet::new();
+    while let Some((key, row)) = rows.peek()? {
+        if is_wanted(row) {
+            keys.insert(key.to_vec());
+        }
+        rows.advance();
+    }
+    Ok(keys)
 }

@@ -26,14 +26,18 @@ use std::{
     collections::BTreeMap,
     io,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    engine::{EngineError, health::Health},
+    engine::{
+        EngineError,
+        health::Health,
+        tree::cold_pages::{self, OnMiss},
+    },
     env::{File, ReadFault},
     threshold::{Threshold, threshold},
 };
@@ -205,17 +209,33 @@ impl<F: File> Backend<F> {
         for run in runs(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (Position { sum, block }, mut sums) = (position(run.start), vec![0; run.len() * SUM_BYTES]);
-            if !self.file.read_cached_at(block as u64, part)? {
-                self.health.cold_pages.fetch_add(1, Ordering::Relaxed);
-                self.file.read_at(block as u64, part)?;
+            let (block, sum_at) = ((block as u64, part.len()), (sum as u64, sums.len()));
+            if !self.file.read_cached_at(block.0, part)? {
+                self.miss(&[block, sum_at]);
+                self.file.read_at(block.0, part)?;
             }
             if self.unwritten().range(sum..sum + sums.len()).next().is_some() {
                 self.write_sums()?;
             }
-            self.file.read_at(sum as u64, &mut sums)?;
+            if !self.file.read_cached_at(sum_at.0, &mut sums)? {
+                self.miss(&[sum_at]);
+                self.file.read_at(sum_at.0, &mut sums)?;
+            }
             check(run.start, part, &sums, unwritten)?;
         }
         Ok(())
+    }
+
+    /// The first of these offsets and lengths is in no cache. It returns only if the read is to wait for the disk.
+    #[cold]
+    fn miss(&self, needed: &[(u64, usize)]) {
+        self.health.note_miss();
+        if OnMiss::current() == OnMiss::ReadAhead {
+            needed.iter().for_each(|(offset, bytes)| self.file.read_ahead(*offset, *bytes as u64));
+        }
+        if OnMiss::current() != OnMiss::Wait {
+            cold_pages::leave_redb();
+        }
     }
 
     /// Writes whole blocks.
@@ -277,7 +297,15 @@ impl<F: File> StorageBackend for Backend<F> {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if is_aligned(offset, out.len()) {
-            return self.kept(self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage));
+            let read = self.read_blocks(offset as usize / BLOCK_BYTES, out, Unwritten::AreDamage);
+            // redb reads nothing more after an error, and perhaps nobody needs the page that was read ahead.
+            if read
+                .as_ref()
+                .is_err_and(|error| ReadFault::of(error).is_some() && OnMiss::current() == OnMiss::ReadAhead)
+            {
+                cold_pages::leave_redb();
+            }
+            return self.kept(read);
         }
         self.kept(self.around(offset, out.len(), Unwritten::AreDamage, |_, blocks, bytes| {
             out.copy_from_slice(&blocks[bytes]);

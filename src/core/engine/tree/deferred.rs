@@ -5,15 +5,19 @@
 //! The slices go through the keys in rounds. A round moves all rows that waited at its beginning, and never turns back:
 //! behind it few rows wait, and each would take a page of its own.
 //!
+//! In memory a row stays in its run, which all states share. A flush makes only a new list of positions.
+//!
 //! Invariant: a deferred row is at least as new as its row in the tree (test `a_commit_is_atomic_and_durable`).
 
-use std::ops::Range;
+use std::{cmp::Reverse, ops::Range, sync::Arc};
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     engine::{key::Key, numbers::FlushNumber},
+    planted,
+    probe::probe,
     threshold::{Threshold, threshold},
 };
 
@@ -50,63 +54,149 @@ impl<'a> Row<'a> {
     }
 }
 
+/// The rows of one flush, one behind the other as [`Row::take`] reads them. Their keys ascend.
+#[derive(Default)]
+pub struct Run {
+    flush: FlushNumber,
+    bytes: Vec<u8>,
+}
+
+impl Run {
+    pub fn new<'a>(flush: FlushNumber, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Run {
+        let mut bytes = Vec::new();
+        for (key, value) in rows {
+            bytes.put_u64_le(flush.0);
+            bytes.put_u32_le(key.len() as u32);
+            bytes.put_u32_le(value.map_or(REMOVED, |value| value.len() as u32));
+            bytes.put_slice(key);
+            bytes.put_slice(value.unwrap_or_default());
+        }
+        bytes.shrink_to_fit();
+        Run { flush, bytes }
+    }
+
+    /// The run with these [`Self::encoded`] bytes; `None` if they end inside a row.
+    pub fn decode(flush: FlushNumber, mut bytes: Vec<u8>) -> Option<Run> {
+        bytes.shrink_to_fit();
+        let run = Run { flush, bytes };
+        (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.bytes.len()).then_some(run)
+    }
+
+    pub fn encoded(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Its rows, each with its offset.
+    fn rows(&self) -> impl Iterator<Item = (u32, Row<'_>)> {
+        let mut rest = &self.bytes[..];
+        std::iter::from_fn(move || Some(((self.bytes.len() - rest.len()) as u32, Row::take(&mut rest)?)))
+    }
+}
+
+/// The position of a row.
+#[derive(Clone, Copy)]
+#[repr(C, packed)]
+struct Slot {
+    /// The number of its run, see [`Deferred::first_run`].
+    run: u32,
+    offset: u32,
+    /// A hash of its key, so that a search for another key reads no row.
+    hash: u8,
+}
+
+impl Slot {
+    fn new(run: u32, offset: u32, key: &[u8]) -> Slot {
+        Slot { run, offset, hash: xxh3_64(key) as u8 }
+    }
+}
+
 /// Rows in the order of their keys.
 #[derive(Default)]
 pub struct Deferred {
-    bytes: Vec<u8>,
-    starts: Vec<usize>,
+    /// All runs from that of the oldest row on. They also have rows that were moved or replaced.
+    runs: Vec<Arc<Run>>,
+    /// The number of the first of them. Numbers ascend by one, and begin anew at a start.
+    first_run: u32,
+    slots: Vec<Slot>,
     fences: Vec<Key>,
-    /// A hash of each key, so that a search for another key reads no row.
-    hashes: Vec<u8>,
+    /// Of the rows in `slots`.
+    bytes: usize,
     /// The flush of the oldest row.
     pub oldest: Option<FlushNumber>,
     /// The flush that began the round under way.
     pub round: FlushNumber,
 }
 
-impl<'a> Extend<Row<'a>> for Deferred {
-    fn extend<I: IntoIterator<Item = Row<'a>>>(&mut self, rows: I) {
-        for Row { key, value, flush } in rows {
-            if self.len().is_multiple_of(FENCE_ROWS.get()) {
-                self.fences.push(Key::new(key));
-            }
-            self.oldest = Some(self.oldest.map_or(flush, |oldest| oldest.min(flush)));
-            self.hashes.push(xxh3_64(key) as u8);
-            self.starts.push(self.bytes.len());
-            self.bytes.put_u64_le(flush.0);
-            self.bytes.put_u32_le(key.len() as u32);
-            self.bytes.put_u32_le(value.map_or(REMOVED, |value| value.len() as u32));
-            self.bytes.put_slice(key);
-            self.bytes.put_slice(value.unwrap_or_default());
-        }
-    }
+/// The rows that a flush moves into the tree.
+pub struct Slice {
+    pub rows: Vec<(Key, Option<Bytes>)>,
+    pub spans: Vec<Span>,
 }
 
 impl Deferred {
-    /// The rows one behind the other, as [`Row::take`] reads them.
-    pub fn encoded(&self) -> &[u8] {
-        &self.bytes
+    /// The newest row of each key in `runs`, which ascend, unless one of the `slices` has moved it. Each of those
+    /// comes with its flush.
+    pub fn of_runs(runs: Vec<Run>, slices: &[(FlushNumber, Span)], round: FlushNumber) -> Deferred {
+        let mut all = Deferred { runs: runs.into_iter().map(Arc::new).collect(), round, ..Deferred::default() };
+        let mut slots = Vec::new();
+        for (number, run) in (0..).zip(&all.runs) {
+            slots.extend(run.rows().map(|(offset, row)| Slot::new(number, offset, row.key)));
+        }
+        slots.sort_by_key(|slot| (all.row_at(*slot).key, Reverse(slot.run)));
+        slots.dedup_by_key(|slot| all.row_at(*slot).key);
+        let mut are_moved = vec![false; slots.len()];
+        for (flush, (first, last)) in slices {
+            let start = slots.partition_point(|slot| *all.row_at(*slot).key < **first);
+            for nth in start..slots.partition_point(|slot| *all.row_at(*slot).key <= **last) {
+                are_moved[nth] |= all.run_of(slots[nth]).flush <= *flush;
+                planted!(SliceCoversLater, are_moved[nth] = true);
+            }
+        }
+        probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");
+        let mut are_moved = are_moved.into_iter();
+        slots.retain(|_| are_moved.next() == Some(false));
+        all.bytes = slots.iter().map(|slot| all.row_at(*slot).bytes()).sum();
+        all.with_slots(slots)
+    }
+
+    /// Sets the rows, and lets go of the runs before the oldest of them.
+    fn with_slots(mut self, mut slots: Vec<Slot>) -> Deferred {
+        slots.shrink_to_fit();
+        self.fences = slots.iter().step_by(FENCE_ROWS.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
+        let first_run = slots.iter().map(|slot| slot.run).min().unwrap_or(self.first_run + self.runs.len() as u32);
+        self.runs.drain(..(first_run - self.first_run) as usize);
+        Deferred { oldest: self.runs.first().map(|run| run.flush), first_run, slots, ..self }
     }
 
     pub fn len(&self) -> usize {
-        self.starts.len()
+        self.slots.len()
     }
 
+    /// Bytes of the rows.
     pub fn bytes(&self) -> usize {
-        self.bytes.len()
+        self.bytes
+    }
+
+    /// Bytes of the runs that the rows keep in memory and in redb. That is about twice as much.
+    pub fn bytes_of_runs(&self) -> usize {
+        self.runs.iter().map(|run| run.bytes.len()).sum()
     }
 
     pub fn row(&self, nth: usize) -> Row<'_> {
-        self.row_at(self.starts[nth])
+        self.row_at(self.slots[nth])
     }
 
     /// All rows, ascending.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        (0..self.len()).map(|nth| self.row(nth))
+        self.slots.iter().map(|slot| self.row_at(*slot))
     }
 
-    fn row_at(&self, start: usize) -> Row<'_> {
-        Row::take(&mut &self.bytes[start..]).expect("it was written so")
+    fn run_of(&self, slot: Slot) -> &Run {
+        &self.runs[(slot.run - self.first_run) as usize]
+    }
+
+    fn row_at(&self, slot: Slot) -> Row<'_> {
+        Row::take(&mut &self.run_of(slot).bytes[slot.offset as usize..]).expect("it was written so")
     }
 
     /// The rows among which `key` has its place.
@@ -116,49 +206,68 @@ impl Deferred {
     }
 
     /// The number of rows before `key`.
-    pub fn rank(&self, key: &Key) -> usize {
-        let near = self.near(key);
-        near.start + self.starts[near].partition_point(|start| self.row_at(*start).key < &key[..])
+    fn rank(&self, key: &[u8]) -> usize {
+        let near = self.near(&Key::new(key));
+        near.start + self.slots[near].partition_point(|slot| self.row_at(*slot).key < key)
+    }
+
+    /// The numbers of the rows with `start <= key < end`. An empty `end` is no end.
+    pub fn between(&self, start: &[u8], end: &[u8]) -> Range<usize> {
+        self.rank(start)..if end.is_empty() { self.len() } else { self.rank(end) }
     }
 
     pub fn find(&self, key: &Key) -> Option<Row<'_>> {
         let hash = xxh3_64(key) as u8;
-        self.near(key).filter(|nth| self.hashes[*nth] == hash).map(|nth| self.row(nth)).find(|row| row.key == &key[..])
+        let alike = self.slots[self.near(key)].iter().filter(|slot| slot.hash == hash);
+        alike.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
     /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the next one of the round
-    /// and those behind it, round the end. Gives the rows that stay, the slice of `flush`, and its spans.
-    pub fn exchange<'a>(
-        &'a self,
-        flush: FlushNumber,
-        run: &'a Deferred,
-        share: f64,
-        (least, most): (usize, usize),
-    ) -> (Deferred, Vec<Row<'a>>, Vec<Span>) {
-        // The rows have numbers, which take a tenth of their memory. Those of the run follow these.
-        let row = |nth: &u32| {
-            (*nth as usize).checked_sub(self.len()).map_or_else(|| self.row(*nth as usize), |nth| run.row(nth))
-        };
-        let (mut all, mut old) = (Vec::with_capacity(self.len() + run.len()), (0..self.len() as u32).peekable());
-        for new in (self.len() as u32..).take(run.len()) {
-            let key = row(&new).key;
-            all.extend(std::iter::from_fn(|| old.next_if(|old| row(old).key < key)));
-            old.next_if(|old| row(old).key == key);
-            all.push(new);
+    /// and those behind it, round the end. Gives the rows that stay, and the slice.
+    pub fn exchange(&self, run: Arc<Run>, share: f64, (least, most): (usize, usize)) -> (Deferred, Slice) {
+        let (flush, number) = (run.flush, self.first_run + self.runs.len() as u32);
+        let (mut all, mut bytes, mut old) = (Vec::with_capacity(self.len() + run.rows().count()), self.bytes, 0);
+        for (offset, row) in run.rows() {
+            let rank = old + self.count_before(old, row.key);
+            all.extend(&self.slots[old..rank]);
+            let replaced = self.slots.get(rank).map(|slot| self.row_at(*slot)).filter(|old| old.key == row.key);
+            old = rank + usize::from(replaced.is_some());
+            bytes = bytes + row.bytes() - replaced.map_or(0, |old| old.bytes());
+            all.push(Slot::new(number, offset, row.key));
         }
-        all.extend(old);
+        all.extend(&self.slots[old..]);
+        let mut left = Deferred { runs: self.runs.clone(), first_run: self.first_run, bytes, ..Deferred::default() };
+        left.runs.push(run);
+
         let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(most).min(all.len());
-        let next = all.iter().position(|nth| row(nth).flush <= self.round);
+        let first_later = left.first_run + left.runs.partition_point(|run| run.flush <= self.round) as u32;
+        let next = all.iter().position(|slot| slot.run < first_later);
         let first = next.unwrap_or(0);
         let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
-        let round = if next.is_some() && end < all.len() { self.round } else { flush };
-        let mut left = Deferred { round, ..Deferred::default() };
-        left.bytes.reserve(self.bytes() + run.bytes());
-        left.starts.reserve(all.len() - count);
-        left.extend(all[wrapped..first].iter().chain(&all[end..]).map(row));
-        let (parts, key) = ([&all[..wrapped], &all[first..end]], |nth| Key::new(row(nth).key));
-        let spans = parts.iter().filter_map(|part| part.first().map(key).zip(part.last().map(key))).collect();
-        (left, parts.into_iter().flatten().map(row).collect(), spans)
+        left.round = if next.is_some() && end < all.len() { self.round } else { flush };
+
+        let mut slice = Slice { rows: Vec::with_capacity(count), spans: Vec::new() };
+        for part in [&all[..wrapped], &all[first..end]] {
+            let key = |slot: &Slot| Key::new(left.row_at(*slot).key);
+            slice.spans.extend(part.first().map(key).zip(part.last().map(key)));
+            for row in part.iter().map(|slot| left.row_at(*slot)) {
+                bytes -= row.bytes();
+                slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
+            }
+        }
+        all.drain(first..end);
+        all.drain(..wrapped);
+        (Deferred { bytes, ..left }.with_slots(all), slice)
+    }
+
+    /// The number of rows from the `nth` on that come before `key`. It costs the logarithm of that number.
+    fn count_before(&self, nth: usize, key: &[u8]) -> usize {
+        let (rest, is_before) = (&self.slots[nth..], |slot: &Slot| self.row_at(*slot).key < key);
+        let mut end = 1;
+        while rest.get(end - 1).is_some_and(is_before) {
+            end *= 2;
+        }
+        end / 2 + rest[end / 2..rest.len().min(end - 1)].partition_point(is_before)
     }
 }
 
@@ -174,11 +283,12 @@ mod tests {
         let (mut waiting, mut rows, mut pages, mut longest) = (Deferred::default(), 0, 0, 0);
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
-            let mut run = Deferred::default();
-            run.extend(keys.iter().map(|key| Row { key, value: None, flush: FlushNumber(flush) }));
-            let (left, slice, _) = waiting.exchange(FlushNumber(flush), &run, 0.12, (0, usize::MAX));
-            rows += slice.len();
-            pages += BTreeSet::from_iter(slice.into_iter().map(|mut row| row.key.get_u64() / 64)).len();
+            let run = Run::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
+            let (left, slice) = waiting.exchange(Arc::new(run), 0.12, (0, usize::MAX));
+            rows += slice.rows.len();
+            pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
+            assert!(left.rows().is_sorted_by(|a, b| a.key < b.key));
+            assert_eq!(left.bytes(), left.rows().map(|row| row.bytes()).sum::<usize>());
             longest = longest.max(flush - left.oldest.unwrap().0);
             waiting = left;
         }

@@ -3,9 +3,9 @@
 //! again. If the process ends before that, the next start reads the whole segment from the journal again.
 //!
 //! In format 12 a flush has four steps; in format 11 only the last one.
-//! 1. It reads [extents](crate::engine::value_log::extents) that are mostly garbage, and adds their live values to its rows.
+//! 1. It reads [extents](value_log::extents) that are mostly garbage, and adds their live values to its rows.
 //! 2. It writes the long [values](value_log), and syncs them.
-//! 3. It exchanges its users' keys for a slice of the [deferred] ones.
+//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones.
 //! 4. It writes its rows to redb. Only the first and the last part are durable commits, whose cost grows with the file:
 //!    the first frees the pages that the flush before has replaced.
 
@@ -21,11 +21,13 @@ use crate::{
         key::Key,
         memtable::layers::{self, Layer},
         numbers::FlushNumber,
-        tree::deferred::{self, Deferred, Span},
-        tree::flushed::Tables,
-        tree::mark::put_mark,
-        tree::rows::{ROW_BYTES, Row, write_rows},
-        tree::runs,
+        tree::{
+            deferred::{Deferred, Run, Span},
+            flushed::Tables,
+            mark::put_mark,
+            rows::{ROW_BYTES, Row, write_rows_prefetched},
+            runs,
+        },
         value_log::{self, ValueLog},
         wal::journal::Mark,
     },
@@ -81,7 +83,7 @@ enum Step {
     /// The offset of the extent, and the end of its part that is written.
     Values(u64, u64),
     /// The run of this flush, its slice, and all rows that are deferred afterwards.
-    Tree(Deferred, Vec<Span>, Arc<Deferred>),
+    Tree(Arc<Run>, Vec<Span>, Arc<Deferred>),
 }
 
 /// The bytes that a row counts for.
@@ -96,7 +98,7 @@ impl Flush {
         let step = if before.values.is_some() {
             Step::Collect(0)
         } else {
-            Step::Tree(Deferred::default(), Vec::new(), Arc::default())
+            Step::Tree(Arc::default(), Vec::new(), Arc::default())
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.sizes.segment_bytes;
@@ -181,7 +183,7 @@ impl Flush {
             if let Step::Collect(done) = self.step {
                 if let Some(extent) = self.sparse.get(done) {
                     self.step = Step::Collect(done + 1);
-                    return self.collect(*extent, &values).map(|()| false);
+                    return self.collect(*extent, &values, tree.health.take_has_missed()).map(|()| false);
                 }
                 let long = self.rows.iter().filter(|row| self.is_long(row));
                 let bytes =
@@ -198,29 +200,35 @@ impl Flush {
                 if end > offset {
                     tree.extents.add(offset..end, self.number, tree.retired.next_state());
                 }
-                self.defer()?;
+                self.defer(tree.sizes.deferred_bytes)?;
             }
         }
         self.write_tree(tree, if is_divided { self.tree_part_bytes() } else { usize::MAX })
     }
 
     /// Adds the values of an extent that are live, and that this flush does not replace.
-    fn collect(&mut self, (offset, bytes): (u64, u64), values: &ValueLog) -> Result<(), EngineError> {
+    fn collect(&mut self, (offset, bytes): (u64, u64), values: &ValueLog, is_cold: bool) -> Result<(), EngineError> {
         let mut live = Vec::new();
-        values.read_records(offset..offset + bytes, self.piece_bytes(), |record| {
-            let (table, key) = (record.table, Key::new(record.key));
-            let pointer = self.before.pointer(table, &key)?;
-            let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { return Ok(()) };
-            if !pointer.is_of(&key, record.value) {
-                probe!(Engine, "a collection passes over a damaged value");
-                // It keeps its extent until it is repaired or replaced.
-                values.damaged(table, &key, &pointer);
-                return Ok(());
+        values.read_records(offset..offset + bytes, self.piece_bytes(), |records| {
+            // The records of an extent ascend, unless one is damaged.
+            for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
+                self.before.in_tree(records[0].table).prefetch(records.iter().map(|record| record.key).collect())?;
             }
-            let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
-            planted!(CollectReplaced, let is_replaced = false);
-            if !is_replaced {
-                live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
+            for record in records {
+                let (table, key) = (record.table, Key::new(record.key));
+                let pointer = self.before.pointer(table, &key)?;
+                let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
+                if !pointer.is_of(&key, record.value) {
+                    probe!(Engine, "a collection passes over a damaged value");
+                    // It keeps its extent until it is repaired or replaced.
+                    values.damaged(table, &key, &pointer);
+                    continue;
+                }
+                let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
+                planted!(CollectReplaced, let is_replaced = false);
+                if !is_replaced {
+                    live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
+                }
             }
             Ok(())
         })?;
@@ -257,26 +265,25 @@ impl Flush {
     }
 
     /// Exchanges the users' keys for a slice. Its share is such that the deferred rows come to their limit: a part of
-    /// the tree, and no more bytes than a segment.
-    fn defer(&mut self) -> Result<(), EngineError> {
+    /// the tree, and no more than `bytes_max` for their runs.
+    fn defer(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
-        let mut run = Deferred::default();
-        let flush = self.number;
-        run.extend(self.rows[keys.clone()].iter().map(|(_, key, value)| deferred::Row {
-            key,
-            value: value.as_deref(),
-            flush,
-        }));
-        let by_rows = run.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
-        let share = by_rows.min(1.0 / RUNS_MIN).max(run.bytes() as f64 / self.segment_bytes as f64);
+        let rows = self.rows[keys.clone()].iter().map(|(_, key, value)| (&key[..], value.as_deref()));
+        let run = Arc::new(Run::new(self.number, rows));
+        let by_rows = keys.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
+        // A run stays for a whole round, and a row waits for half of one on average.
+        let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
+        // Where most writes replace deferred rows, a round is longer than that.
+        if self.before.deferred.bytes_of_runs() > bytes_max {
+            by_bytes *= 2.0;
+        }
+        let share = by_rows.min(1.0 / RUNS_MIN).max(by_bytes);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
-        let (left, slice, spans) = self.before.deferred.exchange(flush, &run, share, (self.slice_min, slice_max));
-        probe!(Engine, left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
-        let slice =
-            slice.into_iter().map(|row| (Table::Data, Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
-        self.rows.splice(keys, slice);
-        (self.next, self.step) = (0, Step::Tree(run, spans, Arc::new(left)));
+        let (left, slice) = self.before.deferred.exchange(run.clone(), share, (self.slice_min, slice_max));
+        probe!(Engine, left.oldest.is_some_and(|oldest| oldest < self.number), "rows of several flushes are deferred");
+        self.rows.splice(keys, slice.rows.into_iter().map(|(key, value)| (Table::Data, key, value)));
+        (self.next, self.step) = (0, Step::Tree(run, slice.spans, Arc::new(left)));
         Ok(())
     }
 
@@ -293,11 +300,7 @@ impl Flush {
         self.next = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
         let has_pointers = self.before.values.is_some();
-        write_rows(&transaction, &self.rows[part], |table, key, old, new| {
-            let rows = [(new, 1), (old, -1)].into_iter().filter(|_| has_pointers && table.has_long_values());
-            rows.filter_map(|(row, sign)| Some((row?, sign)))
-                .try_for_each(|(row, sign)| tree.extents.count(key, row, sign))
-        })?;
+        write_rows_prefetched(&transaction, &self.rows[part], &self.before, &mut tree.extents, &tree.health)?;
         planted!(MarkTooSoon if !is_last, self.mark.into_iter().try_for_each(|mark| put_mark(&transaction, mark))?);
         if let Some(mark) = self.mark.filter(|_| is_last) {
             put_mark(&transaction, mark)?;
@@ -327,7 +330,7 @@ impl Flush {
         }
         tree.rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
-            rewrite.write(&self.rows)
+            rewrite.write(&self.rows, &self.before)
         })?;
         let tables = Tables::open(&tree.database, left.clone(), self.before.values.clone())?;
         tree.advance(tables, free);

@@ -1,30 +1,32 @@
 //! The rows that flushes have written, as of one of them: redb's tables, the deferred rows on top, and the long values
 //! that both have pointers to.
 
-use std::{ops::Bound, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::{
-    Database, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTableMetadata as _, TableDefinition,
-};
+use redb::{Database, ReadTransaction, ReadableDatabase as _};
 
 use crate::engine::{
     EngineError, Table,
-    key::{Key, end_of},
-    tree::deferred::Deferred,
+    key::Key,
+    tree::{
+        deferred::Deferred,
+        index::{self, Flagged, Index},
+        table::{Definition, TreeTable},
+    },
     value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},
 };
 
-type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
-
 /// The flushed rows of all tables.
 pub struct Tables {
-    rows: Vec<Rows>,
+    rows: Vec<Arc<TreeTable>>,
     pub deferred: Arc<Deferred>,
     /// `None` in format 11.
     pub values: Option<Arc<ValueLog>>,
     /// The number of rows in [`Table::Heads`]; `None` before format 13.
     pub heads: Option<u64>,
+    /// `None` before format 14.
+    pub index: Option<Index>,
 }
 
 /// The form in which a read gives a value.
@@ -59,26 +61,6 @@ impl Scanned for Scrubbed {
     }
 }
 
-/// The length of a value that is in the system's cache now, see [`ValueLog::prefetch`].
-pub struct Prefetched(pub usize);
-
-impl From<Bytes> for Prefetched {
-    fn from(value: Bytes) -> Prefetched {
-        Prefetched(value.len())
-    }
-}
-
-impl Scanned for Prefetched {
-    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Prefetched, EngineError> {
-        match row {
-            Stored::Value(value) => Ok(Prefetched(value.len())),
-            Stored::Pointer(pointer) => {
-                tables.long_values().prefetch(table, key, &pointer).map(|()| Prefetched(pointer.bytes as usize))
-            }
-        }
-    }
-}
-
 impl Scanned for Glimpse {
     fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
         Ok(match row {
@@ -95,28 +77,40 @@ impl Tables {
         deferred: Arc<Deferred>,
         values: Option<Arc<ValueLog>>,
     ) -> Result<Arc<Tables>, EngineError> {
-        let transaction = database.begin_read().map_err(EngineError::disk)?;
+        let transaction = Arc::new(database.begin_read().map_err(EngineError::disk)?);
         let mut rows = open_rows(&transaction, Table::definition)?;
-        match transaction.open_table(Table::Heads.definition()) {
-            Err(redb::TableError::TableDoesNotExist(_)) => {}
-            heads => rows.push(heads.map_err(EngineError::disk)?),
-        }
-        let heads = rows.get(Table::Heads as usize).map(Rows::len).transpose().map_err(EngineError::disk)?;
-        Ok(Arc::new(Tables { rows, deferred, values, heads }))
+        rows.extend(TreeTable::open(&transaction, Table::Heads.definition(), Table::Heads)?);
+        let heads = rows.get(Table::Heads as usize).map(|heads| heads.len()).transpose()?;
+        Ok(Arc::new(Tables { rows, deferred, values, heads, index: Index::open(&transaction)? }))
     }
 
     /// The tables of an older format, which have other names.
-    pub fn open_as(
-        database: &Database,
-        definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
-    ) -> Result<Arc<Tables>, EngineError> {
-        let rows = open_rows(&database.begin_read().map_err(EngineError::disk)?, definition)?;
-        Ok(Arc::new(Tables { rows, deferred: Arc::default(), values: None, heads: None }))
+    pub fn open_as(database: &Database, definition: fn(Table) -> Definition) -> Result<Arc<Tables>, EngineError> {
+        let rows = open_rows(&Arc::new(database.begin_read().map_err(EngineError::disk)?), definition)?;
+        Ok(Arc::new(Tables { rows, deferred: Arc::default(), values: None, heads: None, index: None }))
     }
 
     /// The number of users' keys in the B-tree.
     pub fn keys_in_tree(&self) -> Result<u64, EngineError> {
-        self.rows[Table::Data as usize].len().map_err(EngineError::disk)
+        self.in_tree(Table::Data).len()
+    }
+
+    /// The rows that the B-tree has, as it has them.
+    pub fn in_tree(&self, table: Table) -> &Arc<TreeTable> {
+        &self.rows[table as usize]
+    }
+
+    /// Adds the flagged rows from `start` on to `found`.
+    pub fn find_flagged(&self, start: &[u8], found: &mut Flagged) -> Result<(), EngineError> {
+        let deferred = self.deferred.between(start, found.end()).map(|nth| self.deferred.row(nth));
+        found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::is_stored_flagged))));
+        if self.heads > Some(0) {
+            found.add_stored(self.in_tree(Table::Heads).cursor(start, found.end()), |_| true)?;
+        }
+        match self.index.as_ref().filter(|index| index.is_complete()) {
+            Some(index) => found.add_stored(index.keys().cursor(start, found.end()), |_| true),
+            None => found.add_stored(self.in_tree(Table::Data).cursor(start, found.end()), index::is_stored_flagged),
+        }
     }
 
     pub fn get<T: Scanned>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
@@ -138,10 +132,7 @@ impl Tables {
         let take = |row: &[u8]| take(self.parse(table, row)?);
         match (table == Table::Data).then(|| self.deferred.find(key)).flatten() {
             Some(row) => row.value.map(take).transpose(),
-            None => {
-                let found = self.rows[table as usize].get(&key[..]).map_err(EngineError::disk)?;
-                found.map(|row| take(row.value())).transpose()
-            }
+            None => self.in_tree(table).get(key)?.map(|row| take(row.value())).transpose(),
         }
     }
 
@@ -155,7 +146,7 @@ impl Tables {
 
     /// The user's row with this [hash](crate::engine::row_hash). A deferred row does not hide the older one in the tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
-        let in_tree = self.rows[Table::Data as usize].get(&key[..]).map_err(EngineError::disk)?;
+        let in_tree = self.in_tree(Table::Data).get(key)?;
         let deferred = self.deferred.find(key).and_then(|row| row.value);
         for row in deferred.into_iter().chain(in_tree.as_ref().map(|row| row.value())) {
             let row = self.parse(Table::Data, row)?;
@@ -182,25 +173,25 @@ impl Tables {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        let range = self.rows[table as usize].range::<&[u8]>((Bound::Included(start), end_of(end)));
-        let mut tree = range.map_err(EngineError::disk)?.peekable();
-        let mut deferred = match table {
-            Table::Data if end.is_empty() => self.deferred.rank(&Key::new(start))..self.deferred.len(),
-            Table::Data => self.deferred.rank(&Key::new(start))..self.deferred.rank(&Key::new(end)),
-            _ => 0..0,
-        };
+        let mut tree = self.in_tree(table).cursor(start, end);
+        let mut deferred = if table == Table::Data { self.deferred.between(start, end) } else { 0..0 };
         Ok(std::iter::from_fn(move || {
             let read =
                 |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
             loop {
                 let newer = (!deferred.is_empty()).then(|| self.deferred.row(deferred.start));
-                let is_first = |key: &[u8]| newer.is_none_or(|newer| key < newer.key);
-                if let Some(row) = tree.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_first(key.value()))) {
-                    return Some(row.map_err(EngineError::disk).and_then(|(key, row)| read(key.value(), row.value())));
+                match tree.peek() {
+                    Err(error) => return Some(Err(error)),
+                    Ok(Some((key, row))) if newer.is_none_or(|newer| key < newer.key) => {
+                        let row = read(key, row);
+                        tree.advance();
+                        return Some(row);
+                    }
+                    Ok(Some((key, _))) if newer.is_some_and(|newer| key == newer.key) => tree.advance(),
+                    Ok(_) => {}
                 }
                 let newer = newer?;
                 deferred.start += 1;
-                tree.next_if(|row| row.as_ref().is_ok_and(|(key, _)| key.value() == newer.key));
                 if let Some(row) = newer.value {
                     return Some(read(newer.key, row));
                 }
@@ -211,8 +202,12 @@ impl Tables {
 }
 
 fn open_rows(
-    transaction: &ReadTransaction,
-    definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
-) -> Result<Vec<Rows>, EngineError> {
-    Table::ALL.iter().map(|table| transaction.open_table(definition(*table)).map_err(EngineError::disk)).collect()
+    transaction: &Arc<ReadTransaction>,
+    definition: fn(Table) -> Definition,
+) -> Result<Vec<Arc<TreeTable>>, EngineError> {
+    let open = |table: &Table| {
+        let lacks = || EngineError::Disk(format!("the file lacks the table {}", definition(*table)));
+        TreeTable::open(transaction, definition(*table), *table)?.ok_or_else(lacks)
+    };
+    Table::ALL.iter().map(open).collect()
 }

@@ -3,33 +3,38 @@
 
 mod audit;
 pub mod backend;
+mod cold_pages;
 pub mod deferred;
 pub mod files;
 mod flush;
 pub mod flushed;
+pub mod index;
 pub mod mark;
 pub mod read_ahead;
 mod retired;
 pub mod rewrite;
 pub mod rows;
 pub mod runs;
+mod table;
 
 use std::{path::Path, sync::Arc};
 
-use redb::{Database, ReadableDatabase as _};
+use redb::{Database, ReadableDatabase as _, WriteTransaction};
 
 use self::{
     backend::on_disk,
     files::{aside, close, folder_of, reattach, replace},
     flush::Flush,
     flushed::Tables,
+    index::Index,
     mark::put_format,
     retired::Retired,
     rewrite::Rewrite,
-    runs::RUNS,
+    rows::write_rows_prefetched,
+    runs::{Merge, RUNS},
 };
 use super::{
-    EngineError, FORMAT_VERSION, Sizes, Table, VALUES_FORMAT,
+    EngineError, FORMAT_VERSION, HEADS_FORMAT, Sizes, Table, VALUES_FORMAT,
     health::Health,
     memtable::layers::Layer,
     numbers::{FlushNumber, StateNumber},
@@ -41,7 +46,7 @@ use super::{
 };
 use crate::{
     env::{Disk, File},
-    planted,
+    log, planted,
     probe::probe,
 };
 
@@ -50,6 +55,8 @@ pub const PAGES_PER_ROWS: u64 = 2;
 
 /// A part of a rewrite copies this part of a segment.
 const REWRITE_PARTS: usize = 16;
+/// The same for a part of the first filling of the index.
+const INDEX_PARTS: usize = 4;
 
 /// The files, and the work on them that is under way.
 pub struct Tree {
@@ -114,14 +121,47 @@ impl Tree {
         if length < extents.end() {
             return Err(EngineError::wrong_bytes(format!("{}: it ends before its last value", path.display())));
         }
-        let (deferred, last_run) = runs::open(&read).map_err(EngineError::disk)?;
+        let last_run = runs::last(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired.add_gaps(gaps);
+        // On a disk that is short, moving the rows could fail for good, and more memory is easier to come by.
+        let bytes_max =
+            if self.sizes.must_checkpoint { usize::MAX } else { self.sizes.deferred_bytes.saturating_mul(2) };
+        let deferred = runs::open(&read, bytes_max).map_err(EngineError::disk)?;
+        drop(read);
+        let must_move = deferred.is_none();
         let values = Arc::new(ValueLog::new(file, path, self.health.clone()));
-        let tables = Tables::open(&self.database, Arc::new(deferred), Some(values))?;
+        let tables = Tables::open(&self.database, Arc::new(deferred.unwrap_or_default()), Some(values))?;
         self.advance(tables, Vec::new());
-        Ok(())
+        if must_move { self.move_all_runs() } else { Ok(()) }
+    }
+
+    /// Writes the rows of all runs into the B-tree, since they do not fit the memory of this start. The runs stay until
+    /// the end, and hide only rows that equal theirs, so a crash changes nothing.
+    fn move_all_runs(&mut self) -> Result<(), EngineError> {
+        probe!(Engine, "a start moves the deferred rows into the tree, since it has less memory");
+        log::info!(
+            "limits.memory-max is lower than before: the rows that waited in memory are written to the data file"
+        );
+        let begin_read = |database: &Database| database.begin_read().map_err(EngineError::disk);
+        let mut merge = Merge::new(&begin_read(&self.database)?).map_err(EngineError::disk)?;
+        loop {
+            let rows = merge.take(&begin_read(&self.database)?, self.sizes.segment_rows).map_err(EngineError::disk)?;
+            let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+            transaction.set_quick_repair(true);
+            write_rows_prefetched(&transaction, &rows, &self.tables, &mut self.extents, &self.health)?;
+            self.extents.save(&transaction).map_err(EngineError::disk)?;
+            if rows.is_empty() {
+                runs::remove_before(FlushNumber::MAX, &transaction).map_err(EngineError::disk)?;
+            }
+            transaction.commit().map_err(EngineError::disk)?;
+            // The old state would keep redb from reusing the pages that were replaced.
+            self.reopen_tables()?;
+            if rows.is_empty() {
+                return Ok(());
+            }
+        }
     }
 
     /// The present state.
@@ -170,12 +210,37 @@ impl Tree {
 
     /// Raises the file from format 12 to 13.
     pub fn add_heads(&mut self) -> Result<(), EngineError> {
+        self.raise_to(HEADS_FORMAT, |transaction| Ok(transaction.open_table(Table::Heads.definition()).map(drop)?))
+    }
+
+    /// Raises the file from format 13 to 14.
+    pub fn add_index(&mut self) -> Result<(), EngineError> {
+        let has_rows = self.tables.keys_in_tree()? > 0;
+        self.raise_to(FORMAT_VERSION, |transaction| Index::create(transaction, has_rows))
+    }
+
+    fn raise_to(
+        &mut self,
+        format: u64,
+        add_tables: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), EngineError> {
         // A copy under way may have the old number of the format already.
         self.rewrite = None;
         let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
         transaction.set_quick_repair(true);
-        transaction.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;
-        put_format(&transaction, FORMAT_VERSION)?;
+        add_tables(&transaction).map_err(EngineError::disk)?;
+        put_format(&transaction, format)?;
+        transaction.commit().map_err(EngineError::disk)?;
+        self.reopen_tables()
+    }
+
+    /// Adds the next rows to an index that is incomplete.
+    pub fn index_part(&mut self) -> Result<(), EngineError> {
+        let Some(index) = self.tables.index.as_ref().filter(|index| !index.is_complete()) else { return Ok(()) };
+        probe!(Engine, "rows from before format 14 are added to the index");
+        let mut transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        transaction.set_quick_repair(true);
+        index.add_part(self.tables.in_tree(Table::Data), self.sizes.segment_bytes / INDEX_PARTS + 1, &transaction)?;
         transaction.commit().map_err(EngineError::disk)?;
         self.reopen_tables()
     }
@@ -334,7 +399,7 @@ impl Tree {
     pub fn rewrite_part<D: Disk>(&mut self, disk: &D, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "a copy would get half of a flush");
         let mut rewrite = self.rewrite.take().expect("a rewrite has begun");
-        if rewrite.copy_part(&self.database, (self.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
+        if rewrite.copy_part(&self.tables, (self.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
             self.rewrite = Some(rewrite);
             return Ok(false);
         }

@@ -1,5 +1,6 @@
 //! Reads the long values of a scan. A flush writes its values in the order of their keys, so those of neighbouring rows
 //! often lie side by side, and one system call reads several. A value that a newer change hides is not read at all.
+//! Once a value is cold, the reads of all others that were looked at begin at once.
 //!
 //! Invariant: a value that cannot be read with its neighbours is read alone when the scan reaches it. So damage fails
 //! the same row as without this module
@@ -11,7 +12,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{
-        EngineError, Table,
+        EngineError, Patience, Table,
         tree::flushed::{Scanned, Tables},
         value_log::{Stored, pointer::ValuePointer},
     },
@@ -21,7 +22,9 @@ use crate::{
 
 /// Rows that are looked at together. Their number doubles up to this, so that a short scan reads little in vain.
 const ROWS_MAX: usize = 32;
-/// No row is added once the long values among them have so many bytes.
+/// The same while values are cold. Few of the rows may have a long one.
+const COLD_ROWS_MAX: usize = 1024;
+/// No row is added once they have so many bytes.
 const BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Bytes between two values that are cheaper to read than another system call.
 const GAP_BYTES_MAX: u64 = 4 << 10;
@@ -68,47 +71,70 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
 
     /// Takes the rows from `first` on. Gives the pointers to their long values, each with the index of its row.
     fn look_ahead(&mut self, first: Row<Located>) -> Vec<(ValuePointer, usize)> {
-        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_rows), 0);
+        let (mut pointers, mut bytes) = (Vec::with_capacity(self.next_rows.min(ROWS_MAX)), 0);
         for row in std::iter::once(first).chain(&mut self.rows).take(self.next_rows) {
             let has_failed = row.is_err();
-            if let Ok((_, Located::Pointer(pointer))) = row {
-                pointers.push((pointer, self.ahead.len()));
-                bytes += u64::from(pointer.bytes);
+            match &row {
+                Ok((_, Located::Pointer(pointer))) => {
+                    pointers.push((*pointer, self.ahead.len()));
+                    bytes += u64::from(pointer.bytes);
+                }
+                Ok((_, Located::Value(value))) => bytes += value.len() as u64,
+                Err(_) => {}
             }
             self.ahead.push_back(row);
             if has_failed || bytes >= BYTES_MAX.get() {
                 break;
             }
         }
-        self.next_rows = ROWS_MAX.min(2 * self.next_rows);
+        self.next_rows = self.next_rows.max(ROWS_MAX.min(2 * self.next_rows));
         pointers
     }
 
-    /// Replaces those of `pointers` by their values that have a neighbour in the file.
+    /// Replaces `pointers` by their values, as far as the patience of this thread allows.
     fn read_neighbours(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
         let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.bytes);
         // A long value has a read of its own, which saves its copy.
         pointers.retain(|(pointer, _)| u64::from(pointer.bytes) < BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
+        let mut cold_runs = Vec::new();
         let runs = pointers.chunk_by(|(a, _), (b, _)| (end(a)..=end(a) + GAP_BYTES_MAX).contains(&b.offset));
         for run in runs {
-            let [(first, _), .., (last, _)] = run else { continue };
-            probe!(Engine, "a scan reads several long values at once");
-            let length = (end(last) - first.offset) as usize;
-            self.buffer.resize(self.buffer.len().max(length), 0);
-            if !self.tables.long_values().read_at(first.offset, &mut self.buffer[..length])? {
-                continue;
-            }
-            for (pointer, index) in run {
-                let Ok((key, located)) = &mut self.ahead[*index] else { unreachable!("this row has a pointer") };
-                let value = &self.buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
-                if pointer.is_of(key, value) {
-                    // A slice would keep the whole buffer in memory, and answers count only the value.
-                    *located = Located::Value(Bytes::copy_from_slice(value));
-                }
+            if !self.read_run(run, false)? {
+                cold_runs.push(run);
             }
         }
-        Ok(())
+        if cold_runs.is_empty() || Patience::of(self.table) != Patience::Waits {
+            return Ok(());
+        }
+        self.next_rows = (2 * self.next_rows).clamp(ROWS_MAX, COLD_ROWS_MAX);
+        cold_runs.iter().copied().flatten().for_each(|(pointer, _)| self.tables.long_values().read_ahead(pointer));
+        cold_runs.into_iter().try_for_each(|run| self.read_run(run, true).map(drop))
+    }
+
+    /// Replaces the pointers of neighbours by their values, as far as these are sound. False if they are cold.
+    fn read_run(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
+        let (first, last) = (&run[0].0, &run[run.len() - 1].0);
+        probe!(Engine, run.len() > 1, "a scan reads several long values at once");
+        let length = (last.offset - first.offset) as usize + last.bytes as usize;
+        self.buffer.resize(self.buffer.len().max(length), 0);
+        let (log, buffer) = (self.tables.long_values(), &mut self.buffer[..length]);
+        let read = match may_wait {
+            true => Some(log.read_at(first.offset, buffer)?),
+            false => log.read_cached_at(first.offset, buffer)?,
+        };
+        if read != Some(true) {
+            return Ok(read.is_some());
+        }
+        for (pointer, index) in run {
+            let Ok((key, located)) = &mut self.ahead[*index] else { unreachable!("this row has a pointer") };
+            let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.bytes as usize];
+            if pointer.is_of(key, value) {
+                // A slice would keep the whole buffer in memory, and answers count only the value.
+                *located = Located::Value(Bytes::copy_from_slice(value));
+            }
+        }
+        Ok(true)
     }
 
     fn with_value(&self, (key, located): (Vec<u8>, Located)) -> Row<Bytes> {

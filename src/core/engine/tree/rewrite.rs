@@ -6,21 +6,27 @@
 //! Invariant: between two flushes, the rows of the new file are those of the old one. Each flush writes to both
 //! (test `a_commit_is_atomic_and_durable`).
 
-use std::{ops::Bound, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
-use redb::{Database, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition, WriteTransaction};
+use redb::{
+    Database, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition, TableHandle as _,
+    WriteTransaction,
+};
 
 use crate::{
     engine::{
         EngineError, Table,
         health::Health,
         key::Key,
-        tree::files::{aside, attach},
-        tree::mark::MARK,
-        tree::mark::STARTS,
-        tree::rows::{ROW_BYTES, Row, write_rows},
-        tree::runs::{RUNS, SLICES},
+        tree::{
+            files::{aside, attach},
+            flushed::Tables,
+            index::{INDEX, Index},
+            mark::{MARK, STARTS},
+            rows::{ROW_BYTES, Row, write_rows},
+            runs::{RUNS, SLICES},
+        },
         value_log::extents::EXTENTS,
     },
     env::Disk,
@@ -29,8 +35,8 @@ use crate::{
 /// A copy under way.
 pub struct Rewrite {
     database: Database,
-    /// The last row that is copied: the place of its table in [`Table::ALL`], and its key.
-    last: (usize, Option<Key>),
+    /// The next row to copy: the place of its table in [`Table::ALL`], and its key.
+    next: (usize, Vec<u8>),
 }
 
 impl Rewrite {
@@ -42,34 +48,32 @@ impl Rewrite {
         health: &Arc<Health>,
     ) -> Result<Rewrite, EngineError> {
         let file = disk.create(&aside(path)).map_err(EngineError::disk)?;
-        Ok(Rewrite { database: attach(file, cache_bytes, health.clone())?, last: (0, None) })
+        Ok(Rewrite { database: attach(file, cache_bytes, health.clone())?, next: (0, Vec::new()) })
     }
 
     /// Writes rows of the old file to the new one. Each flush must pass its rows on, since the copy may be past them.
-    pub fn write(&self, rows: &[Row]) -> Result<(), EngineError> {
+    pub fn write(&self, rows: &[Row], old: &Tables) -> Result<(), EngineError> {
         let transaction = self.database.begin_write().map_err(EngineError::disk)?;
-        write_rows(&transaction, rows, |_, _, _, _| Ok(()))?;
+        write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;
         transaction.commit().map_err(EngineError::disk)
     }
 
     /// Copies about `bytes` of the rows of `old`. Whether there are more.
-    pub fn copy_part(&mut self, old: &Database, mut bytes: usize) -> Result<bool, EngineError> {
-        let (read, mut rows) = (old.begin_read().map_err(EngineError::disk)?, Vec::new());
-        while let Some(&table) = Table::ALL.get(self.last.0).filter(|_| bytes > 0) {
-            let open = read.open_table(table.definition()).map_err(EngineError::disk)?;
-            let from = self.last.1.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            for row in open.range::<&[u8]>((from, Bound::Unbounded)).map_err(EngineError::disk)? {
-                let (key, value) = row.map_err(EngineError::disk)?;
-                bytes = bytes.saturating_sub(ROW_BYTES + key.value().len() + value.value().len());
-                rows.push((table, Key::new(key.value()), Some(Bytes::copy_from_slice(value.value()))));
-                if bytes == 0 {
-                    break;
-                }
+    pub fn copy_part(&mut self, old: &Tables, mut bytes: usize) -> Result<bool, EngineError> {
+        let mut rows = Vec::new();
+        while let Some(&table) = Table::ALL.get(self.next.0).filter(|_| bytes > 0) {
+            let mut cursor = old.in_tree(table).cursor(&self.next.1, &[]);
+            while let Some((key, value)) = cursor.peek()?.filter(|_| bytes > 0) {
+                bytes = bytes.saturating_sub(ROW_BYTES + key.len() + value.len());
+                rows.push((table, Key::new(key), Some(Bytes::copy_from_slice(value))));
+                cursor.advance();
             }
-            self.last =
-                if bytes == 0 { (self.last.0, rows.last().map(|row| row.1.clone())) } else { (self.last.0 + 1, None) };
+            self.next = match cursor.peek()? {
+                Some((key, _)) => (self.next.0, key.to_vec()),
+                None => (self.next.0 + 1, Vec::new()),
+            };
         }
-        self.write(&rows).map(|()| self.last.0 < Table::ALL.len())
+        self.write(&rows, old).map(|()| self.next.0 < Table::ALL.len())
     }
 
     /// Completes the new file, durably.
@@ -89,6 +93,10 @@ impl Rewrite {
 /// Copies the tables of the engine itself.
 fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     copy(Table::Heads.definition(), from, to)?;
+    // The index of the copy has followed its rows, and may have none.
+    if from.list_tables().map_err(EngineError::disk)?.any(|table| table.name() == INDEX.name()) {
+        Index::create(to, false).map_err(EngineError::disk)?;
+    }
     copy(MARK, from, to)?;
     copy(STARTS, from, to)?;
     copy(EXTENTS, from, to)?;

@@ -28,7 +28,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::pointer::ValuePointer;
 use crate::{
-    engine::{EngineError, Table, health::Health, value_log::pointer::START_BYTES},
+    engine::{EngineError, Miss, Patience, Table, health::Health, value_log::pointer::START_BYTES},
     env::{File, ReadFault},
     types::brief,
 };
@@ -192,13 +192,19 @@ impl ValueLog {
     /// The value of `key` at `pointer`.
     pub fn read(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let mut value = vec![0; pointer.bytes as usize];
-        let is_readable = match table {
-            Table::Data => self.read_at(pointer.offset, &mut value)?,
+        let read = match self.file.read_cached_at(pointer.offset, &mut value) {
+            Ok(false) => {
+                Patience::admit_wait(Miss { table, key: key.to_vec(), is_value: true, scan_end: None })?;
+                self.file.read_at(pointer.offset, &mut value)
+            }
+            read => read.map(drop),
+        };
+        let is_readable = match read {
             // A staged value has no repair: its replica is given up, and that needs more than an error that may pass.
-            _ => match self.file.read_at(pointer.offset, &mut value) {
-                Err(error) if ReadFault::of(&error) != Some(ReadFault::WrongBytes) => return Err(self.fail(error)),
-                read => read.is_ok(),
-            },
+            Err(error) if table != Table::Data && ReadFault::of(&error) != Some(ReadFault::WrongBytes) => {
+                return Err(self.fail(error));
+            }
+            read => self.is_readable(read)?,
         };
         if !is_readable || !pointer.is_of(key, &value) {
             return Err(self.damaged(table, key, pointer));
@@ -206,18 +212,23 @@ impl ValueLog {
         Ok(value.into())
     }
 
-    /// Brings the value at `pointer` into the system's cache. Many threads do this at once, and no limit counts their
-    /// memory, so a long value passes through a short buffer.
-    pub fn prefetch(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<(), EngineError> {
-        let bytes = pointer.bytes as usize;
-        if bytes <= PREFETCH_PIECE_BYTES {
-            return self.read(table, key, pointer).map(drop);
+    /// Begins to read the value at `pointer`, without waiting for it.
+    pub fn read_ahead(&self, pointer: &ValuePointer) {
+        self.file.read_ahead(pointer.offset, pointer.bytes.into());
+    }
+
+    /// Brings the values at these pointers into the system's cache, side by side. Many threads do this at once, and no
+    /// limit counts their memory, so the values pass through a short buffer. Their reader will meet any damage.
+    pub fn prefetch(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
+        if pointers.len() > 1 {
+            pointers.iter().for_each(|pointer| self.read_ahead(pointer));
         }
-        let mut piece = vec![0; PREFETCH_PIECE_BYTES];
-        for start in (0..bytes).step_by(PREFETCH_PIECE_BYTES) {
-            let piece = &mut piece[..PREFETCH_PIECE_BYTES.min(bytes - start)];
-            if !self.read_at(pointer.offset + start as u64, piece)? {
-                return Err(self.damaged(table, key, pointer));
+        let mut piece = Vec::new();
+        for pointer in pointers {
+            let bytes = pointer.bytes as usize;
+            for start in (0..bytes).step_by(PREFETCH_PIECE_BYTES) {
+                piece.resize(PREFETCH_PIECE_BYTES.min(bytes - start), 0);
+                self.is_readable(self.file.read_at(pointer.offset + start as u64, &mut piece))?;
             }
         }
         Ok(())
@@ -227,7 +238,6 @@ impl ValueLog {
     /// collection cannot get past them.
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let (offset, mut bytes) = (pointer.record_offset(key), vec![0; pointer.record_bytes(key) as usize]);
-        // A scrub must not make the node believe that its clients read cold rows.
         let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
         let is_own =
             |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.bytes as usize);
@@ -244,14 +254,15 @@ impl ValueLog {
 
     /// False if the disk reports these bytes as damaged.
     pub fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
-        let read = self.file.read_cached_at(offset, out).and_then(|is_cached| {
-            if is_cached {
-                return Ok(());
-            }
-            self.health.cold_values.fetch_add(1, Ordering::Relaxed);
-            self.file.read_at(offset, out)
-        });
-        self.is_readable(read)
+        self.is_readable(self.file.read_at(offset, out))
+    }
+
+    /// As [`Self::read_at`]; `None` if it would wait for the disk.
+    pub fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> Result<Option<bool>, EngineError> {
+        match self.file.read_cached_at(offset, out) {
+            Ok(false) => Ok(None),
+            read => self.is_readable(read).map(Some),
+        }
     }
 
     fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
@@ -307,13 +318,13 @@ impl ValueLog {
         }
     }
 
-    /// Gives `take` the records of an extent, up to one with a damaged head or sector. It reads them in pieces of
-    /// `piece_bytes`, or of one record.
+    /// Gives `take` the records of an extent, up to one with a damaged head or sector. It reads and gives them in
+    /// pieces of `piece_bytes`, or of one record.
     pub fn read_records(
         &self,
         mut extent: Range<u64>,
         piece_bytes: usize,
-        mut take: impl FnMut(Record<'_>) -> Result<(), EngineError>,
+        mut take: impl FnMut(Vec<Record<'_>>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
         let (mut piece, mut needed) = (Vec::new(), HEAD_BYTES);
         while needed as u64 <= extent.end - extent.start {
@@ -322,29 +333,19 @@ impl ValueLog {
             if !self.is_readable(self.file.read_at(offset, &mut piece))? {
                 break;
             }
+            let mut records = Vec::new();
             needed = loop {
                 match Record::first(&piece[(extent.start - offset) as usize..], extent.start) {
                     Ok(record) => {
                         extent.start = record.offset + record.value.len() as u64;
-                        take(record)?;
+                        records.push(record);
                     }
                     Err(needed) => break needed,
                 }
             };
+            take(records)?;
         }
         Ok(())
-    }
-
-    /// False if a read would wait for the disk.
-    pub fn is_cached(&self, pointer: &ValuePointer) -> bool {
-        let ends = [pointer.offset, pointer.offset + u64::from(pointer.bytes).saturating_sub(1)];
-        let is_cached = ends.into_iter().all(|end| {
-            let read = self.file.read_cached_at(end, &mut [0]);
-            // The read of the value meets an error again, or the engine has kept it.
-            read.unwrap_or_else(|error| self.is_readable::<()>(Err(error)).is_err())
-        });
-        self.health.cold_values.fetch_add(u64::from(!is_cached), Ordering::Relaxed);
-        is_cached
     }
 
     /// A scan has passed over a removed row.

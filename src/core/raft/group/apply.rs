@@ -24,18 +24,28 @@ impl<M: Machine> Group<M> {
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
             let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
-            let discarded = self.discard_row(stall.as_deref(), batch);
-            match discarded.and_then(|()| self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)) {
-                Ok(()) => stall = None,
-                // An entry is applied as a whole, so its earlier commands are taken back.
-                Err(EngineError::DamagedValue(key)) => {
-                    batch.roll_back(savepoint);
-                    out.outcomes.truncate(outcomes);
-                    out.facts.truncate(facts);
-                    self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine)?;
-                    self.unapplied.stall_at(key, stall.take());
+            // A grant and the end of a stall hold for one try, and a recovery applies its whole log in one go.
+            let is_only_try = is_granted || stall.is_some() || self.has_left;
+            let patience = if is_only_try { Patience::Waits } else { self.unapplied.patience() };
+            let applied = patience.run(|| {
+                self.discard_row(stall.as_deref(), batch)?;
+                self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
+            });
+            if let Err(error) = applied {
+                let is_cold = matches!(error, EngineError::Cold(_));
+                match error {
+                    EngineError::Cold(miss) => self.unapplied.wait_for_row(miss),
+                    EngineError::DamagedValue(key) => self.unapplied.stall_at(key, stall.take()),
+                    error => return Err(error),
                 }
-                Err(error) => return Err(error),
+                // An entry is applied as a whole, so its earlier commands are taken back.
+                batch.roll_back(savepoint);
+                out.outcomes.truncate(outcomes);
+                out.facts.truncate(facts);
+                self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine, is_cold)?;
+            } else {
+                stall = None;
+                self.unapplied.note_applied();
             }
             if self.unapplied.has_refused_entry() {
                 self.put_off(std::iter::once(entry).chain(entries).collect());

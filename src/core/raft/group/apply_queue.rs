@@ -1,10 +1,18 @@
 //! The committed entries that are not applied yet, and the reasons for which they wait: the turn has read its share of
-//! rows, the next entry [claims](crate::raft::Machine::claim) keys, or it needs a [damaged value](super::stall).
+//! rows, the next entry [claims](crate::raft::Machine::claim) keys, or it needs a [cold row](super::cold) or a
+//! [damaged value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 
-use crate::{probe::probe, types::Shard};
+use crate::{
+    engine::{Miss, Patience},
+    probe::probe,
+    types::Shard,
+};
+
+/// After so many misses an entry waits for the disk, since the caches may be too small for all its rows.
+const MISSES_MAX: u8 = 3;
 
 pub(super) struct ApplyQueue {
     /// Those that the last turn has put off, and then those that raft-rs has reported since.
@@ -18,6 +26,19 @@ pub(super) struct ApplyQueue {
     /// Whether the next turn may apply that entry.
     is_granted: bool,
     stall: Option<Box<Stall>>,
+    /// Whether the store reads cold rows for it. Otherwise each entry waits for the disk.
+    puts_off_cold: bool,
+    cold: Cold,
+    /// The number of times that the next entry has missed a row.
+    misses: u8,
+}
+
+/// Whether the next entry waits for cold rows.
+enum Cold {
+    No,
+    /// It has missed this row, and the store does not know yet.
+    Missed(Box<Miss>),
+    Reading,
 }
 
 /// The next committed entry needs the damaged value of `key`.
@@ -42,8 +63,17 @@ impl Stall {
 
 impl ApplyQueue {
     pub fn new() -> ApplyQueue {
-        let (entries, row_bytes_left) = (Vec::new(), u64::MAX);
-        ApplyQueue { entries, row_bytes_left, has_backlog: false, claim: None, is_granted: false, stall: None }
+        ApplyQueue {
+            entries: Vec::new(),
+            row_bytes_left: u64::MAX,
+            has_backlog: false,
+            claim: None,
+            is_granted: false,
+            stall: None,
+            puts_off_cold: false,
+            cold: Cold::No,
+            misses: 0,
+        }
     }
 
     #[inline]
@@ -62,10 +92,10 @@ impl ApplyQueue {
         !self.entries.is_empty() && !self.waits_for_store()
     }
 
-    /// Whether the next entry needs keys or a value that the store has not given yet.
+    /// Whether the next entry needs keys or rows that the store has not given yet.
     #[inline]
     fn waits_for_store(&self) -> bool {
-        self.claim.is_some() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+        self.claim.is_some() || self.is_cold() || self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
     }
 
     /// Whether this turn applies no further entry.
@@ -77,7 +107,7 @@ impl ApplyQueue {
     /// Whether the entry that was just tried stays unapplied.
     #[inline]
     pub fn has_refused_entry(&self) -> bool {
-        self.claim.is_some() || self.stall.is_some()
+        self.claim.is_some() || self.is_cold() || self.stall.is_some()
     }
 
     #[inline]
@@ -109,7 +139,7 @@ impl ApplyQueue {
     /// A snapshot takes the place of the first `covered` entries, and so ends their waits.
     pub fn skip(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.claim, self.stall) = (None, None);
+        (self.claim, self.stall, self.cold) = (None, None, Cold::No);
     }
 
     /// Whether a follower drops the entries of its leader, which sends them again. They would stay in memory.
@@ -134,6 +164,60 @@ impl ApplyQueue {
     #[inline]
     pub fn count_row_reads(&mut self, bytes: u64) {
         self.row_bytes_left = self.row_bytes_left.saturating_sub(bytes);
+    }
+}
+
+/// Cold rows.
+impl ApplyQueue {
+    #[inline]
+    pub fn put_off_cold_entries(&mut self) {
+        self.puts_off_cold = true;
+    }
+
+    pub fn puts_off_cold(&self) -> bool {
+        self.puts_off_cold
+    }
+
+    #[inline]
+    fn is_cold(&self) -> bool {
+        !matches!(self.cold, Cold::No)
+    }
+
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// That of the reads of the next entry.
+    #[inline]
+    pub fn patience(&self) -> Patience {
+        if self.puts_off_cold && self.misses < MISSES_MAX { Patience::Fails } else { Patience::Waits }
+    }
+
+    #[inline]
+    pub fn note_applied(&mut self) {
+        self.misses = 0;
+    }
+
+    /// The entry under way has missed a row.
+    #[cold]
+    pub fn wait_for_row(&mut self, miss: Box<Miss>) {
+        probe!(Raft, "an entry is put off until its cold rows are read");
+        self.cold = Cold::Missed(miss);
+        self.misses += 1;
+    }
+
+    #[inline]
+    pub fn take_miss(&mut self) -> Option<Box<Miss>> {
+        let Cold::Missed(_) = self.cold else { return None };
+        let Cold::Missed(miss) = std::mem::replace(&mut self.cold, Cold::Reading) else { return None };
+        Some(miss)
+    }
+
+    pub fn retry_cold(&mut self, must_wait: bool) {
+        if must_wait && self.is_cold() {
+            self.misses = MISSES_MAX;
+        }
+        self.cold = Cold::No;
     }
 }
 

@@ -5,6 +5,7 @@ mod apply;
 mod apply_queue;
 mod arrivals;
 mod busy;
+mod cold;
 mod compact;
 mod direct;
 mod fence;
@@ -30,8 +31,8 @@ pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;
 
 use self::{
-    apply_queue::ApplyQueue, arrivals::Arrival, fence::Fence, hand_over::HandOver, hashes::RecentHashes, peers::Peers,
-    quiet::Quiescence, rounds::QuorumCheck,
+    apply_queue::ApplyQueue, arrivals::Arrival, cold::ColdLog, fence::Fence, hand_over::HandOver, hashes::RecentHashes,
+    peers::Peers, quiet::Quiescence, rounds::QuorumCheck,
 };
 
 use std::{
@@ -51,12 +52,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused, RowUse,
-    log::Log,
+    log::{Log, Wanted},
     node::{APPLY_BYTES_MAX, Node},
     pending::{Proposals, Reads, Token},
 };
 use crate::{
-    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key},
+    engine::{Batch, EngineError, Miss, Patience, Table, View, entry_key, format6, group_key},
     planted,
     threshold::{Threshold, threshold},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
@@ -156,6 +157,7 @@ pub struct Group<M: Machine> {
     proposals: Proposals,
     reads: Reads,
     unapplied: ApplyQueue,
+    cold_log: ColdLog,
     hashes: RecentHashes,
     /// The bytes of entries that the store's budget leaves to this log.
     log_bytes_max: u64,
@@ -311,6 +313,7 @@ impl<M: Machine> Group<M> {
             proposals: Proposals::default(),
             reads: Reads::default(),
             unapplied: ApplyQueue::new(),
+            cold_log: ColdLog::No,
             hashes: RecentHashes::default(),
             log_bytes_max: u64::MAX,
             outstanding: None,

@@ -264,8 +264,12 @@ impl<M: Machine> Group<M> {
         for wanted in self.raft.mut_store().take_wanted() {
             // An acknowledgement makes raft-rs ask again.
             let Some(credit) = self.credit_from(wanted.from) else { continue };
-            self.raft.mut_store().read(&wanted, self.read_bytes_max.min(credit), view)?;
-            self.raft.on_entries_fetched(wanted.context);
+            let (bytes_max, patience) = (self.read_bytes_max.min(credit), self.take_log_patience());
+            match patience.run(|| self.raft.mut_store().read(&wanted, bytes_max, view)) {
+                Ok(()) => self.raft.on_entries_fetched(wanted.context),
+                Err(EngineError::Cold(miss)) => self.wait_for_log(wanted, miss),
+                Err(error) => return Err(error),
+            }
         }
         self.raft.mut_store().forget_read();
         Ok(())

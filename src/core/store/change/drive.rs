@@ -7,7 +7,7 @@ use super::{
     split,
 };
 use crate::{
-    engine::{Batch, EngineError, Table, View},
+    engine::{Batch, EngineError, Patience, Table, View},
     planted,
     probe::probe,
     raft::Group,
@@ -17,10 +17,11 @@ use crate::{
         budget::{Budget, clear},
         feature::context,
         lifecycle::replica::FirstLeader,
+        readers::job::Slice,
         tokens::Proposer,
     },
     types::{Epoch, Fact, ReplicaId, Shard, ShardId},
-    wire::{BorderOrder, RangeAnswer, Removal},
+    wire::{BorderOrder, Frozen, RangeAnswer, Removal},
 };
 
 impl Store {
@@ -39,7 +40,10 @@ impl Store {
                 self.features.splits.end(shard, refusal, &mut context!(self));
                 continue;
             }
-            match self.features.splits.advance(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
+            let (scanned, can_pin) = (self.features.splits.view_of(shard).unwrap_or(view).clone(), self.can_pin());
+            let rows = (&scanned, range.map_or(&[][..], |range| &range.end), split::SLICE_BYTES.get());
+            let advance = || self.features.splits.advance(shard, view, &mut budget, can_pin, &mut context!(self));
+            match self.readers.try_slice(Slice::Splits, rows, advance).map(Option::flatten) {
                 Ok(Some(command)) => {
                     let token = self.propose(shard, &command, Proposer::Split);
                     self.features.splits.proposed(shard, token, &mut context!(self));
@@ -121,10 +125,12 @@ impl Store {
                 break;
             }
             let time = self.features.lifetimes.time_for_followers(shard, &self.replicas, self.now);
-            match self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self)) {
-                Ok(Advanced::Done) => {}
-                Ok(Advanced::TooLarge) => self.features.activity.forget(shard),
-                Ok(Advanced::Freeze { epoch_version, sums }) => {
+            let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
+            let advance = || self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self));
+            match self.readers.try_slice(Slice::Merges, (view, end, Frozen::BYTES_MAX), advance) {
+                Ok(Some(Advanced::Done) | None) => {}
+                Ok(Some(Advanced::TooLarge)) => self.features.activity.forget(shard),
+                Ok(Some(Advanced::Freeze { epoch_version, sums })) => {
                     let token = self.propose(shard, &Command::Freeze { epoch_version, sums }, Proposer::Freeze);
                     self.features.merges.proposed(shard, token, &mut context!(self));
                 }
@@ -169,9 +175,9 @@ impl Store {
                 self.features.receiving.stop(owner, &mut self.keys);
             }
             // Rows without a known owner are left of a replica whose range could not be read.
-            if self.claims().are_keys_free(shard, &right)
-                && clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget)?.is_none()
-            {
+            // Mostly there are none, which takes one lookup.
+            let clear = || clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
+            if self.claims().are_keys_free(shard, &right) && Patience::Waits.run(clear)?.is_none() {
                 self.with_group(shard, Group::grant_claim);
                 self.touch(shard);
             }

@@ -12,6 +12,7 @@ use crate::{
         budget::Budget,
         contained::contained_rows,
         feature::{Conditions, Context, Feature},
+        readers::{Readers, job::Slice},
     },
     types::{Instant, ShardId},
     wire::ShardOrder,
@@ -50,7 +51,7 @@ impl LastCopies {
     }
 
     /// Reads a slice of the rows. Gives the orders whose rows are all read now, unless Prophet may have cancelled them.
-    pub fn work(&mut self, view: &View, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
+    pub fn work(&mut self, view: &View, readers: &mut Readers, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
         let mut due = Vec::new();
         self.0.retain(|shard, _| cx.replicas.led_machine(*shard).is_some());
         let mut budget = Budget::of_bytes(cx.config.snapshot_chunk_bytes);
@@ -72,9 +73,11 @@ impl LastCopies {
                 probe!(Damage, "a leader has read all its rows before a replica goes without a successor");
                 Ok(Progress::Done)
             };
-            check.progress = match contained_rows(read) {
-                Ok(Ok(progress)) => progress,
-                Ok(Err(_)) => Progress::Paused(from.clone()),
+            let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
+            check.progress = match readers.try_slice(Slice::LastCopies, rows, || contained_rows(read)) {
+                Ok(None) => break,
+                Ok(Some(Ok(progress))) => progress,
+                Ok(Some(Err(_))) => Progress::Paused(from.clone()),
                 Err(EngineError::DamagedValue(key)) => Progress::Paused(key.into()),
                 Err(error) => return Err(error),
             };
@@ -89,7 +92,9 @@ impl LastCopies {
 
 impl Feature for LastCopies {
     #[inline]
-    fn has_work(&self, _: &Conditions) -> bool {
-        !self.0.is_empty() && self.0.values().any(|check| matches!(check.progress, Progress::From(_)))
+    fn has_work(&self, when: &Conditions) -> bool {
+        !self.0.is_empty()
+            && !when.readers.is_reading(Slice::LastCopies)
+            && self.0.values().any(|check| matches!(check.progress, Progress::From(_)))
     }
 }

@@ -21,6 +21,7 @@ use crate::{
         budget::Budget,
         feature::{Conditions, Context, Feature},
         lifecycle::replica::Replicas,
+        readers::job::Slice,
         route,
     },
     threshold::{Threshold, threshold},
@@ -276,7 +277,7 @@ impl Merges {
 impl Feature for Merges {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
-        self.due(when.replicas, when.are_writes_paused).next().is_some()
+        self.due(when.replicas, when.are_writes_paused).next().is_some() && !when.readers.is_reading(Slice::Merges)
     }
 }
 

@@ -25,6 +25,7 @@ use crate::{
         Send, Ticket,
         budget::Budget,
         feature::{Conditions, Context, Feature},
+        readers::job::Slice,
         route,
     },
     threshold::{Threshold, threshold},
@@ -106,6 +107,22 @@ impl Scan {
 
     /// Reads rows until `stop` is true, the budget is used up, or none is left.
     fn read(&mut self, budget: &mut Budget, stop: impl Fn(&Scan) -> bool) -> Result<Progress, EngineError> {
+        let mut counted = None;
+        let progress = self.read_rows(budget, stop, &mut counted);
+        let Some(key) = counted else { return progress };
+        // The next slice begins after this key.
+        self.range.start = key;
+        self.range.start.push(0);
+        if let Err(EngineError::Cold(_)) = progress { Ok(Progress::More) } else { progress }
+    }
+
+    /// As [`Self::read`]. `counted` gets the key of the last row that it has counted.
+    fn read_rows(
+        &mut self,
+        budget: &mut Budget,
+        stop: impl Fn(&Scan) -> bool,
+        counted: &mut Option<Vec<u8>>,
+    ) -> Result<Progress, EngineError> {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
             // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
@@ -121,10 +138,8 @@ impl Scan {
                 self.keys += 1;
                 self.last.clone_from(&key);
             }
+            *counted = Some(key);
             if budget.is_over() {
-                // The next slice begins after this key.
-                self.range.start = key;
-                self.range.start.push(0);
                 return Ok(Progress::More);
             }
         }
@@ -284,6 +299,14 @@ impl Splits {
         self.jobs.iter().filter(|(_, job)| job.is_due()).map(|(shard, _)| *shard).collect()
     }
 
+    /// The view whose rows the job of `shard` reads, once it has begun.
+    pub fn view_of(&self, shard: ShardId) -> Option<&View> {
+        match &self.jobs.get(&shard)?.stage {
+            Stage::Searching(Some(scan)) | Stage::Counting(_, Some((scan, _))) => Some(&scan.view),
+            _ => None,
+        }
+    }
+
     /// Goes on with the job of a shard that is due. Gives the command to propose: the preparation once the job has its
     /// ids, and the split once all rows left of its key are counted.
     pub fn advance(
@@ -378,7 +401,7 @@ impl Splits {
 impl Feature for Splits {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
-        !when.are_writes_paused && self.jobs.values().any(Job::is_due)
+        !when.are_writes_paused && self.jobs.values().any(Job::is_due) && !when.readers.is_reading(Slice::Splits)
     }
 
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {

@@ -62,7 +62,7 @@ pub fn rehearse(view: &View, shard: ShardId, key: &[u8], hash: u64, start: &[u8]
             Err(EngineError::DamagedValue(damaged)) => {
                 blocked_by.insert(damaged);
                 batch.roll_back(savepoint);
-                machine.roll_back(&before)?;
+                machine.roll_back(&before, false)?;
             }
             Err(error) => return Err(error),
         }

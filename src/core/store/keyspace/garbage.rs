@@ -157,7 +157,7 @@ impl Garbage {
     pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };
-        let swept = self.next.take().filter(|(of, _)| *of == owner).map_or_else(Vec::new, |(_, next)| next);
+        let swept = self.next.clone().filter(|(of, _)| *of == owner).map_or_else(Vec::new, |(_, next)| next);
         for KeyRange { start, end } in range.map_or(unowned, |range| vec![range]) {
             if !end.is_empty() && end <= swept {
                 continue;
@@ -167,6 +167,7 @@ impl Garbage {
                 return Ok(());
             }
         }
+        self.next = None;
         self.ranges.remove(&owner);
         planted!(OverlappedDestroy, return Ok(()));
         batch.delete(Table::Garbage, key(owner));

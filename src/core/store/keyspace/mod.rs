@@ -14,6 +14,7 @@ use self::{garbage::Garbage, ranges::Ranges};
 use super::{Store, budget::Budget};
 use crate::{
     engine::{Batch, EngineError},
+    store::readers::job::Slice,
     types::{KeyRange, ReplicaId, ShardId},
 };
 
@@ -124,6 +125,7 @@ impl Store {
         }
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let unowned = if self.keys.garbage.is_next_unknown() { self.keys.unowned() } else { Vec::new() };
-        self.keys.garbage.sweep(unowned, batch, &mut budget)
+        let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
+        self.readers.try_slice(Slice::Garbage, rows, || self.keys.garbage.sweep(unowned, batch, &mut budget)).map(drop)
     }
 }

@@ -6,7 +6,7 @@ use super::{SLICE_BYTES, entry_bytes, known::KEY_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::Group,
-    store::{Store, budget::Budget, feature::context, tokens::Proposer},
+    store::{Store, budget::Budget, feature::context, readers::job::Slice, tokens::Proposer},
     types::ShardId,
 };
 
@@ -16,7 +16,9 @@ impl Store {
         let mut budget = Budget::of_bytes(SLICE_BYTES.get());
         for shard in self.features.lifetimes.walking() {
             let mut holds = Vec::new();
-            let walked = self.features.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
+            let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
+            let walk = || self.features.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
+            let walked = self.readers.try_slice(Slice::Walks, (view, end, SLICE_BYTES.get()), walk);
             for (key, holder) in holds {
                 self.features.holds.learn(shard, key, &holder, &mut context!(self));
             }
@@ -25,7 +27,7 @@ impl Store {
                 Err(EngineError::DamagedValue(key)) => {
                     self.features.lifetimes.pause_walk(shard, &key, self.damage.is_lost(&key));
                 }
-                other => other?,
+                other => drop(other?),
             }
         }
         self.features.lifetimes.mark_due(&self.dirty);

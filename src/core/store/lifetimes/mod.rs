@@ -3,8 +3,9 @@
 //! shard, [`followers`] brings the leader's time to a follower's reads, and [`requests`] keeps requests from finding a
 //! key that is not removed yet.
 //!
-//! Invariant: the leader knows the next keys that expire. After its election it walks over all rows, in slices, and
-//! again when it has removed the keys that it knew (workload `ttls`).
+//! Invariant: the leader knows the next keys that expire. After its election it walks over the rows that have a TTL, a
+//! lock or a write id, in slices, and again when it has removed the keys that it knew (workload `ttls`). The engine
+//! finds these rows without reading the others (test `an_election_reads_only_the_rows_with_locks_and_ttls`).
 
 mod clock;
 mod drive;
@@ -25,9 +26,10 @@ use super::{
     budget::Budget,
     feature::{Conditions, Context, Feature},
     lifecycle::replica::Replicas,
+    readers::job::Slice,
 };
 use crate::{
-    engine::{EngineError, View},
+    engine::{EngineError, Flagged, View},
     invariant::invariant,
     planted,
     probe::probe,
@@ -133,21 +135,24 @@ impl Expiries {
         }
     }
 
-    /// Looks at the rows between two keys, as many as the budget allows, and collects their holds. Gives the key of the
-    /// next one.
+    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their holds. It moves `from` on
+    /// to the next one, and says whether there is none.
     fn look(
         &mut self,
         view: &View,
-        from: &[u8],
+        from: &mut Vec<u8>,
         end: &[u8],
         budget: &mut Budget,
         holds: &mut Vec<(Bytes, Holder)>,
-    ) -> Result<Option<Vec<u8>>, EngineError> {
-        for row in Head::scan(view, from, end)? {
-            let (key, Head { row, bytes, .. }) = row?;
+    ) -> Result<bool, EngineError> {
+        let Flagged { keys, next, rows_seen, .. } = view.flagged_keys(from, end, budget.rows_left())?;
+        let passed = rows_seen.saturating_sub(keys.len());
+        for key in keys {
+            from.clone_from(&key);
             if budget.is_over() || self.is_jammed() {
-                return Ok(Some(key));
+                return Ok(false);
             }
+            let Head { row, bytes, .. } = Head::read(view, &key)?.unwrap_or_default();
             budget.take(key.len() + bytes);
             if let Some(hold) = row.hold {
                 probe!(Ttls, "a leader finds a hold on its walk");
@@ -158,7 +163,10 @@ impl Expiries {
                 self.known.insert(key.into(), due, self.known_max);
             }
         }
-        Ok(None)
+        budget.take_rows(passed);
+        let Some(next) = next else { return Ok(true) };
+        *from = next;
+        Ok(false)
     }
 }
 
@@ -264,19 +272,25 @@ impl Lifetimes {
         holds: &mut Vec<(Bytes, Holder)>,
         cx: &Context,
     ) -> Result<(), EngineError> {
-        let from = self.walks.remove(&shard).expect("the shard is being scanned");
+        let mut from = self.walks.remove(&shard).expect("the shard is being scanned");
         let Some((expiries, machine)) = self.expiries(shard, cx) else { return Ok(()) };
         let end = &machine.shard().range.end;
         if !end.is_empty() && from >= *end {
             // The rest was split off.
             return Ok(());
         }
-        let next = if budget.is_over() { Ok(Some(from)) } else { expiries.look(view, &from, end, budget, holds) };
+        let began = from.clone();
+        let is_done = if budget.is_over() { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
         self.next.insert(shard);
-        if let Some(next) = next? {
-            self.walks.insert(shard, next);
+        let has_moved = from != began;
+        if !matches!(is_done, Ok(true)) {
+            self.walks.insert(shard, from);
         }
-        Ok(())
+        match is_done {
+            // The next slice begins at the cold row.
+            Err(EngineError::Cold(_)) if has_moved => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// The walk of `shard` has met the damaged value of `key`, which may have a lock. It waits for the repair, unless
@@ -361,9 +375,10 @@ impl Lifetimes {
 
 impl Feature for Lifetimes {
     #[inline]
-    fn has_work(&self, _: &Conditions) -> bool {
+    fn has_work(&self, when: &Conditions) -> bool {
         let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());
-        !self.next.is_empty() || self.walks.keys().any(|shard| may_walk(shard) && !self.paused.contains(shard))
+        let has_walk = self.walks.keys().any(|shard| may_walk(shard) && !self.paused.contains(shard));
+        !self.next.is_empty() || has_walk && !when.readers.is_reading(Slice::Walks)
     }
 
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {

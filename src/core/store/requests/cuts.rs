@@ -14,7 +14,8 @@ use std::{
 };
 
 use super::{
-    read::{SCAN_BYTES_MAX, Served},
+    pages::{CutPageJob, CutPageRead},
+    read::Served,
     waiting::{Waiting, WaitingRequests},
 };
 use crate::{
@@ -22,17 +23,15 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    shard::{Pinned, ShardView},
     store::{
         Send, StoreReady, Ticket,
-        contained::contained,
         damage::Damage,
         feature::{Conditions, Context, Feature},
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },
     types::{Fact, Instant, KeyRange, ShardId},
-    wire::{CutId, CutPage, CutReply, CutRow, CutStep, ShardOrder},
+    wire::{CutId, CutReply, CutStep, ShardOrder},
 };
 
 /// A cut ends if it is not asked for during this time.
@@ -322,14 +321,8 @@ impl Cuts {
         Some((asked, view))
     }
 
-    /// Reads the rows for [`Self::next_asked`]. A damaged row ends the cut.
-    pub fn serve(
-        &mut self,
-        asked: Asked,
-        view: Option<View>,
-        known: &Damage,
-        out: &mut StoreReady,
-    ) -> Result<Served, EngineError> {
+    /// The read for [`Self::next_asked`]. `None` if the cut is over, and the request is answered.
+    pub fn begin_page(&self, asked: Asked, view: Option<View>, out: &mut StoreReady) -> Option<CutPageJob> {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
             CutStep::Effects(holder) => &holder.anchor[..],
@@ -337,21 +330,34 @@ impl Cuts {
             _ => unreachable!("only these wait for a turn"),
         };
         let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.piece(key)).zip(view) else {
-            return Ok(Served { reply: Send::Cut { ticket, reply: CutReply::Over }, bytes: 0, damage: None });
+            out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Over });
+            return None;
         };
-        let rows = ShardView::new(&view, piece.shard);
+        Some(CutPageJob { ticket, cut: id, shard: piece.shard, time: piece.time, step, view })
+    }
+
+    /// The answer with the rows that were read. A damaged row ends the cut.
+    pub fn finish_page(
+        &mut self,
+        read: CutPageRead,
+        known: &Damage,
+        out: &mut StoreReady,
+    ) -> Result<Served, EngineError> {
+        let CutPageRead { ticket, cut, shard, reply, bytes } = read;
+        let is_trusted = self.held.get(&cut).is_some_and(|cut| cut.pieces.values().any(|piece| piece.shard == shard));
         let mut damage = None;
-        let (shard, mut bytes) = (piece.shard, 0);
-        let reply = match contained(|| read(&rows, piece.time, &step, &mut bytes)) {
+        let reply = match reply {
+            // The cut has ended meanwhile, or the replica was quarantined.
+            Ok(Ok(_) | Err(EngineError::Damaged(_))) | Err(_) if !is_trusted => CutReply::Over,
             Ok(Err(EngineError::Damaged(why))) | Err(why) => {
-                self.end(id, out);
+                self.end(cut, out);
                 damage = Some((shard, why));
                 CutReply::Over
             }
             Ok(Err(EngineError::DamagedValue(key))) => CutReply::Later(known.refusal(&key).to_string()),
             Ok(reply) => reply?,
         };
-        Ok(Served { reply: Send::Cut { ticket, reply }, bytes: bytes as u64, damage })
+        Ok(Served { reply: Send::Cut { ticket, reply }, bytes, damage })
     }
 
     /// Gives up all views.
@@ -374,7 +380,7 @@ impl Cuts {
 impl Feature for Cuts {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
-        !self.asked.is_empty() || self.is_view_due(when.replicas)
+        !self.asked.is_empty() && when.readers.has_room_for_page() || self.is_view_due(when.replicas)
     }
 
     fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
@@ -398,35 +404,6 @@ impl Feature for Cuts {
             );
         }
     }
-}
-
-/// Reads a page or an anchor of a piece whose shard had this time, and counts its bytes.
-fn read(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Result<CutReply, EngineError> {
-    let reply = match step {
-        CutStep::Effects(holder) => shard.row(&holder.anchor)?.map(|row| {
-            let effects = row.hold().filter(|hold| hold.holder == *holder).and_then(|hold| hold.effects.clone());
-            let effects = effects.unwrap_or_default();
-            *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
-            CutReply::Effects(effects)
-        }),
-        CutStep::Page { range, rows_max, bytes_max } => {
-            let mut rows = Vec::new();
-            let scanned = shard.scan(range, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
-                let is_taken = rows.len() < *rows_max as usize;
-                let Pinned { content, writer } = row.pinned();
-                let content = content.map(|content| content.found(time, true));
-                if is_taken && (content.is_some() || writer.is_some()) {
-                    *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
-                    let content = content.map(|found| (found.value, found.millis_left));
-                    rows.push(CutRow { key: key.clone(), content, writer });
-                }
-                is_taken
-            })?;
-            scanned.map(|(next, end)| CutReply::Page(CutPage { rows, next, end }))
-        }
-        _ => unreachable!("only these read rows"),
-    };
-    Ok(reply.unwrap_or(CutReply::Over))
 }
 
 #[cfg(test)]

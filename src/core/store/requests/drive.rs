@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use super::{read::Served, waiting::Waiting};
 use crate::{
-    engine::{EngineError, View},
+    engine::{EngineError, Patience, View},
     planted,
     probe::probe,
-    store::{Send, Store, Ticket, feature::context},
+    store::{Send, Store, Ticket, feature::context, readers::job::Done},
     wire::{CutId, CutReply, CutStep, Op, TxnOp},
 };
 
@@ -23,7 +23,8 @@ impl Store {
     /// Reports the locks that are due, and moves the wait queues of released keys.
     pub(in crate::store) fn work_on_holds(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
-        let reports = self.features.holds.take_overdue(view, self.now, &mut broken)?;
+        // These rows were written or found a moment ago.
+        let reports = Patience::Waits.run(|| self.features.holds.take_overdue(view, self.now, &mut broken))?;
         self.quarantine_all(broken);
         self.out.send_before_commit.extend(reports);
         while let Some((shard, key, reads)) = self.features.holds.next_moving(&mut context!(self)) {
@@ -47,6 +48,11 @@ impl Store {
     #[inline]
     pub(in crate::store) fn may_answer_more(&self) -> bool {
         self.answered_bytes < self.config.answers_bytes_max
+    }
+
+    #[inline]
+    pub(in crate::store) fn may_read_page(&self) -> bool {
+        self.may_answer_more() && self.readers.has_room_for_page()
     }
 
     pub(in crate::store) fn send_page(&mut self, page: Served) {
@@ -138,12 +144,13 @@ impl Store {
             };
             self.features.cuts.take_view(view, time_of, &mut context!(self));
         }
-        while self.may_answer_more()
+        while self.may_read_page()
             && let Some((asked, pinned)) = self.features.cuts.next_asked()
         {
             planted!(CutFromNewest, let pinned = Some(view.clone()));
-            let page = self.features.cuts.serve(asked, pinned, &self.damage, &mut self.out)?;
-            self.send_page(page);
+            if let Some(page) = self.features.cuts.begin_page(asked, pinned, &mut self.out) {
+                self.read_page(page.shard(), || Done::CutPage(page.read()))?;
+            }
         }
         Ok(())
     }

@@ -10,15 +10,17 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::read::{Served, bytes_of, read_page};
+use super::{
+    pages::{ExportPageJob, ExportPageRead},
+    read::{Served, bytes_of},
+};
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
     probe::probe,
-    shard::{NotOwned, ShardView},
+    shard::NotOwned,
     store::{
         Send, StoreConfig, StoreReady, Ticket,
-        contained::contained,
         damage::Damage,
         feature::{Conditions, Context, Feature},
         pinned_view::PinnedView,
@@ -124,9 +126,9 @@ impl Exports {
         Some((*number, export.view.get().clone()))
     }
 
-    /// Reads the page of [`Self::next_asked`]. The last page ends the export.
-    pub fn serve(&mut self, number: u64, view: &View, known: &Damage, cx: &Context) -> Result<Served, EngineError> {
-        let mut export = self.under_way.remove(&number).expect("listed just now");
+    /// The read for [`Self::next_asked`].
+    pub fn begin_page(&mut self, number: u64, view: View, cx: &Context) -> ExportPageJob {
+        let export = self.under_way.get_mut(&number).expect("listed just now");
         let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
@@ -140,26 +142,37 @@ impl Exports {
             "an export outlives the leadership of its replica"
         );
         let held = HeldView { store: cx.id, incarnation: cx.incarnation, number };
+        ExportPageJob { ticket, held, shard: export.shard, from, bytes_max, time: export.time, view }
+    }
+
+    /// The answer with the page that was read. The last page ends the export.
+    pub fn finish_page(&mut self, read: ExportPageRead, known: &Damage) -> Result<Served, EngineError> {
+        let ExportPageRead { ticket, held, reply } = read;
+        let refused = |refusal| Served {
+            bytes: 0,
+            reply: Send::Reply { ticket, reply: DataReply::Refused(refusal) },
+            damage: None,
+        };
+        let Some(export) = self.under_way.get_mut(&held.number) else {
+            return Ok(refused(Refusal::Unavailable("this export has ended while its page was read".into())));
+        };
+        export.view.mark_used();
         let mut damage = None;
-        let reply =
-            match contained(|| read_page(&ShardView::new(view, export.shard), &from, bytes_max, held, export.time)) {
-                Err(why) => DataReply::Refused(Refusal::Panicked(why)),
-                Ok(Err(EngineError::Damaged(why))) => {
-                    damage = Some((export.shard, why));
-                    DataReply::Refused(Refusal::Unavailable("a row is damaged".into()))
-                }
-                Ok(Err(EngineError::DamagedValue(key))) => {
-                    // The router asks for the page again.
-                    self.under_way.insert(number, export);
-                    let reply = Send::Reply { ticket, reply: DataReply::Refused(known.refusal(&key)) };
-                    return Ok(Served { bytes: 0, reply, damage });
-                }
-                Ok(read) => read?.unwrap_or_else(|NotOwned| {
-                    DataReply::Refused(Refusal::Invalid("the shard of this export does not have that key".into()))
-                }),
-            };
-        if has_more(&reply) {
-            self.under_way.insert(number, export);
+        let reply = match reply {
+            Err(why) => DataReply::Refused(Refusal::Panicked(why)),
+            Ok(Err(EngineError::Damaged(why))) => {
+                damage = Some((export.shard, why));
+                DataReply::Refused(Refusal::Unavailable("a row is damaged".into()))
+            }
+            // The router asks for the page again.
+            Ok(Err(EngineError::DamagedValue(key))) => return Ok(refused(known.refusal(&key))),
+            Ok(read) => read?.unwrap_or_else(|NotOwned| {
+                DataReply::Refused(Refusal::Invalid("the shard of this export does not have that key".into()))
+            }),
+        };
+        // The router may have asked for this page again while it was read.
+        if !has_more(&reply) && export.asked.is_none() {
+            self.under_way.remove(&held.number);
         }
         Ok(Served { bytes: bytes_of(&reply), reply: Send::Reply { ticket, reply }, damage })
     }
@@ -186,8 +199,8 @@ impl Exports {
 
 impl Feature for Exports {
     #[inline]
-    fn has_work(&self, _: &Conditions) -> bool {
-        self.under_way.values().any(|export| export.asked.is_some())
+    fn has_work(&self, when: &Conditions) -> bool {
+        self.under_way.values().any(|export| export.asked.is_some()) && when.readers.has_room_for_page()
     }
 
     fn distrust(&mut self, shard: ShardId, cx: &mut Context) {

@@ -5,6 +5,7 @@ mod drive;
 pub mod exports;
 pub mod holds;
 mod limits;
+pub mod pages;
 pub mod polls;
 pub mod ranges;
 pub mod read;
@@ -24,7 +25,7 @@ use super::{
     Send, Store, Ticket, change::absorb::judge_absorb, contained::contained, feature::context, tokens::Proposer,
 };
 use crate::{
-    engine::EngineError,
+    engine::{EngineError, Patience},
     invariant::invariant,
     planted,
     probe::probe,
@@ -369,12 +370,19 @@ impl Store {
         let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
-        let read = contained(|| read(known.as_ref().unwrap_or(rows), op, &reader))
+        // After its prefetch a read waits, since the caches may be too small for a long page.
+        let may_wait = !self.readers.is_enabled() || self.waiting.was_prefetched(token);
+        let patience = if may_wait { Patience::Waits } else { Patience::Fails };
+        let read = contained(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))));
         let read = match read {
             Err(EngineError::DamagedValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
                 Ok(DataReply::Refused(self.damage.refusal(&key)))
+            }
+            Err(EngineError::Cold(_)) => {
+                self.prefetch_read(token, rows.view);
+                return Ok(None);
             }
             read => read?,
         };

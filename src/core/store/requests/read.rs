@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Bytes of rows in one page of a scan or an export.
-pub(super) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
+pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
 /// The times of a shard for a read. The default is for a shard without lifetimes.
 #[derive(Clone, Copy, Default)]

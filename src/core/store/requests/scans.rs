@@ -9,10 +9,10 @@ use super::{
     waiting::{Turn, Waiting},
 };
 use crate::{
-    engine::EngineError,
+    engine::{EngineError, Patience},
     probe::probe,
     shard::{self, ShardView, Since},
-    store::{DetachedScan, Send, Store, Ticket, contained::contained},
+    store::{DetachedScan, Send, Store, Ticket, contained::contained, readers::prefetch},
     threshold::{Threshold, threshold},
     types::Fact,
     wire::{Answer, DataRequest, Op},
@@ -30,28 +30,40 @@ impl DetachedScan {
         SCAN_BYTES_MAX.get() as u64
     }
 
-    /// The page. `None` if the scan has to return as [`Input::Rescan`](crate::store::Input::Rescan).
-    pub fn read(&self) -> Option<Answer> {
+    /// Reads the page.
+    pub fn read(&self, patience: Patience) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail } = &self.request.op else {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let (rows, since) =
             (ShardView::new(&self.view, self.request.shard), Since { overdue: self.overdue, waited: None });
-        match contained(|| shard::scan(&rows, range, limits, since, *detail)) {
-            Ok(Ok(Ok(page))) => Some(page),
+        match contained(|| patience.run(|| shard::scan(&rows, range, limits, since, *detail))) {
+            Ok(Ok(Ok(page))) => ScanResult::Page(page),
+            Ok(Err(EngineError::Cold(_))) => ScanResult::Cold,
             // The store meets the same again, and knows what to do about it.
-            _ => None,
+            _ => ScanResult::NotPlain,
         }
+    }
+
+    /// Brings the rows of the page into the caches, without keeping them. It blocks.
+    pub fn prefetch(&self) {
+        // The engine keeps an error of the disk.
+        let _ = prefetch::request(&self.view.prefetcher(), &self.request.op, SCAN_BYTES_MAX.get());
     }
 }
 
-impl Store {
-    /// The driver answers [`Send::Scan`], so that no turn waits for the rows of a long scan.
-    pub fn let_driver_scan(&mut self) {
-        self.detaches_scans = true;
-    }
+/// The result of [`DetachedScan::read`].
+pub enum ScanResult {
+    /// The answer.
+    Page(Answer),
+    /// It may not wait, and needs rows that are in no cache.
+    Cold,
+    /// It has to return as [`Input::Rescan`](crate::store::Input::Rescan).
+    NotPlain,
+}
 
+impl Store {
     /// Hands the confirmed read under `token` to the node, if it is a long scan.
     pub(super) fn detach_scan(
         &mut self,
@@ -61,7 +73,9 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= ROWS_MIN.get());
         let request = self.waiting.get(token).filter(|request| is_long(&request.op) && request.turn == Turn::First);
-        let Some(shard) = request.map(|request| request.shard).filter(|_| self.detaches_scans) else { return Ok(None) };
+        let Some(shard) = request.map(|request| request.shard).filter(|_| self.readers.is_enabled()) else {
+            return Ok(None);
+        };
         let Some(group) = self.replicas.group(shard).filter(|_| rows.view.layers() <= LAYERS_MAX) else {
             return Ok(None);
         };

@@ -1,6 +1,6 @@
 //! The requests that wait for their result, by token.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -50,6 +50,8 @@ pub struct WaitingRequests {
     aside: usize,
     /// By token of a follower's read: the time of the shard that came with its read index.
     leader_times: BTreeMap<u64, u64>,
+    /// The tokens of the reads whose rows were prefetched, or are now.
+    prefetched: BTreeSet<u64>,
 }
 
 impl WaitingRequests {
@@ -100,8 +102,8 @@ impl WaitingRequests {
         self.in_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
         invariant!(by_shard == self.by_shard, "{by_shard:?} requests wait, and {:?} are counted", self.by_shard);
         invariant!(
-            self.leader_times.keys().all(|token| self.by_token.contains_key(token)),
-            "the leader's time is kept for a read that was answered"
+            self.leader_times.keys().chain(&self.prefetched).all(|token| self.by_token.contains_key(token)),
+            "a time or a prefetch is kept for a read that was answered"
         );
     }
 
@@ -119,6 +121,15 @@ impl WaitingRequests {
         }
     }
 
+    pub fn note_prefetch(&mut self, token: u64) {
+        self.prefetched.insert(token);
+    }
+
+    #[inline]
+    pub fn was_prefetched(&self, token: u64) -> bool {
+        !self.prefetched.is_empty() && self.prefetched.contains(&token)
+    }
+
     pub fn insert(&mut self, token: u64, waiting: Waiting) {
         self.bytes += bytes_of(&waiting.op);
         *self.by_shard.entry(waiting.shard).or_default() += 1;
@@ -130,6 +141,9 @@ impl WaitingRequests {
         let waiting = self.by_token.remove(&token)?;
         if !self.leader_times.is_empty() {
             self.leader_times.remove(&token);
+        }
+        if !self.prefetched.is_empty() {
+            self.prefetched.remove(&token);
         }
         self.bytes -= bytes_of(&waiting.op);
         let left = self.by_shard.get_mut(&waiting.shard).expect("it was counted");

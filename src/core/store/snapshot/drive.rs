@@ -21,18 +21,13 @@ use crate::{
         feature::context,
         keyspace::garbage::Garbage,
         lifecycle::replica::{Installing, State},
+        readers::job::Slice,
     },
     types::{ClusterVersion, Fact, ReplicaId, ShardId},
     wire::{SnapshotAck, SnapshotChunk, SnapshotState, decode},
 };
 
 impl Store {
-    /// The driver answers [`Send::ReadAhead`](crate::store::Send::ReadAhead), so that no turn waits for the disk to
-    /// read a chunk.
-    pub fn let_driver_read_ahead(&mut self) {
-        self.features.sending.enable_read_ahead();
-    }
-
     /// Ends an outgoing snapshot, and reports its result to raft.
     pub(in crate::store) fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
         self.features.sending.end(shard, replica);
@@ -101,7 +96,10 @@ impl Store {
                 Err(why) => self.quarantine(shard, why),
             }
         }
-        self.features.receiving.sweep_stages(batch, &mut budget)?;
+        if self.features.receiving.has_stale_rows() {
+            let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
+            self.readers.try_slice(Slice::Stages, rows, || self.features.receiving.sweep_stages(batch, &mut budget))?;
+        }
         Ok(commit)
     }
 
@@ -177,10 +175,12 @@ impl Store {
                 break;
             }
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
-            match contained_rows(|| installing.work(batch, &mut budget))? {
-                Ok(true) => in_place.push(shard),
-                Ok(false) => {}
-                Err(why) => broken.push((shard, why)),
+            let rows = (&batch.view().clone(), &[][..], self.config.snapshot_chunk_bytes);
+            let work = || contained_rows(|| installing.work(batch, &mut budget));
+            match self.readers.try_slice(Slice::Installations, rows, work)? {
+                Some(Ok(true)) => in_place.push(shard),
+                Some(Ok(false)) | None => {}
+                Some(Err(why)) => broken.push((shard, why)),
             }
         }
         self.quarantine_all(broken);

@@ -15,7 +15,7 @@ use protobuf::Message as _;
 use raft::eraftpb::Message;
 
 use crate::{
-    engine::{Batch, EngineError, Table, View, stage_key},
+    engine::{Batch, EngineError, Patience, Table, View, stage_key},
     invariant::invariant,
     log, planted,
     probe::probe,
@@ -150,7 +150,12 @@ impl Receivings {
 
     /// Whether there are rows to stage or to remove.
     pub fn has_rows_to_copy(&self) -> bool {
-        !self.stale.is_empty() || self.by_shard.values().any(Receiving::has_next)
+        self.by_shard.values().any(Receiving::has_next)
+    }
+
+    /// Whether [`Self::sweep_stages`] has something to remove.
+    pub fn has_stale_rows(&self) -> bool {
+        !self.stale.is_empty()
     }
 
     /// The rows of this stage are not needed any more.
@@ -310,7 +315,10 @@ fn stage(
     let shard = receiving.head.shard;
     let range = receiving.head.range.as_ref().expect("a snapshot is received under its range");
     // Rows without an owner may be spared, or be those of a quarantined replica. They stay until the installation.
-    if chunk.number == 0 && !has_data && batch.scan_glimpses(Table::Data, &range.start, &range.end)?.next().is_none() {
+    // That takes one lookup for each snapshot.
+    let is_empty =
+        || Ok::<_, EngineError>(batch.scan_glimpses(Table::Data, &range.start, &range.end)?.next().is_none());
+    if chunk.number == 0 && !has_data && Patience::Waits.run(is_empty)? {
         receiving.is_in_place = true;
         Garbage::mark_unfinished(shard, range, batch);
     }

@@ -12,25 +12,29 @@
 
 use std::collections::BTreeMap;
 
+use super::chunk::{Chunk, ChunkJob, ChunkRead};
 use crate::{
-    engine::{EngineError, Table, View},
+    engine::{EngineError, View},
     invariant::invariant,
     log,
     probe::probe,
     raft::{Outgoing, WINDOW_MIN, Windows},
     store::{
         Send, StoreConfig, StoreReady,
-        contained::contained_rows,
         feature::{Conditions, Context, Feature},
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
+        readers::{
+            Readers,
+            job::{Done, Lane},
+        },
     },
     types::{KeyRange, ReplicaId, ShardId, StoreId},
-    wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
+    wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
-/// The driver has so many ticks to read ahead. Its answer may be lost.
-const READ_AHEAD_TICKS: u64 = 3;
+/// A chunk with a damaged value is read again after so many ticks.
+const REPAIR_TICKS: u64 = 3;
 
 /// A window holds so many chunks.
 const CHUNKS_PER_WINDOW: u64 = 4;
@@ -55,8 +59,17 @@ struct Job {
     /// The number of chunks, once the last one was read.
     total: Option<u32>,
     is_stalled: bool,
-    /// While the driver reads or repairs the rows of the next chunk: the ticks until the store reads them itself.
-    read_ahead_ticks: u64,
+    ahead: Ahead,
+}
+
+/// The next chunk of a snapshot. A reader thread reads it while the earlier ones are on their way.
+enum Ahead {
+    Unread,
+    Reading,
+    /// It is of no use if the snapshot has gone back or ahead since.
+    Read(Chunk),
+    /// The ticks for which it waits for the repair of a value.
+    Damaged(u64),
 }
 
 impl Job {
@@ -77,7 +90,20 @@ impl Job {
     /// there is only one: a receiver refuses a snapshot whose first chunk it lacks.
     fn may_send(&self, most: u32) -> bool {
         let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { most.div_ceil(2) };
-        self.total.is_none_or(|total| self.next < total) && self.under_way() < window && self.read_ahead_ticks == 0
+        self.has_next() && self.under_way() < window
+    }
+
+    fn has_next(&self) -> bool {
+        self.total.is_none_or(|total| self.next < total)
+    }
+
+    fn is_next_read(&self) -> bool {
+        matches!(&self.ahead, Ahead::Read(chunk) if chunk.message.number == self.next)
+    }
+
+    /// Whether the next chunk has to be read, and can be.
+    fn must_read(&self) -> bool {
+        self.has_next() && !self.is_next_read() && matches!(self.ahead, Ahead::Unread | Ahead::Read(_))
     }
 
     /// Sends again from the first unacknowledged chunk on. If all were acknowledged, but not the end of the
@@ -113,41 +139,33 @@ impl Job {
         bytes
     }
 
-    /// Asks for the rows of the next chunk, if there is one, and waits for them.
-    fn read_ahead(&mut self, bytes: u64) -> Option<Send> {
-        let range = KeyRange { start: self.starts.get(&self.next)?.clone(), end: self.end.clone() };
-        self.read_ahead_ticks = READ_AHEAD_TICKS;
-        Some(Send::ReadAhead { id: self.id, range, bytes: self.chunk_bytes(bytes) })
+    /// The read of the next chunk.
+    fn begin_read(&mut self, bytes_max: u64) -> ChunkJob {
+        self.ahead = Ahead::Reading;
+        ChunkJob {
+            id: self.id,
+            number: self.next,
+            head: self.head.clone(),
+            range: KeyRange { start: self.starts[&self.next].clone(), end: self.end.clone() },
+            bytes_max: self.chunk_bytes(bytes_max),
+            view: self.view.get().clone(),
+        }
     }
 
-    /// Reads the next chunk.
-    fn read(&mut self, bytes_max: u64) -> Result<SnapshotChunk, EngineError> {
-        let (start, bytes_max) = (self.starts[&self.next].clone(), self.chunk_bytes(bytes_max));
-        let (rows, rest) = read(self.view.get(), &KeyRange { start, end: self.end.clone() }, bytes_max)?;
-        let chunk = SnapshotChunk::new(self.id, self.next, rest.is_none(), self.head.clone(), &rows);
-        let before = self.sizes.insert(self.next, (bytes_max, chunk.bytes()));
-        invariant!(before.is_none_or(|(_, bytes)| bytes == chunk.bytes()), "a chunk is sent again with other rows");
+    /// Takes the next chunk, which was read, and counts it as sent.
+    fn take_next(&mut self) -> Box<SnapshotChunk> {
+        let Ahead::Read(Chunk { message, bytes_max, rest }) = std::mem::replace(&mut self.ahead, Ahead::Unread) else {
+            unreachable!("the caller has looked")
+        };
+        let before = self.sizes.insert(self.next, (bytes_max, message.bytes()));
+        invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "a chunk is sent again with other rows");
         self.next += 1;
         match rest {
             Some(start) => drop(self.starts.insert(self.next, start)),
             None => self.total = Some(self.next),
         }
-        Ok(chunk)
+        message
     }
-}
-
-/// Rows of about `bytes_max` bytes, at least one, and the first key of the next chunk.
-fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in view.scan(Table::Data, &range.start, &range.end)? {
-        let (key, value) = row?;
-        if bytes >= bytes_max {
-            return Ok((rows, Some(key)));
-        }
-        bytes += (key.len() + value.len()) as u64;
-        rows.push((key, value));
-    }
-    Ok((rows, None))
 }
 
 /// The news in an acknowledgement, which raft has to hear.
@@ -163,14 +181,20 @@ pub enum Progress {
 pub struct Sending {
     jobs: BTreeMap<(ShardId, ReplicaId), Job>,
     begun: u64,
-    /// Whether the driver answers [`Send::ReadAhead`].
-    reads_ahead: bool,
 }
 
 impl Sending {
-    /// The driver has read ahead for this snapshot.
-    pub fn has_read_ahead(&mut self, id: SnapshotId) {
-        self.jobs.values_mut().filter(|job| job.id == id).for_each(|job| job.read_ahead_ticks = 0);
+    /// A chunk was read. Gives its shard and the reason if a row is damaged.
+    pub fn take_chunk(&mut self, read: ChunkRead) -> Result<Option<(ShardId, String)>, EngineError> {
+        let Some(job) = self.jobs.values_mut().find(|job| job.id == read.id) else { return Ok(None) };
+        job.ahead = Ahead::Damaged(REPAIR_TICKS);
+        match read.chunk {
+            Ok(Ok(chunk)) => job.ahead = Ahead::Read(chunk),
+            Ok(Err(why)) => return Ok(Some((job.head.shard, why))),
+            Err(EngineError::DamagedValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
+            Err(error) => return Err(error),
+        }
+        Ok(None)
     }
 
     /// The number of outgoing snapshots.
@@ -195,10 +219,6 @@ impl Sending {
         job.may_send(most) && self.bytes_to(job.head.to.store) < job.window
     }
 
-    pub fn enable_read_ahead(&mut self) {
-        self.reads_ahead = true;
-    }
-
     /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
     /// Gives the receiver as an error if too many snapshots are under way.
     pub fn begin(&mut self, placeholder: Outgoing, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
@@ -211,7 +231,7 @@ impl Sending {
         self.begun += 1;
         let id = SnapshotId { incarnation: cx.incarnation, number: self.begun };
         log::info!(shard = %head.shard, to = %head.to.store, "a snapshot is sent");
-        let mut job = Job {
+        let job = Job {
             id,
             head,
             view: PinnedView::new(view),
@@ -223,17 +243,19 @@ impl Sending {
             next: 0,
             total: None,
             is_stalled: false,
-            read_ahead_ticks: 0,
+            ahead: Ahead::Unread,
         };
-        if self.reads_ahead {
-            cx.out.send_before_commit.extend(job.read_ahead(cx.config.snapshot_chunk_bytes));
-        }
         self.jobs.insert(to, job);
         Ok(())
     }
 
     /// Reads and sends chunks: about the bytes of one in a turn. Gives the shards with a damaged row.
-    pub fn work(&mut self, config: &StoreConfig, out: &mut StoreReady) -> Result<Vec<(ShardId, String)>, EngineError> {
+    pub fn work(
+        &mut self,
+        config: &StoreConfig,
+        readers: &mut Readers,
+        out: &mut StoreReady,
+    ) -> Result<Vec<(ShardId, String)>, EngineError> {
         let (most, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
         let mut left = self.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
@@ -248,24 +270,21 @@ impl Sending {
                 continue;
             }
             let job = self.jobs.get_mut(&to).expect("listed just now");
-            let read = match contained_rows(|| job.read(chunk_bytes)) {
-                Err(EngineError::DamagedValue(_)) => {
-                    probe!(Snapshots, "a snapshot waits for the repair of a value");
-                    job.read_ahead_ticks = READ_AHEAD_TICKS;
-                    continue;
-                }
-                read => read?,
-            };
-            match read {
-                Ok(chunk) => {
-                    bytes += chunk.bytes();
-                    left -= 1;
-                    out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
-                    if self.reads_ahead {
-                        out.send_before_commit.extend(job.read_ahead(chunk_bytes));
-                    }
-                }
-                Err(why) => broken.push((to.0, why)),
+            if job.must_read() && !readers.is_enabled() {
+                let read = job.begin_read(chunk_bytes).read();
+                broken.extend(self.take_chunk(read)?);
+            }
+            if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_read()) {
+                let chunk = job.take_next();
+                bytes += chunk.bytes();
+                left -= 1;
+                out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk });
+            }
+        }
+        for job in self.jobs.values_mut().filter(|job| job.must_read()) {
+            if readers.is_enabled() {
+                let chunk = job.begin_read(chunk_bytes);
+                readers.submit(Lane::Bulk, Some(job.head.shard), || (Done::Chunk(chunk.read()), Ok(())));
             }
         }
         invariant!(self.jobs.values().map(Job::under_way).sum::<u32>() <= most, "over {most} chunks are on their way");
@@ -310,7 +329,9 @@ impl Sending {
                 late.push(*to);
             }
             job.view.tick();
-            job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
+            if let Ahead::Damaged(ticks) = job.ahead {
+                job.ahead = if ticks > 1 { Ahead::Damaged(ticks - 1) } else { Ahead::Unread };
+            }
             job.window = windows.of(job.head.to.store);
             // A link carries its window in a time-out, and appends may wait in it as well.
             let travels = 2 * time_out * queued / job.window.max(NARROWEST_WINDOW);
@@ -328,7 +349,11 @@ impl Feature for Sending {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
         let chunks_max = when.config.snapshot_chunks_max;
-        self.jobs.values().any(|job| self.may_send(job, chunks_max)) && self.window_left(chunks_max) > 0
+        let may_send = |job| self.may_send(job, chunks_max) && self.window_left(chunks_max) > 0;
+        self.jobs.values().any(|job| match job.must_read() {
+            true => when.readers.is_enabled() || may_send(job),
+            false => job.is_next_read() && may_send(job),
+        })
     }
 
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {

@@ -269,6 +269,11 @@ impl File for RealFile {
         if self.cache.is_cold() { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
     }
 
+    fn read_ahead(&self, offset: u64, bytes: u64) {
+        // The read itself meets any error.
+        let _ = os::advise_reading(&self.file, offset, bytes);
+    }
+
     /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
     fn expect_scattered_use(&self) {
         // It is only advice.

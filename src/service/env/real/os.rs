@@ -24,6 +24,7 @@ mod linux {
     use std::{
         fs::File,
         io::IoSliceMut,
+        num::NonZeroU64,
         os::{fd::BorrowedFd, unix::process::CommandExt},
         process::Command,
         time::Duration,
@@ -41,6 +42,12 @@ mod linux {
     /// Reads the bytes that are in the system's cache, and never waits for the disk.
     pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> Result<usize> {
         preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT)
+    }
+
+    /// Begins to read these bytes into the system's cache.
+    pub fn advise_reading(file: &File, offset: u64, bytes: u64) -> Result<()> {
+        // No length would mean the whole rest of the file.
+        NonZeroU64::new(bytes).map_or(Ok(()), |bytes| fadvise(file, offset, Some(bytes), Advice::WillNeed))
     }
 
     /// Turns the system's read-ahead off for this file.
@@ -108,6 +115,11 @@ mod portable {
         Err(Errno::NOSYS)
     }
 
+    /// Cold pages are then read one after the other.
+    pub fn advise_reading(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
+        Ok(())
+    }
+
     /// The system reads ahead as it likes.
     pub fn advise_random_reads(_: &File) -> Result<()> {
         Ok(())
@@ -154,6 +166,7 @@ mod tests {
         // An array compiles only if both functions have one signature.
         let pairs = same!(
             read_cached,
+            advise_reading,
             advise_random_reads,
             punch_hole,
             lacks_no_copy_on_write,

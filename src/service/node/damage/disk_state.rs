@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Mutex, MutexGuard, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
@@ -32,8 +29,6 @@ pub(in crate::node) struct DiskState {
     /// Begins a scrub at full speed.
     pub(super) wake_scrub: Notify,
     pub(super) must_verify: AtomicBool,
-    /// Set when the store has opened without a bad page to avoid.
-    may_read_ahead: AtomicBool,
     pub(super) aside_values: AsideValues,
     /// The searches in the file of values that is in use, beside a damaged page.
     pub(super) own_values: AsideValues,
@@ -58,14 +53,6 @@ impl DiskState {
 
     pub fn has_damaged_file(&self) -> bool {
         self.report().damaged_file.is_some()
-    }
-
-    pub fn allow_reading_ahead(&self) {
-        self.may_read_ahead.store(true, Ordering::Release);
-    }
-
-    pub fn may_read_ahead(&self) -> bool {
-        self.may_read_ahead.load(Ordering::Acquire)
     }
 
     pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {

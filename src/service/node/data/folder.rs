@@ -266,6 +266,7 @@ async fn open_current<E: Env>(
             cache_bytes: limits.cache_bytes(),
             segment_bytes: segment_bytes(config, name),
             segment_rows: ballast::segment_rows(limits.disk_reserve),
+            deferred_bytes: limits.deferred_bytes(),
             must_checkpoint: is_disk_short,
         },
         // Prophet's file is small.

@@ -29,6 +29,8 @@ pub(in crate::node) struct Flusher {
     /// The name of its file.
     pub file: &'static str,
     path: PathBuf,
+    /// `limits.disk-reserve`.
+    reserve: u64,
     state: Arc<Mutex<State>>,
     last_look: Instant,
 }
@@ -64,7 +66,13 @@ impl Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
         let state =
             State { is_under_way: false, is_writing: false, reclaimer, look: None, slack: None, shrinking: None };
-        Flusher { file, path: folder.join(file), state: Arc::new(Mutex::new(state)), last_look: Instant::default() }
+        Flusher {
+            file,
+            path: folder.join(file),
+            reserve: limits.disk_reserve,
+            state: Arc::new(Mutex::new(state)),
+            last_look: Instant::default(),
+        }
     }
 
     /// Begins a flush, if there is something to write and no other flush is under way.
@@ -102,6 +110,7 @@ impl Flusher {
             engine: engine.clone(),
             file: self.file,
             path: self.path.clone(),
+            reserve: self.reserve,
             state: self.state.clone(),
         };
         env.spawn("flush", async move {
@@ -119,6 +128,8 @@ struct Work<E> {
     engine: Engine,
     file: &'static str,
     path: PathBuf,
+    /// `limits.disk-reserve`.
+    reserve: u64,
     state: Arc<Mutex<State>>,
 }
 
@@ -146,6 +157,10 @@ impl<E: Env> Work<E> {
                 let shrinking = self.env.disk().offload(move || engine.shrink(&disk, &path, shrinking)).await?;
                 lock(&self.state).advance(shrinking);
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
+            } else if engine.must_index() && self.has_space() {
+                let began = self.env.now();
+                self.env.disk().offload(move || engine.index_part()).await?;
+                self.env.sleep(self.env.now().since(began).min(PAUSE_MAX)).await;
             } else if engine.can_release() {
                 buggify!(E, Engine, "space-release-late");
                 self.env.disk().offload(move || engine.release()).await?;
@@ -153,6 +168,12 @@ impl<E: Env> Work<E> {
                 return Ok(());
             }
         }
+    }
+
+    /// Whether the disk has space for work that can wait.
+    fn has_space(&self) -> bool {
+        let folder = self.path.parent().expect("an engine lives in a folder");
+        self.env.disk().space(folder).is_ok_and(|space| space.available > self.reserve)
     }
 
     async fn flush(&self) -> Result<(), EngineError> {

@@ -52,6 +52,13 @@ impl<I> Sender<I> {
         fits && self.put(&self.requests, bytes, input)
     }
 
+    /// Puts an input into the inbox as soon as there is a place. Its sender has counted its bytes.
+    pub async fn send_surely(&self, input: I) {
+        let no_bytes = self.memory.clone().try_acquire_many_owned(0).expect("the semaphore is never closed");
+        // The inbox is closed if the machine has stopped.
+        let _ = self.queue.send((input, no_bytes)).await;
+    }
+
     pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }

@@ -100,6 +100,13 @@ impl<E: Env> Mailbox<E, store::Input> {
             _ => sender.send(input.bytes(), input),
         })
     }
+
+    /// For an input that the store waits for, and that must not be lost.
+    pub async fn send_surely(&self, input: store::Input) {
+        if let Some(sender) = self.sender.get() {
+            sender.send_surely(input).await;
+        }
+    }
 }
 
 impl<E: Env> Mailbox<E, prophet::Input> {

@@ -19,7 +19,7 @@ use crate::{
         driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
         join::{moves, peers::Peers},
         monitor::{checkup::Checkups, sampler},
-        store_tasks::{addresses, cold::Cold, ranges, transactions, users::Users},
+        store_tasks::{addresses, ranges, transactions, users::Users},
     },
     planted,
     probe::probe,
@@ -60,7 +60,6 @@ pub(in crate::node) struct Dispatcher<E: Env> {
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
     pub layer: Arc<Layer>,
-    pub cold: Cold<E>,
     /// The members in this node's replica of Prophet.
     pub discovered: watch::Receiver<Discovery>,
 }
@@ -186,11 +185,9 @@ impl<E: Env> Dispatcher<E> {
         match (channel, body) {
             // A full inbox drops raft messages. raft sends them again.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
-                self.cold.read_ahead(&message);
                 self.store.send(store::Input::Raft(message));
             }
             (Channel::Raft, Body::Rafts(messages)) => {
-                messages.iter().for_each(|message| self.cold.read_ahead(message));
                 self.store.send(store::Input::Rafts(messages));
             }
             (Channel::Member, Body::Member { from, message }) => {
@@ -401,20 +398,17 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    fn queue_in_store(&mut self, reply_to: ReplyTo, request: DataRequest) {
+    fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
         let ticket = store::Ticket(self.store.issue(reply_to));
         let input = store::Input::Request { ticket, arrived: self.context.env.now(), request };
-        self.cold.pass(input, |store, input| {
-            let store::Input::Request { ticket, .. } = input else { unreachable!("it was made so") };
-            if !store.send(input) {
-                let refusal = if store.was_opened() {
-                    Refusal::inbox_full()
-                } else {
-                    Refusal::Unavailable("the store is not registered with Prophet yet".into())
-                };
-                store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
-            }
-        });
+        if !self.store.send(input) {
+            let refusal = if self.store.was_opened() {
+                Refusal::inbox_full()
+            } else {
+                Refusal::Unavailable("the store is not registered with Prophet yet".into())
+            };
+            self.store.answer(ticket.0, Response::Data(DataReply::Refused(refusal)));
+        }
     }
 
     fn routes(&self) -> Response {

@@ -1,6 +1,6 @@
 //! The store's calls to Prophet: registration, then heartbeats, whose answers carry orders.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
@@ -8,6 +8,7 @@ use super::{addresses, users::Users};
 use crate::{
     buggify::buggify,
     config::ClusterSettings,
+    engine::Engine,
     env::{Channel, Disk, Env, Space},
     etcd, log,
     node::{
@@ -218,17 +219,17 @@ impl<E: Env> HeartbeatClient<E> {
     /// As [`Self::save_version`], and raises the format of the data to go with it.
     async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         self.save_version(version).await?;
-        let needs_heads = version >= ClusterVersion::SESSIONS && !self.context.engine.allows_heads();
-        if needs_heads || version >= ClusterVersion::DIRECT_READS && !self.context.engine.is_format_raised() {
-            let (engine, disk) = (self.context.engine.clone(), self.context.env.disk().clone());
-            let path = self.context.config.dir_data.join(STORE_FILE);
-            let raise = move || match needs_heads {
-                true => engine.allow_heads(&disk, &path).map(|()| 13),
-                false => engine.raise_format(&disk, &path).map(|()| 12),
-            };
-            let format = self.context.env.disk().offload(raise).await?;
-            log::info!("the data folder has format {format} now");
-        }
+        let engine = &self.context.engine;
+        let (format, raise): (u64, fn(&Engine, &E::Disk, &Path) -> _) = match version {
+            _ if version >= ClusterVersion::INDEX && !engine.allows_index() => (14, Engine::allow_index),
+            _ if version >= ClusterVersion::SESSIONS && !engine.allows_heads() => (13, Engine::allow_heads),
+            _ if version >= ClusterVersion::DIRECT_READS && !engine.is_format_raised() => (12, Engine::raise_format),
+            _ => return Ok(()),
+        };
+        let (engine, disk) = (engine.clone(), self.context.env.disk().clone());
+        let path = self.context.config.dir_data.join(STORE_FILE);
+        self.context.env.disk().offload(move || raise(&engine, &disk, &path)).await?;
+        log::info!("the data folder has format {format} now");
         Ok(())
     }
 

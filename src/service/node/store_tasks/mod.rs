@@ -1,11 +1,11 @@
 //! The task that drives the store, and those that work for it.
 
 pub(super) mod addresses;
-pub(super) mod cold;
 mod elections;
 pub(super) mod heartbeat;
 mod outbox;
 pub(super) mod ranges;
+mod readers;
 mod scans;
 pub(super) mod store;
 pub(super) mod transactions;

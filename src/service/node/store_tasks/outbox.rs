@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, elections::Elections, heartbeat::Ask, ranges, scans::Scans, transactions};
+use super::{elections::Elections, heartbeat::Ask, ranges, readers::Readers, scans::Scans, transactions};
 use crate::{
     env::{Channel, Env, Network},
     log,
@@ -40,6 +40,7 @@ pub(super) struct Outbox<E: Env> {
     pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
     pub asks: mpsc::Sender<Ask>,
     pub elections: Elections,
+    pub readers: Readers<E>,
     pub scans: Scans<E>,
 }
 
@@ -107,7 +108,7 @@ impl<E: Env> Outbox<E> {
             Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
             Send::Fullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
-            Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.context, &self.store, id, range, bytes),
+            Send::Read(job) => self.readers.begin(job),
             Send::Scan(scan) => self.scans.begin(scan),
             Send::Overdue(overdue) => transactions::look_after(&self.context, &self.transactions, *overdue),
             Send::Cut { ticket, reply } => {

@@ -4,7 +4,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{elections::Elections, heartbeat::HeartbeatClient, outbox::Outbox, scans::Scans};
+use super::{elections::Elections, heartbeat::HeartbeatClient, outbox::Outbox, readers::Readers, scans::Scans};
 use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, Live},
@@ -55,15 +55,14 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
     if let Some(plan) = &context.status().restore().record.plan {
         config.first_replica = ReplicaId(plan.first_id());
     }
-    let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), config.requests_max);
+    let readers = Readers::new(context.clone(), mailbox.clone(), disk_state.clone());
+    let scans = Scans::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.requests_max);
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(mark) = mark.filter(Mark::needs_witnesses) {
         store.avoid_damaged_pages(mark.shards(), mark.neighbours());
     } else {
-        // A read beside the turns passes over the witnesses, and its error names no shard to make one of.
-        store.let_driver_read_ahead();
-        store.let_driver_scan();
-        disk_state.allow_reading_ahead();
+        // A prefetch reads the rows of neighbours too, so it could meet the page that the witnesses avoid.
+        store.use_readers();
     }
     if !E::OBSERVES {
         store.omit_proofs();
@@ -86,6 +85,7 @@ pub(in crate::node) async fn run_store<E: Env>(task: StoreTask<E>) -> Result<(),
         heartbeats,
         asks,
         elections: Elections::default(),
+        readers,
         scans,
     };
     let mut inbox = mailbox.open(&context.config);

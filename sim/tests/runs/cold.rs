@@ -1,0 +1,299 @@
+//! One store whose data are several times its caches. These tests count the reads that wait for the disk, and who
+//! waits for them: a turn, a reader thread or the flush.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::{
+    config::Config,
+    engine::{Batch, Engine, Patience, Sizes, Table},
+    store::{Input, ScanResult, Send, Store, StoreConfig, Ticket},
+    types::{
+        ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
+    },
+    wire::{Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Removal, StoreOrders, Write},
+};
+use matrixkv_sim::{
+    engine::{path, powered},
+    env::{SimDisk, Trace},
+};
+
+const SHARD: ShardId = ShardId(7);
+const KEYS: u64 = 24_000;
+/// Pages of the machine's cache. The tree has about 1,300.
+const CACHED_PAGES: usize = 256;
+
+fn sizes() -> Sizes {
+    Sizes { cache_bytes: 512 << 10, segment_bytes: 256 << 10, deferred_bytes: 512 << 10, ..Sizes::default() }
+}
+
+/// Keys in no order.
+fn key(number: u64) -> Bytes {
+    format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into()
+}
+
+/// One in twenty is long.
+fn value(number: u64) -> Bytes {
+    vec![number as u8; if number.is_multiple_of(20) { 600 } else { 100 }].into()
+}
+
+/// The pages that some work has read from the disk, and the times that it has waited for them.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cost {
+    pages: u64,
+    waits_of_turns: u64,
+    waits_of_readers: u64,
+}
+
+struct Node {
+    disk: SimDisk,
+    engine: Engine,
+    store: Store,
+    now: Instant,
+    cost: Cost,
+}
+
+impl Node {
+    /// Starts on `disk` with empty caches, and is elected.
+    fn start(disk: SimDisk, incarnation: u64) -> Node {
+        disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
+        let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
+        engine.allow_heads(&disk.mount(), &path()).unwrap();
+        let config = StoreConfig::new(&Config::default(), Config::default().cluster);
+        let mut store = Store::open(StoreId(1), Incarnation(incarnation), config, Rng::new(1), &engine.view()).unwrap();
+        store.use_readers();
+        let mut node = Node { disk, engine, store, now: Instant(1), cost: Cost::default() };
+        let peers = vec![Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter }];
+        let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers };
+        node.settle([Input::StoreOrders(StoreOrders {
+            stores: vec![],
+            members: vec![],
+            create: if incarnation == 1 { vec![shard] } else { vec![] },
+            recover: vec![],
+            seek: vec![],
+            version: ClusterVersion::BUILD,
+            folder: ClusterVersion::BUILD,
+            settings: Box::new(Config::default().cluster),
+        })]);
+        for _ in 0..2 * Config::default().raft.election_timeout_ticks {
+            node.settle([Input::Tick]);
+        }
+        node
+    }
+
+    fn filled() -> Node {
+        let mut node = Node::start(powered(1, Trace::new()), 1);
+        let mut numbers: Vec<_> = (0..KEYS).collect();
+        numbers.sort_by_key(|number| key(*number));
+        for numbers in numbers.chunks(500) {
+            node.ask(numbers.iter().map(|number| Op::set(key(*number), value(*number))));
+        }
+        node
+    }
+
+    fn restart(self) -> Node {
+        let disk = self.disk.clone();
+        drop(self);
+        Node::start(disk, 2)
+    }
+
+    /// Gives the answers, in the order of the requests.
+    fn ask(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Answer> {
+        let arrived = self.now;
+        let request = |(ticket, op)| {
+            let request = DataRequest { shard: SHARD, epoch: Epoch::FIRST, timeout: Duration::from_secs(5), op };
+            Input::Request { ticket: Ticket(ticket), arrived, request }
+        };
+        let requests: Vec<_> = (0..).zip(ops).map(request).collect();
+        let count = requests.len();
+        let answers = self.settle(requests);
+        assert_eq!(answers.len(), count);
+        answers.into_values().collect()
+    }
+
+    /// Does what a node does, until nothing is left. The jobs of a turn run one after the other, each before a turn.
+    fn settle(&mut self, inputs: impl IntoIterator<Item = Input>) -> BTreeMap<Ticket, Answer> {
+        let (mut answers, mut jobs) = (BTreeMap::new(), Vec::new());
+        inputs.into_iter().for_each(|input| self.store.step(self.now, input));
+        while self.store.has_work() || !jobs.is_empty() {
+            let mut batch = Batch::new(self.engine.view());
+            let before = self.disk.counters();
+            let ready = self.store.ready(&mut batch).unwrap();
+            let after_turn = self.disk.counters();
+            let mut results = Vec::new();
+            for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit) {
+                match send {
+                    Send::Read(job) => jobs.push(job),
+                    Send::Scan(scan) => {
+                        let ScanResult::Page(page) = scan.read(Patience::Waits) else { panic!("no plain page") };
+                        answers.insert(scan.ticket, page);
+                    }
+                    Send::Reply { ticket, reply: DataReply::Done(answer) } => drop(answers.insert(ticket, answer)),
+                    Send::Reply { reply, .. } => panic!("{reply:?}"),
+                    Send::AskSplitIds { shard, .. } => {
+                        results.push(Input::SplitIds { shard, ids: Some((ShardId(8), vec![ReplicaId(2)])) });
+                    }
+                    _ => {}
+                }
+            }
+            results.extend(jobs.pop().map(|job| Input::Read(job.run())));
+            let after_job = self.disk.counters();
+            self.cost.pages += after_job.pages_read - before.pages_read;
+            self.cost.waits_of_turns += after_turn.read_waits - before.read_waits;
+            self.cost.waits_of_readers += after_job.read_waits - after_turn.read_waits;
+            self.engine.commit(batch).unwrap();
+            assert!(self.store.advance().is_empty());
+            while self.engine.flush().unwrap() {}
+            results.into_iter().for_each(|input| self.store.step(self.now, input));
+        }
+        answers
+    }
+
+    /// Demands that `work` reads cold rows, that turns wait for 2 % of its pages at most, and that readers wait once
+    /// for so many pages.
+    fn judge(&mut self, what: &str, pages_per_wait: u64, work: impl FnOnce(&mut Node)) {
+        self.disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
+        self.cost = Cost::default();
+        work(self);
+        let Cost { pages, waits_of_turns, waits_of_readers } = self.cost;
+        println!("{what}: {:?}", self.cost);
+        assert!(pages >= 100, "{what} reads only {pages} pages");
+        assert!(50 * waits_of_turns <= pages, "{what}: {:?}", self.cost);
+        assert!(pages_per_wait * waits_of_readers <= pages, "{what}: {:?}", self.cost);
+    }
+
+    fn rows(&self) -> usize {
+        self.engine.view().scan(Table::Data, &[], &[]).unwrap().count()
+    }
+}
+
+#[test]
+fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
+    let mut node = Node::filled();
+    node.judge("gets", 1, |node| {
+        for (number, answer) in (0..).zip(node.ask((0..1000).map(|number| Op::get(key(number))))) {
+            assert!(matches!(answer, Answer::Found(Some(found), _) if found.value == value(number)));
+        }
+    });
+    node.judge("puts", 5, |node| {
+        for first in (1000..2000).step_by(50) {
+            node.ask((first..first + 50).map(|number| Op::set(key(number), value(number))));
+        }
+    });
+    node.judge("an export", 5, |node| {
+        let (mut next, mut rows) = (Some((Bytes::new(), None)), 0);
+        while let Some((from, view)) = next {
+            let op = Op::Export { from, view, bytes_max: 256 << 10, wants_lifetimes: false };
+            let [Answer::Exported(page)] = &node.ask([op])[..] else { panic!("no page") };
+            rows += page.rows.len() as u64;
+            next = page.next.clone().map(|(from, view)| (from, Some(view)));
+        }
+        assert_eq!(rows, KEYS);
+    });
+    node.judge("a deletion", 5, |node| {
+        node.ask([Op::Range(Box::new(RangeOp::Delete(KeyRange { start: b"c".to_vec(), end: Vec::new() })))]);
+    });
+    assert!(node.rows() < KEYS as usize * 4 / 5);
+    node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins: false }])));
+    assert_eq!(node.store.recount(&node.engine.view()).unwrap(), []);
+    node.judge("the removal of a replica", 5, |node| {
+        node.settle([Input::Removed(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::ENDED })]);
+    });
+    assert!(node.rows() < KEYS as usize / 10);
+}
+
+#[test]
+fn an_election_reads_only_the_rows_with_locks_and_ttls() {
+    const TTLS: u64 = 5;
+    let mut node = Node::filled();
+    let expiring =
+        |number| Write { lifetime: Lifetime::Millis(60_000), ..Write::plain(key(number), Edit::Put(value(1))) };
+    node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
+    // These take the rows with TTLs into the tree.
+    for first in (TTLS..KEYS - 500).step_by(500) {
+        node.ask((first..first + 500).map(|number| Op::set(key(number), value(number))));
+    }
+    let node = node.restart();
+    let without_index = node.cost.pages;
+    node.engine.allow_index(&node.disk.mount(), &path()).unwrap();
+    while node.engine.must_index() {
+        node.engine.index_part().unwrap();
+    }
+    let mut node = node.restart();
+    println!("{without_index} pages without the index, and with it {:?}", node.cost);
+    assert!(without_index > 500 && node.cost.pages <= 20 + 3 * TTLS, "{without_index} pages, then {:?}", node.cost);
+
+    // Nobody asks for these keys, so the leader has to know them.
+    node.now = node.now + Duration::from_secs(61);
+    node.settle([Input::Tick]);
+    assert_eq!(node.rows() as u64, KEYS - TTLS);
+}
+
+/// Commits these keys and flushes them. Gives the bytes that this writes for a byte.
+fn overwrite(engine: &Engine, disk: &SimDisk, numbers: Vec<u64>) -> f64 {
+    let before = disk.counters().bytes_written;
+    for numbers in numbers.chunks(200) {
+        let mut batch = Batch::new(engine.view());
+        numbers.iter().for_each(|number| batch.put(Table::Data, key(*number).into(), vec![0; 100].into()));
+        engine.commit(batch).unwrap();
+        while engine.flush().unwrap() {}
+    }
+    (disk.counters().bytes_written - before) as f64 / (116 * numbers.len()) as f64
+}
+
+fn filled_engine(sizes: &Sizes) -> (SimDisk, Engine) {
+    let disk = powered(1, Trace::new());
+    disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
+    let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
+    engine.allow_index(&disk.mount(), &path()).unwrap();
+    let mut numbers: Vec<_> = (0..2 * KEYS).collect();
+    numbers.sort_by_key(|number| key(*number));
+    overwrite(&engine, &disk, numbers);
+    (disk, engine)
+}
+
+fn some_keys(count: u64, rng: &mut Rng) -> Vec<u64> {
+    (0..count).map(|_| rng.below(2 * KEYS)).collect()
+}
+
+#[test]
+fn a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads() {
+    let (disk, engine) = filled_engine(&sizes());
+    let pages_per_wait = |work: &dyn Fn()| {
+        let before = disk.counters();
+        work();
+        let (pages, waits) =
+            (disk.counters().pages_read - before.pages_read, disk.counters().read_waits - before.read_waits);
+        println!("{pages} pages, {waits} waits");
+        assert!(pages > 500);
+        pages / waits
+    };
+    let scan = || assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS);
+    assert!(pages_per_wait(&scan) >= 12);
+    assert!(pages_per_wait(&|| _ = overwrite(&engine, &disk, some_keys(KEYS / 2, &mut Rng::new(1)))) >= 8);
+}
+
+#[test]
+fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
+    let small = Sizes { segment_bytes: 64 << 10, deferred_bytes: 128 << 10, ..sizes() };
+    let large = Sizes { deferred_bytes: 32 * small.segment_bytes, ..small };
+    let [(_, with_little), (disk, with_much)] = [small, large].map(|sizes| {
+        let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
+        overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
+        let written = overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
+        let mut batch = Batch::new(engine.view());
+        (0..100).for_each(|number| batch.delete(Table::Data, key(number).into()));
+        engine.commit(batch).unwrap();
+        engine.end_segment().unwrap();
+        while engine.flush().unwrap() {}
+        (disk, written)
+    });
+    println!("{with_little:.1} bytes for a byte, and {with_much:.1} with more memory");
+    assert!(2.0 * with_much < with_little);
+
+    let before = disk.counters().bytes_written;
+    let engine = Engine::open_with(&disk.mount(), &path(), &small).unwrap();
+    assert!(disk.counters().bytes_written - before > 1 << 20, "the deferred rows are written to the tree");
+    engine.audit().unwrap();
+    assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS - 100);
+}

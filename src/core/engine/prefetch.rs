@@ -1,0 +1,115 @@
+//! Brings rows into the caches, so that a read which [may not wait](super::Patience) finds them there.
+
+use std::sync::Arc;
+
+use super::{
+    EngineError, Table,
+    key::Key,
+    tree::{flushed::Tables, index::Flagged, read_ahead::Located},
+    value_log::pointer::ValuePointer,
+};
+
+/// Long values whose reads are under way at once.
+const VALUES_AT_ONCE: usize = 64;
+/// Bytes of long values that one prefetch of keys reads, and one value more.
+const VALUE_BYTES_MAX: usize = 2 << 20;
+
+/// Rows that begin with at most this byte have a version and a TTL at most, which mostly fit into their pointer.
+const SHORT_HEAD_MAX: u8 = 1;
+
+/// The part of a row that its reader needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Depth {
+    /// A long value is read only if the head of its row is longer than the part in the tree.
+    Head,
+    /// All of it.
+    Value,
+}
+
+/// The flushed rows of a view. It holds no layer of the memtable, so any number of them slows no other read down. Its
+/// methods wait for the disk, and keep nothing of what they read.
+#[derive(Clone)]
+pub struct Prefetcher(Arc<Tables>);
+
+impl Prefetcher {
+    pub(super) fn new(tables: Arc<Tables>) -> Prefetcher {
+        Prefetcher(tables)
+    }
+
+    /// Reads the rows of these keys, side by side. Of many long values it reads those of the first keys.
+    pub fn keys(&self, table: Table, wanted: &[(&[u8], Depth)]) -> Result<(), EngineError> {
+        let mut keys: Vec<_> = wanted.iter().map(|(key, _)| *key).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        if table != Table::Stage && self.0.heads > Some(0) {
+            self.0.in_tree(Table::Heads).prefetch(keys.clone())?;
+        }
+        // A row with a newer head is read whole.
+        let table = if table == Table::Heads { Table::Data } else { table };
+        keys.retain(|key| table != Table::Data || self.0.deferred.find(&Key::new(key)).is_none());
+        // The lookup below is the cheapest way to a single leaf.
+        if keys.len() > 1 {
+            self.0.in_tree(table).prefetch(keys)?;
+        }
+        let (mut pointers, mut bytes) = (Vec::new(), 0);
+        for (key, depth) in wanted {
+            let Some(pointer) = self.0.pointer(table, &Key::new(key))? else { continue };
+            if bytes < VALUE_BYTES_MAX && self.needs_value(key, &pointer, *depth)? {
+                bytes += pointer.bytes as usize;
+                pointers.push(pointer);
+            }
+        }
+        self.values(&pointers)
+    }
+
+    /// Reads the first rows with `start <= key < end`: one more than `rows_max` rows, or than `bytes_max` bytes.
+    pub fn range(
+        &self,
+        table: Table,
+        (start, end): (&[u8], &[u8]),
+        (rows_max, bytes_max): (usize, usize),
+        depth: Depth,
+    ) -> Result<(), EngineError> {
+        if !end.is_empty() && start >= end {
+            return Ok(());
+        }
+        let table = if table == Table::Heads { Table::Data } else { table };
+        let (mut pointers, mut bytes) = (Vec::new(), 0);
+        for row in self.0.clone().scan::<Located>(table, start, end)?.take(rows_max.saturating_add(1)) {
+            let (key, row) = row?;
+            bytes += key.len();
+            match row {
+                Located::Value(value) => bytes += value.len(),
+                Located::Pointer(pointer) => {
+                    bytes += pointer.bytes as usize;
+                    if self.needs_value(&key, &pointer, depth)? {
+                        pointers.push(pointer);
+                    }
+                }
+            }
+            if bytes > bytes_max {
+                break;
+            }
+        }
+        self.values(&pointers)
+    }
+
+    /// Reads what [`View::flagged_keys`](super::View::flagged_keys) does, and the heads of the rows that it finds.
+    pub fn flagged(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
+        if !end.is_empty() && start >= end {
+            return Ok(());
+        }
+        let mut found = Flagged::new(end, rows_max);
+        self.0.find_flagged(start, &mut found)?;
+        self.keys(Table::Data, &Vec::from_iter(found.keys.iter().map(|key| (&key[..], Depth::Head))))
+    }
+
+    fn needs_value(&self, key: &[u8], pointer: &ValuePointer, depth: Depth) -> Result<bool, EngineError> {
+        let has_newer_head = self.0.heads > Some(0) && self.0.in_tree(Table::Heads).get(key)?.is_some();
+        Ok(depth == Depth::Value || has_newer_head || pointer.start[0] > SHORT_HEAD_MAX)
+    }
+
+    fn values(&self, pointers: &[ValuePointer]) -> Result<(), EngineError> {
+        pointers.chunks(VALUES_AT_ONCE).try_for_each(|pointers| self.0.long_values().prefetch(pointers))
+    }
+}

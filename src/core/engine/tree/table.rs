@@ -1,0 +1,146 @@
+//! One table of redb, as of one commit. Its reads have the [`Patience`] of their thread, and its scans read ahead.
+
+use std::{
+    ops::Bound,
+    sync::{Arc, OnceLock},
+};
+
+use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata as _, TableDefinition, TableError};
+
+use crate::engine::{
+    EngineError, Miss, Patience, Table,
+    key::end_of,
+    tree::cold_pages::{OnMiss, Pages},
+};
+
+/// A scan that meets a cold leaf begins to read so many. The number doubles, so that a short scan reads little in vain.
+const LEAVES_AHEAD: (usize, usize) = (4, 64);
+
+pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
+type Guard = AccessGuard<'static, &'static [u8]>;
+
+pub struct TreeTable {
+    rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    /// The table whose patience its reads have, and which their misses name.
+    counts_as: Table,
+    definition: Definition,
+    transaction: Arc<ReadTransaction>,
+    /// It is opened at the first cold read.
+    pages: OnceLock<Pages>,
+}
+
+impl TreeTable {
+    /// `None` if the file has no such table.
+    pub fn open(
+        transaction: &Arc<ReadTransaction>,
+        definition: Definition,
+        counts_as: Table,
+    ) -> Result<Option<Arc<TreeTable>>, EngineError> {
+        let rows = match transaction.open_table(definition) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+            rows => rows.map_err(EngineError::disk)?,
+        };
+        let transaction = transaction.clone();
+        Ok(Some(Arc::new(TreeTable { rows, counts_as, definition, transaction, pages: OnceLock::new() })))
+    }
+
+    pub fn len(&self) -> Result<u64, EngineError> {
+        self.rows.len().map_err(EngineError::disk)
+    }
+
+    #[inline]
+    pub fn get(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
+        let on_miss = if Patience::of(self.counts_as) == Patience::Waits { OnMiss::Wait } else { OnMiss::Leave };
+        match on_miss.run(|| self.rows.get(key)) {
+            Some(found) => found.map_err(EngineError::disk),
+            None => self.get_cold(key),
+        }
+    }
+
+    #[cold]
+    fn get_cold(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
+        Patience::admit_wait(Miss { table: self.counts_as, key: key.to_vec(), is_value: false, scan_end: None })?;
+        self.rows.get(key).map_err(EngineError::disk)
+    }
+
+    /// The rows with `start <= key < end`. An empty `end` is no end.
+    pub fn cursor(self: &Arc<Self>, start: &[u8], end: &[u8]) -> Cursor {
+        let (start, end) = (start.to_vec(), end.to_vec());
+        Cursor { table: self.clone(), start, end, range: None, row: None, is_taken: true, leaves: LEAVES_AHEAD.0 }
+    }
+
+    /// Brings the leaves of `keys`, which ascend, into the caches. It waits for the disk, but not for each of them.
+    pub fn prefetch(&self, keys: Vec<&[u8]>) -> Result<(), EngineError> {
+        self.pages()?.prefetch(keys)
+    }
+
+    fn pages(&self) -> Result<&Pages, EngineError> {
+        if let Some(pages) = self.pages.get() {
+            return Ok(pages);
+        }
+        let pages = Pages::open(&self.transaction, self.definition)?;
+        Ok(self.pages.get_or_init(|| pages))
+    }
+}
+
+/// A position in the rows of a range. After an error it is still there.
+pub struct Cursor {
+    table: Arc<TreeTable>,
+    start: Vec<u8>,
+    end: Vec<u8>,
+    /// It is opened again after a cold page.
+    range: Option<redb::Range<'static, &'static [u8], &'static [u8]>>,
+    /// The last row that was read; `None` before the first one and at the end.
+    row: Option<(Guard, Guard)>,
+    is_taken: bool,
+    /// The number of leaves for the next read ahead.
+    leaves: usize,
+}
+
+/// A key and its value.
+pub type Pair<'a> = (&'a [u8], &'a [u8]);
+
+impl Cursor {
+    /// The next row. It stays the next one until [`Self::advance`].
+    #[inline]
+    pub fn peek(&mut self) -> Result<Option<Pair<'_>>, EngineError> {
+        if self.is_taken {
+            match OnMiss::Leave.run(|| self.read_next()) {
+                Some(read) => read?,
+                None => self.read_cold()?,
+            }
+        }
+        Ok(self.row.as_ref().map(|(key, value)| (key.value(), value.value())))
+    }
+
+    #[inline]
+    pub fn advance(&mut self) {
+        self.is_taken = self.row.is_some();
+    }
+
+    fn read_next(&mut self) -> Result<(), EngineError> {
+        let range = match &mut self.range {
+            Some(range) => range,
+            None => {
+                let start =
+                    self.row.as_ref().map_or(Bound::Included(&self.start[..]), |(key, _)| Bound::Excluded(key.value()));
+                let range = self.table.rows.range::<&[u8]>((start, end_of(&self.end))).map_err(EngineError::disk)?;
+                self.range.insert(range)
+            }
+        };
+        self.row = range.next().transpose().map_err(EngineError::disk)?;
+        self.is_taken = false;
+        Ok(())
+    }
+
+    #[cold]
+    fn read_cold(&mut self) -> Result<(), EngineError> {
+        self.range = None;
+        let next = self.row.as_ref().map_or_else(|| self.start.clone(), |(key, _)| [key.value(), &[0]].concat());
+        let (table, scan_end) = (self.table.counts_as, Some(self.end.clone()));
+        Patience::admit_wait(Miss { table, key: next.clone(), is_value: false, scan_end })?;
+        self.table.pages()?.read_ahead(&next, &self.end, self.leaves)?;
+        self.leaves = LEAVES_AHEAD.1.min(2 * self.leaves);
+        self.read_next()
+    }
+}

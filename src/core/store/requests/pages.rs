@@ -1,0 +1,107 @@
+//! Reads the pages of cuts and exports. They depend only on a pinned view, so any thread can read them.
+
+use bytes::Bytes;
+
+use super::read::{SCAN_BYTES_MAX, read_page};
+use crate::{
+    engine::{EngineError, View},
+    shard::{NotOwned, Pinned, ShardView},
+    store::{Ticket, contained::contained},
+    types::ShardId,
+    wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView},
+};
+
+/// The result of a read, or the text of its panic.
+type Contained<T> = Result<Result<T, EngineError>, String>;
+
+/// A request for a page or a primary lock in a cut.
+pub struct CutPageJob {
+    pub(super) ticket: Ticket,
+    pub(super) cut: CutId,
+    pub(super) shard: ShardId,
+    /// The time of the shard in the view.
+    pub(super) time: u64,
+    pub(super) step: CutStep,
+    pub(super) view: View,
+}
+
+pub struct CutPageRead {
+    pub(super) ticket: Ticket,
+    pub(super) cut: CutId,
+    pub(super) shard: ShardId,
+    pub(super) reply: Contained<CutReply>,
+    /// Of the rows in the reply.
+    pub(super) bytes: u64,
+}
+
+impl CutPageJob {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    pub fn read(self) -> CutPageRead {
+        let CutPageJob { ticket, cut, shard, time, step, view } = self;
+        let mut bytes = 0;
+        let reply = contained(|| read_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
+        CutPageRead { ticket, cut, shard, reply, bytes: bytes as u64 }
+    }
+}
+
+/// Reads a page or an anchor of a piece whose shard had this time, and counts its bytes.
+fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Result<CutReply, EngineError> {
+    let reply = match step {
+        CutStep::Effects(holder) => shard.row(&holder.anchor)?.map(|row| {
+            let effects = row.hold().filter(|hold| hold.holder == *holder).and_then(|hold| hold.effects.clone());
+            let effects = effects.unwrap_or_default();
+            *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
+            CutReply::Effects(effects)
+        }),
+        CutStep::Page { range, rows_max, bytes_max } => {
+            let mut rows = Vec::new();
+            let scanned = shard.scan(range, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
+                let is_taken = rows.len() < *rows_max as usize;
+                let Pinned { content, writer } = row.pinned();
+                let content = content.map(|content| content.found(time, true));
+                if is_taken && (content.is_some() || writer.is_some()) {
+                    *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
+                    let content = content.map(|found| (found.value, found.millis_left));
+                    rows.push(CutRow { key: key.clone(), content, writer });
+                }
+                is_taken
+            })?;
+            scanned.map(|(next, end)| CutReply::Page(CutPage { rows, next, end }))
+        }
+        _ => unreachable!("only these read rows"),
+    };
+    Ok(reply.unwrap_or(CutReply::Over))
+}
+
+/// A request for a later page of an export.
+pub struct ExportPageJob {
+    pub(super) ticket: Ticket,
+    pub(super) held: HeldView,
+    pub(super) shard: ShardId,
+    pub(super) from: Bytes,
+    pub(super) bytes_max: u32,
+    /// The time of the shard in the view, if the pages have lifetimes.
+    pub(super) time: Option<u64>,
+    pub(super) view: View,
+}
+
+pub struct ExportPageRead {
+    pub(super) ticket: Ticket,
+    pub(super) held: HeldView,
+    pub(super) reply: Contained<Result<DataReply, NotOwned>>,
+}
+
+impl ExportPageJob {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    pub fn read(self) -> ExportPageRead {
+        let ExportPageJob { ticket, held, shard, from, bytes_max, time, view } = self;
+        let reply = contained(|| read_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
+        ExportPageRead { ticket, held, reply }
+    }
+}
