@@ -218,7 +218,17 @@ impl<'a> Hunter<'a> {
         let hollow = counters.never_worked();
         hollow.iter().for_each(|why| println!("{why}"));
         let is_good = failed_seeds + failed_schedules + failed_engine_seeds == 0 && hollow.is_none();
-        println!("{}: {} of {seeds} seeds passed", super::verdict(is_good), seeds - failed_seeds);
+        let mut counts = format!("{} of {seeds} seeds passed", seeds - failed_seeds);
+        if failed_schedules > 0 {
+            counts += &format!(", and {failed_schedules} of the explorer's schedules failed");
+        }
+        if failed_engine_seeds > 0 {
+            counts += &format!(", and {failed_engine_seeds} of the engine's seeds failed");
+        }
+        if hollow.is_some() {
+            counts += ", but they tested too little";
+        }
+        println!("{}: {counts}", super::verdict(is_good));
         error.map_or(Ok(is_good), Err)
     }
 }
