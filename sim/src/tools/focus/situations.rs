@@ -353,8 +353,8 @@ fn whole_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
 }
 
 /// Minutes cost least in three nodes with one quiet shard and rare heartbeats.
-fn age(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.set(Ttls { ages: rng.chance(0.3) });
+fn age(knobs: &mut Knobs, _: &mut Rng) {
+    knobs.set(Ttls { ages: true });
     knobs.nodes = 3;
     knobs.prophet_nodes = 3;
     knobs.starts.truncate(3);

@@ -22,9 +22,12 @@ const TICKS_MAX: u64 = 400;
 /// Milliseconds for which a key may stay after its lifetime.
 const GRACE_MILLIS: u64 = 5000;
 
+/// Milliseconds after which a shard has forgotten the id of every write.
+const FORGETTING_MILLIS: u64 = 11 * 60_000;
+
 impl Cluster {
     /// Every request gets an answer, every replica catches up without being asked for anything, and no work is left.
-    /// Then every key is read, lifetimes end, and every shard takes a write.
+    /// Then every key is read, lifetimes and write ids end, and every shard takes a write.
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
@@ -35,10 +38,23 @@ impl Cluster {
         let written = self.requests.all.iter().filter(|request| !request.op.is_read());
         let keys: BTreeSet<_> = written.map(|request| Bytes::copy_from_slice(request.op.key())).collect();
         keys.iter().for_each(|key| self.read_everywhere(key));
+        self.outlast_write_ids(&keys);
         for key in self.first_keys() {
             self.serve(&Op::set(key, "healed".into()));
         }
         self.demand(|cluster| cluster.unfinished(&observer));
+    }
+
+    /// A row is written again when it forgets its write ids. No retry is on its way by now, so the time may pass.
+    fn outlast_write_ids(&mut self, keys: &BTreeSet<Bytes>) {
+        if !self.requests.all.iter().any(|request| matches!(&request.op, Op::Write(write) if write.id.is_some())) {
+            return;
+        }
+        self.now += FORGETTING_MILLIS * 1_000_000;
+        self.run(1, &[]);
+        for key in keys {
+            self.serve(&Op::Read(Read { key: key.clone(), detail: ReadDetail::Version }));
+        }
     }
 
     fn end_faults(&mut self) {

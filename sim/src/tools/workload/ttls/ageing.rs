@@ -1,7 +1,8 @@
 //! The promises that take minutes. After all faults one client goes on alone for twelve minutes, which cost little in
 //! a cluster that is quiet:
 //! - a lifetime of minutes ends on time, although its quiet shard is split;
-//! - a key remembers a write with an id for ten minutes, takes 256 of them in that time, and more afterwards.
+//! - a key remembers a write with an id for ten minutes, takes 256 of them in that time, and more afterwards;
+//! - a key that forgets such a write keeps its value.
 
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use crate::{client::Client, cluster::Cluster, show};
 /// The key whose lifetime is watched.
 const LEASE: &str = "ageing/ttl";
 const ONCE: &str = "/kv/ageing/once";
+/// The key that is written once, with an id.
+const KEPT: &str = "/kv/ageing/kept";
 /// A split between the two keys gives the first one a new leader. No row is here, so no shard splits here by itself.
 const BETWEEN: &str = "ageing/split";
 
@@ -23,6 +26,7 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     let mut client = Timeline { began: cluster.now(), client: Client::new(cluster, number), requests: 0 };
     let lease = format!("/kv/{LEASE}");
     client.demand(200, "PUT", &format!("{lease}?ttl=240s"), None, "lease").await?;
+    client.demand(200, "PUT", KEPT, Some(IDS_MAX + 1), "kept").await?;
     let first = client.demand(200, "PUT", ONCE, Some(0), "first").await?;
     for id in 1..IDS_MAX {
         client.demand(200, "DELETE", ONCE, Some(id), "").await?;
@@ -43,6 +47,10 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     }
     client.demand(404, "GET", ONCE, None, "").await?;
     client.wait_until(720).await;
+    let kept = client.demand(200, "GET", KEPT, None, "").await?;
+    if kept.body != "kept" {
+        return Err(format!("{KEPT} has the value {} after it has forgotten its write id", show::bytes(&kept.body)));
+    }
     client.demand(200, "PUT", ONCE, Some(IDS_MAX), "after ten minutes").await.map(drop)
 }
 

@@ -3,6 +3,7 @@
 //!
 //! - Each replica finds the row that the change before has left. Otherwise it is the odd replica.
 //! - A version is higher than all earlier ones of its key, also after a delete and after a lost majority.
+//! - A change that keeps the version keeps the length of the value.
 //! - The time of a key's shard never goes back, and a value is removed only after its expiry.
 //! - A merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard
 //!   changes no key.
@@ -211,6 +212,10 @@ impl Chain {
             return Some(format!("leaves {} without a write", describe(*after)));
         }
         let (version, highest) = (after.version?, self.highest_version);
+        if before.version == after.version && before.bytes != after.bytes {
+            let (had, has) = (before.bytes, after.bytes);
+            return Some(format!("leaves {has} of the {had} bytes of version {version} without a write: {cause:?}"));
+        }
         self.highest_version = highest.max(version);
         match cause {
             Cause::Write { is_done: true, .. } | Cause::Transaction { .. } => {
@@ -318,6 +323,16 @@ mod tests {
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
+    }
+
+    #[test]
+    fn a_value_keeps_its_length_while_it_keeps_its_version() {
+        let rewritten = |bytes| {
+            let after = RowState { hash: 9, bytes, ..value(1) };
+            judge([change(WRITE, 0, NONE, value(1)), change(Cause::Expiry, 0, value(1), after)])
+        };
+        assert_eq!(rewritten(1), None);
+        assert!(rewritten(0).unwrap().contains("0 of the 1 bytes"));
     }
 
     #[test]
