@@ -15,6 +15,7 @@
 mod cluster;
 pub(crate) mod coverage;
 pub mod down;
+pub mod leftovers;
 pub mod linear;
 pub mod matching;
 pub mod model;

@@ -14,7 +14,7 @@ use super::{
     requests::Router,
     turns::{DISK_BYTES, WAVES_MAX},
 };
-use crate::check::{Invariant, Observer};
+use crate::check::{Invariant, Observer, leftovers};
 
 /// Ticks within which each demand must be met. A store holds the view of an abandoned export for 100.
 const TICKS_MAX: u64 = 400;
@@ -27,7 +27,7 @@ const FORGETTING_MILLIS: u64 = 11 * 60_000;
 
 impl Cluster {
     /// Every request gets an answer, every replica catches up without being asked for anything, and no work is left.
-    /// Then every key is read, lifetimes and write ids end, and every shard takes a write.
+    /// Then every key is read, lifetimes and write ids end, every shard takes a write, and no disk has leftovers.
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
@@ -42,7 +42,7 @@ impl Cluster {
         for key in self.first_keys() {
             self.serve(&Op::set(key, "healed".into()));
         }
-        self.demand(|cluster| cluster.unfinished(&observer));
+        self.demand(|cluster| cluster.unfinished(&observer).or_else(|| cluster.leftovers()));
     }
 
     /// A row is written again when it forgets its write ids. No retry is on its way by now, so the time may pass.
@@ -55,6 +55,10 @@ impl Cluster {
         for key in keys {
             self.serve(&Op::Read(Read { key: key.clone(), detail: ReadDetail::Version }));
         }
+    }
+
+    fn leftovers(&self) -> Option<String> {
+        self.nodes.iter().find_map(|(id, node)| Some(format!("store {id} {}", leftovers::find(&node.disk.view())?)))
     }
 
     fn end_faults(&mut self) {

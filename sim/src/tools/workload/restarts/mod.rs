@@ -2,6 +2,8 @@
 //! write or snapshot soon hides a wrong row. So after each rare probe the simulator copies the synced bytes of that
 //! node's disk, inspects the copy, and opens a store on it. The node notices nothing. The copy has the files under
 //! their present names, so only real restarts judge the syncs of the folder.
+//!
+//! In the end such copies must also come to have no [`leftovers`].
 
 use std::{path::Path, time::Duration};
 
@@ -17,16 +19,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     family::{Family, Workload},
-    phases::Phases,
+    phases::{Phase, Phases},
 };
 use crate::{
     check::{
-        Invariant,
+        Invariant, leftovers,
         matching::Kept,
         sums::{self, STORE},
     },
-    cluster::Cluster,
-    env::SimDisk,
+    cluster::{Cluster, probe::eventually},
+    env::{SimDisk, Trace},
     fault::next_inner_probe,
     knobs::seeded_rng,
     plan::Plan,
@@ -50,9 +52,12 @@ pub struct Restarts {
 impl Workload for Restarts {
     const FAMILIES: &[Family] = &[];
 
-    async fn simulate(self, world: World, plan: Plan, _: Phases) {
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if !self.rehearses_restarts {
+            return;
+        }
         let mut rng = seeded_rng(world.knobs().seed, "rehearsed restarts");
-        while self.rehearses_restarts && world.now() < plan.end_at {
+        while world.now() < plan.end_at {
             world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
             let reached = timeout(WAIT_MAX, next_inner_probe()).await.ok().and_then(|machine| world.node_on(machine));
             let node = reached.unwrap_or(rng.below(world.knobs().nodes as u64) as usize);
@@ -60,12 +65,38 @@ impl Workload for Restarts {
             world.sleep(rng.duration(Duration::ZERO, world.knobs().sync_max() * 2)).await;
             rehearse(&world, node);
         }
+        phases.wait_for(Phase::Read).await;
+        for node in world.nodes_up().into_iter().filter(|node| is_sound(&world, *node)) {
+            eventually(&world, async || demand_no_leftovers(&world, node)).await;
+        }
     }
 }
 
-fn rehearse(world: &World, node: usize) {
+/// Whether no fault has changed the files of `node`.
+fn is_sound(world: &World, node: usize) -> bool {
     let is_damaged = world.truth().has_rot || world.record().observer.checks().quarantine.is_damaged();
-    if is_damaged || node >= world.knobs().nodes || world.may_have_forgotten(node) {
+    !is_damaged && node < world.knobs().nodes && !world.may_have_forgotten(node)
+}
+
+/// This copy has the unsynced bytes too, since an idle node need not sync a removal.
+fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
+    let copy = SimDisk::new(0, node, Trace::new());
+    copy.put_back(&world.disk(node).image());
+    let found = probe::muted(|| {
+        let engine = match Engine::open(&copy, Path::new(STORE)) {
+            Ok(engine) => engine,
+            Err(error) => return Some(format!("has files that cannot be opened: {error}")),
+        };
+        let found = leftovers::find(&engine.view());
+        // redb would otherwise write a clean shutdown.
+        copy.fence();
+        found
+    });
+    found.map_or(Ok(()), |what| Err(format!("node{node} {what}")))
+}
+
+fn rehearse(world: &World, node: usize) {
+    if !is_sound(world, node) {
         return;
     }
     let copy = world.disk(node).synced_part("store.");
