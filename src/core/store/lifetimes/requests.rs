@@ -6,6 +6,7 @@
 
 use super::{Lifetimes, clock::applied_time};
 use crate::{
+    invariant::invariant,
     probe::probe,
     raft::{Group, Refused},
     shard::{KvMachine, OVERDUE_MILLIS},
@@ -34,7 +35,12 @@ impl Lifetimes {
         let Some((expiries, _)) = self.expiries(shard, cx) else { return Ok(None) };
         let time = expiries.time;
         let may_be_unknown = is_walking || expiries.must_walk || expiries.known.lacks_some_at(time);
-        Ok(expiries.known.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time)))
+        let due = expiries.known.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time));
+        invariant!(
+            due.is_some() || self.first_key_not_walked(shard, cx.replicas).is_none_or(|next| *write.key < *next),
+            "{shard}: a write counts its key as not expired, and the leader's scan for TTLs has not reached it"
+        );
+        Ok(due)
     }
 
     /// The time for a command of a transaction, which removes expired keys itself. A hold always has one: only the
