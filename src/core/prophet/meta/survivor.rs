@@ -55,6 +55,8 @@ impl MetaMachine {
             self.replace_member(id, batch)?;
         }
         self.head.next_id += IDS_SKIPPED;
+        // Each recovery and each restore ends here. They are no commands, so no other check follows them.
+        self.check_rows();
         Ok(())
     }
 
