@@ -27,7 +27,7 @@ const TINY: &[(&str, u64)] = &[
     ("client-batch-parts", 2),
     ("client-page-rows", 2),
     ("command-row-bytes", 200),
-    ("commit-blocks", 2),
+    ("commit-blocks", 1),
     ("commit-blocks-searched", 1),
     ("compared-shards", 1),
     ("confirmations", 1),

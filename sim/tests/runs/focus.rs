@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Mutex};
 
+use matrixkv::buggify;
 use matrixkv_sim::{
     focus::{Gaps, SITUATIONS, Situation, cycle},
     plan::Profile,
@@ -26,6 +27,14 @@ fn each_family_is_in_a_situation_with_an_audit() {
     let audited = SITUATIONS.iter().filter(|situation| situation.share > 0 && !situation.audits.is_empty());
     let named = BTreeSet::from_iter(audited.flat_map(|situation| situation.families).copied());
     assert_eq!(named, workload::families().iter().map(|family| family.name).collect());
+}
+
+#[test]
+fn situations_name_sites_that_exist() {
+    let declared = buggify::declared();
+    for name in SITUATIONS.iter().flat_map(|situation| situation.sites) {
+        assert!(declared.iter().any(|site| site.name == *name), "{name}");
+    }
 }
 
 #[test]

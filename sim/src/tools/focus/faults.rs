@@ -1,6 +1,6 @@
 //! The faults of a focused run. They come one after the other, so that most requests are done in spite of them.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use matrixkv::types::Rng;
 
@@ -92,6 +92,17 @@ pub(super) fn soften_inner_calls(plan: &mut Plan, rng: &mut Rng) {
         if let Fault::InnerCalls(fault) = &mut timed.fault {
             fault.delay_max = fault.delay_max.min(DRIZZLE_DELAY_MAX);
             fault.keep_failures(failing_share, rng);
+        }
+    }
+}
+
+/// Adds these sites to the fault at inner calls, if the plan has one.
+pub(super) fn enable_sites(plan: &mut Plan, names: &[&str]) {
+    for timed in &mut plan.faults {
+        if let Fault::InnerCalls(fault) = &mut timed.fault {
+            let mut sites = BTreeSet::from_iter(fault.enabled());
+            sites.extend(names.iter().map(|name| name.to_string()));
+            fault.sites = Some(sites.into_iter().collect());
         }
     }
 }

@@ -36,6 +36,8 @@ pub struct Situation {
     pub families: &'static [&'static str],
     /// The starts of the names of its thresholds, of which half are tiny.
     thresholds: &'static [&'static str],
+    /// The sites that its promise is about. Each of its runs with faults at inner calls has them, even a drizzle.
+    pub sites: &'static [&'static str],
     /// Changes the knobs after those families.
     knobs: fn(&mut Knobs, &mut Rng),
     course: Course,
@@ -116,6 +118,7 @@ impl Situation {
         if let Course::Drizzle = course {
             faults::soften_inner_calls(&mut plan, rng);
         }
+        faults::enable_sites(&mut plan, self.sites);
         (knobs, plan)
     }
 
