@@ -7,7 +7,7 @@ use matrixkv::types::Rng;
 use super::Situation;
 use crate::{
     check::Moment,
-    fault::{AtMoment, Fault, FaultType, Harm, Kind},
+    fault::{AtMoment, Fault, FaultType, Harm, Kind, Loss},
     knobs::{Knobs, millis, pick, seeded_rng},
     plan::{Length, Plan, Profile, Timed},
     target::Target,
@@ -117,6 +117,20 @@ pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: L
         // Mixed seeds seldom copy the folder of a node that runs.
         (old.node, old.ahead) = (1, Duration::ZERO);
     }
+    amid_short_faults(fault, situation, knobs, length)
+}
+
+/// The same with `lose-majority`, in one of its ways.
+pub(super) fn disaster(loss: Loss, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
+    let mut fault = kind("lose-majority").draw(knobs, &mut seeded_rng(knobs.seed, "disaster"));
+    if let Fault::LoseMajority(drawn) = &mut fault {
+        drawn.loss = loss;
+    }
+    amid_short_faults(fault, situation, knobs, length)
+}
+
+fn amid_short_faults(fault: Fault, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
+    let name = fault.name();
     let needed = LONG_FAULT_AT + fault.lasts().clamp(LONG_FAULT_TIME.0, LONG_FAULT_TIME.1);
     // `--seconds` repeats a run, and takes no fraction.
     let length = length.or(Duration::from_secs(needed.as_secs()));

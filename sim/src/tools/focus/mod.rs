@@ -14,6 +14,7 @@ use matrixkv::{probe::Area, types::Rng};
 
 pub use self::{gaps::Gaps, situations::SITUATIONS};
 use crate::{
+    fault::Loss,
     knobs::{Knobs, LastingFault, Links, Mix, PROPHET_NODES, micros, millis, pick, seeded_rng, thresholds},
     plan::{Length, Plan, Profile},
     workload::{self, Copies, Damage, Family, Merges, Restarts},
@@ -57,6 +58,8 @@ enum Course {
     Showers,
     /// One of these faults, which need a whole cluster and take long, amid a few short ones.
     Around(&'static [&'static str]),
+    /// The loss of a majority in this way, amid a few short faults.
+    Disaster(Loss),
     /// One of these faults alone, with tight bounds in time.
     Trial(&'static [&'static str]),
     /// A minority fails for good.
@@ -100,6 +103,7 @@ impl Situation {
             Course::Storm | Course::Showers => faults::storm(self, &knobs, length),
             Course::Drizzle => faults::drizzle(self, &knobs, length),
             Course::Around(kinds) => faults::around(self.in_turn(kinds, seed), self, &knobs, length),
+            Course::Disaster(loss) => faults::disaster(loss, self, &knobs, length),
             Course::Minority => empty(42).with_drawn_faults(&knobs, &Profile::all().only_minority()),
             Course::Trial(kinds) => {
                 let knobs = knobs.for_trial();

@@ -3,11 +3,12 @@
 use matrixkv::types::Rng;
 
 use super::{
-    Course::{Around, Calm, Drizzle, Lasting, Minority, Showers, Storm, Trial},
+    Course::{Around, Calm, Disaster, Drizzle, Lasting, Minority, Showers, Storm, Trial},
     Situation,
 };
 use crate::{
-    knobs::{Clients, Knobs, LastingFault, millis, pick, thresholds},
+    fault::Loss,
+    knobs::{Clients, Knobs, LastingFault, PROPHET_NODES, millis, pick, thresholds},
     plan::OF_CONNECTIONS,
     workload::{Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
 };
@@ -279,6 +280,16 @@ pub const SITUATIONS: &[Situation] = &[
         audits: &["fault lose-majority"],
     },
     Situation {
+        name: "Prophet behind",
+        share: 1,
+        families: &["disasters"],
+        thresholds: &[],
+        sites: &[],
+        knobs: one_node_beside_prophet,
+        course: Disaster(Loss::Forgotten),
+        audits: &["majorities lost: forgotten"],
+    },
+    Situation {
         name: "drills",
         share: 1,
         families: &["copies"],
@@ -401,6 +412,15 @@ fn age(knobs: &mut Knobs, _: &mut Rng) {
     knobs.tick = millis(100);
     knobs.store_heartbeat = millis(1000);
     knobs.shard_heartbeat = millis(1000);
+}
+
+/// The node that is no member of Prophet knows the shards, settings and users that the last member has missed.
+fn one_node_beside_prophet(knobs: &mut Knobs, _: &mut Rng) {
+    knobs.nodes = PROPHET_NODES + 1;
+    knobs.prophet_nodes = PROPHET_NODES;
+    knobs.starts.truncate(knobs.nodes);
+    knobs.replicas = 3;
+    knobs.has_users = true;
 }
 
 fn put_back(knobs: &mut Knobs, rng: &mut Rng) {
