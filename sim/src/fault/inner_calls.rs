@@ -111,6 +111,14 @@ impl InnerCalls {
         InnerCalls { sites, chance: 0.5, streak: 0.0, rest: millis(1000), delay_max: millis(1000), lasts }
     }
 
+    /// Lets each site of these `areas` strike early, and then rest for long enough that a retry gets through.
+    pub(crate) fn early_in(areas: &[Area]) -> Self {
+        let mut sites = buggify::declared();
+        sites.retain(|site| areas.contains(&site.area));
+        let sites = Some(sites.iter().map(|site| site.name.into()).collect());
+        InnerCalls { sites, rest: SPAN_MAX, ..Self::delays_in(areas) }
+    }
+
     /// Keeps the sites that only delay, and this `share` of the others.
     pub(crate) fn keep_failures(&mut self, share: f64, rng: &mut Rng) {
         let mut sites = self.enabled();

@@ -18,8 +18,11 @@ use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_restored_cluster_equals_its_backup() {
-    let knobs = Knobs { has_users: true, shard_capacity: 1024, ..patient(splitting(3)) }
-        .with(Backups { backs_up: true, increments: 0 });
+    let knobs = Knobs { has_users: true, shard_capacity: 1024, ..patient(splitting(3)) }.with(Backups {
+        backs_up: true,
+        increments: 0,
+        ..Backups::default()
+    });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };
     let mut plan = Plan::empty(secs(24)).with(secs(4), setting);
@@ -34,7 +37,11 @@ pub fn a_restored_cluster_equals_its_backup() {
 /// Aims at `backup`: two increments follow while shards split and a leader dies, and the last one is restored.
 #[test]
 pub fn a_chain_of_increments_restores_exactly() {
-    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) }.with(Backups { backs_up: true, increments: 2 });
+    let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) }.with(Backups {
+        backs_up: true,
+        increments: 2,
+        ..Backups::default()
+    });
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let report =
         must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));
@@ -45,7 +52,8 @@ pub fn a_chain_of_increments_restores_exactly() {
 #[test]
 fn a_cluster_of_the_first_version_is_backed_up() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 1, old_builds: true, ..patient(busy(8)) };
-    let knobs = Knobs { think_max: millis(400), ..knobs }.with(Backups { backs_up: true, increments: 0 });
+    let knobs =
+        Knobs { think_max: millis(400), ..knobs }.with(Backups { backs_up: true, increments: 0, ..Backups::default() });
     assert_eq!(knobs.old_build().0, 1);
     at_least(&must_hold(knobs, Plan::empty(secs(8))), "backups restored", 1);
 }

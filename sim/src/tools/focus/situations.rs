@@ -10,7 +10,7 @@ use crate::{
     fault::Loss,
     knobs::{Clients, Knobs, LastingFault, PROPHET_NODES, millis, pick, thresholds},
     plan::OF_CONNECTIONS,
-    workload::{Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
+    workload::{Backups, Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
 };
 
 /// All situations. A test demands that each family is in one, and that each audit counts.
@@ -183,7 +183,7 @@ pub const SITUATIONS: &[Situation] = &[
         families: &["backups"],
         thresholds: &["scan", "store-page", "cached-cuts"],
         sites: &[],
-        knobs: |knobs, rng| knobs.set(Transactions { writes_stripes: rng.chance(0.5), ..knobs.get() }),
+        knobs: retried_backups,
         course: Showers,
         audits: &["backups restored"],
     },
@@ -399,6 +399,15 @@ fn whole_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
     busy_keyspace(knobs, rng);
     knobs.set(Etcd { stays_in_one_shard: true, ..knobs.get() });
     knobs.shard_capacity = Knobs::usual().shard_capacity;
+}
+
+/// The second try of an increment has more to take back than that of a full backup, since it also reads its base.
+fn retried_backups(knobs: &mut Knobs, rng: &mut Rng) {
+    knobs.set(Transactions { writes_stripes: rng.chance(0.5), ..knobs.get() });
+    if rng.chance(0.75) {
+        let backups: Backups = knobs.get();
+        knobs.set(Backups { fails_backup_calls: true, increments: backups.increments.max(1), ..backups });
+    }
 }
 
 /// Minutes cost least in three nodes with one quiet shard and rare heartbeats.

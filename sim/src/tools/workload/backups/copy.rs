@@ -10,16 +10,21 @@ use matrixkv::{
     backup::{Backup, Moments, Pace, Progress, back_up_since},
     client::{Client as Program, Failure},
     env::{Disk, Env, Raise, within},
+    probe::Area,
     types::{ClusterVersion, KeyRange, Rng},
 };
 use serde_json::{Value, json};
 
-use super::content::{Content, Row, Rows, has_rows};
+use super::{
+    Backups,
+    content::{Content, Row, Rows, has_rows},
+};
 use crate::{
     check::{Invariant, ledger::Key, reads::Read},
     client::{BACK_OFF, reserved::without_reserved},
     cluster::Cluster,
     env::{SimDisk, SimEnv},
+    fault::InnerCalls,
     knobs::{READERS, pick, seeded_rng},
     show,
     workload::transactions::{Transactions, stripes},
@@ -138,6 +143,7 @@ async fn copy(
             }
         };
         let copying = back_up_since(env, &nodes, Path::new(folder), base, BACKUP_PACE, moments, on_progress);
+        let copying = with_failing_calls(world, copying);
         let copied = match patience.take() {
             Some(_) if is_after_file => match select(pin!(copying), pin!(file.signal().raised())).await {
                 Either::Left((copied, _)) => Some(copied),
@@ -161,6 +167,18 @@ async fn copy(
                 }
             },
         }
+    }
+}
+
+/// A backup makes few calls, and increments often begin after the healing. So the faults of the plan seldom meet them.
+async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) -> T {
+    if !world.knobs().get::<Backups>().fails_backup_calls {
+        return copying.await;
+    }
+    let failing = InnerCalls::early_in(&[Area::Backups]).inflict(world.clone());
+    match select(pin!(failing), Box::pin(copying)).await {
+        Either::Left(((), copying)) => copying.await,
+        Either::Right((copied, _)) => copied,
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Backups {
     pub backs_up: bool,
     /// Incremental backups that follow that backup, 2 at most. The last one is restored.
     pub increments: usize,
+    /// Whether the calls of each backup fail at their sites, also after the healing, so that it tries a shard again.
+    pub fails_backup_calls: bool,
 }
 
 impl Workload for Backups {
@@ -64,7 +66,7 @@ fn back_up(knobs: &mut Knobs, rng: &mut Rng) {
     }
     (knobs.large_value_bytes, knobs.shard_capacity) = (0, knobs.shard_capacity.max(256));
     let increments = if knobs.all_know(ClusterVersion::TRANSACTIONS) { pick(rng, &[0, 1, 2, 2]) } else { 0 };
-    knobs.set(Backups { backs_up: true, increments });
+    knobs.set(Backups { backs_up: true, increments, ..Backups::default() });
     // An increment shows most where keys stay, go and expire, and a backup of one moment beside transactions.
     if rng.chance(0.4) {
         Transactions::add_to(knobs, millis(1000));
