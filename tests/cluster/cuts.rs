@@ -7,10 +7,11 @@ use std::{
     path::Path,
     process::Command,
     sync::{
-        Arc,
+        Arc, Condvar, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
+    time::Duration,
 };
 
 use matrixkv::{
@@ -206,10 +207,12 @@ fn proxy(node: &Node, change: fn(String) -> String) -> String {
             let mut server = TcpStream::connect(&node).unwrap();
             let (mut answers, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
             thread::spawn(move || io::copy(&mut answers, &mut back));
-            let mut request = [0; 4096];
-            while let Ok(bytes @ 1..) = client.read(&mut request) {
-                server.write_all(change(String::from_utf8_lossy(&request[..bytes]).into()).as_bytes()).unwrap();
-            }
+            thread::spawn(move || {
+                let mut request = [0; 4096];
+                while let Ok(bytes @ 1..) = client.read(&mut request) {
+                    server.write_all(change(String::from_utf8_lossy(&request[..bytes]).into()).as_bytes()).unwrap();
+                }
+            });
         }
     });
     address
@@ -251,6 +254,88 @@ fn a_node_without_cuts_gives_a_backup_per_shard() {
     write_both(&node, "2");
     assert!(back_up_through(&node.plan.address(), &backup).contains("begins again"));
     assert_eq!(saved(&backup), ["2", "2"]);
+}
+
+/// A node with a shard for each of these letters. Each shard has so many values of 400 kB, and a page takes 1 MB.
+fn shards_with_pages(folder: &Folder, config: &str, letters: &str, values: usize) -> Node {
+    let node = single(folder, config);
+    for letter in letters.chars().skip(1) {
+        done(&node, &["split", &letter.to_string()]);
+    }
+    for letter in letters.chars() {
+        let value = letter.to_string().repeat(400_000);
+        for number in 0..values {
+            within("it is written", || node.writes(&format!("{letter}{number}"), &value));
+        }
+    }
+    let shards = || asked(&node, "/shards")["shards"].as_array().map(Vec::len);
+    within("Prophet knows all shards", || shards() == Some(letters.len()));
+    node
+}
+
+/// The name of each file in the folder, with the keys of its rows.
+fn keys_by_file(backup: &Path) -> Vec<String> {
+    let describe = |file: fs::DirEntry| {
+        let text = fs::read_to_string(file.path()).unwrap();
+        let rows = text.lines().filter(|line| !line.starts_with('#'));
+        let keys: String = rows.map(|row| row.split_once('\t').unwrap().0).collect();
+        format!("{}:{keys}", file.file_name().display())
+    };
+    let mut files: Vec<_> = fs::read_dir(backup).unwrap().map(|file| describe(file.unwrap())).collect();
+    files.sort();
+    files
+}
+
+#[test]
+fn a_backup_reads_four_shards_at_once() {
+    /// The requests for pages that the proxy holds now, and the most that it has held.
+    static HELD: Mutex<(usize, usize)> = Mutex::new((0, 0));
+    static ARRIVED: Condvar = Condvar::new();
+    /// Holds each page but the very first until four are under way, and then long enough for a fifth to arrive.
+    fn hold(request: String) -> String {
+        if request.starts_with("GET /export?") && !request.contains("from=&") {
+            let mut held = HELD.lock().unwrap();
+            held.0 += 1;
+            held.1 = held.1.max(held.0);
+            ARRIVED.notify_all();
+            drop(ARRIVED.wait_timeout_while(held, Duration::from_secs(4), |held| held.1 < 4).unwrap());
+            thread::sleep(Duration::from_millis(50));
+            HELD.lock().unwrap().0 -= 1;
+        }
+        request
+    }
+    let folder = Folder::new();
+    let node = shards_with_pages(&folder, "", "abcdef", 1);
+    let [full, increment] = ["full", "increment"].map(|name| folder.0.join(name));
+    let address = proxy(&node, hold);
+    let most_at_once = |backup: &Path, more: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+        let output = command.args(["ctl", "--node", &address, "backup"]).arg(backup).args(more).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        std::mem::take(&mut *HELD.lock().unwrap()).1
+    };
+    assert_eq!(most_at_once(&full, &[]), 4);
+    let files = "000001.rows:a0 000002.rows:b0 000003.rows:c0 000004.rows:d0 000005.rows:e0 000006.rows:f0 lock:";
+    assert_eq!(keys_by_file(&full).join(" "), files);
+
+    within("it is written", || node.writes("d1", "new"));
+    assert_eq!(most_at_once(&increment, &["--since", full.to_str().unwrap()]), 4);
+    let files =
+        "000001.changes: 000002.changes: 000003.changes: 000004.changes:d1 000005.changes: 000006.changes: lock:";
+    assert_eq!(keys_by_file(&increment).join(" "), files);
+}
+
+#[test]
+fn a_backup_per_shard_needs_no_more_views_than_a_small_node_allows() {
+    let folder = Folder::new();
+    // Such a node pins two views for exports.
+    let node = shards_with_pages(&folder, "[limits]\nmemory-max = \"64MB\"", "abcde", 7);
+    let backup = folder.0.join("backup");
+    fs::create_dir(&backup).unwrap();
+    fs::write(backup.join("unfinished-4"), "# left by an interrupted backup").unwrap();
+    assert!(done(&node, &["backup", backup.to_str().unwrap(), "--per-shard"]).starts_with("35 keys of 5 shards"));
+    assert_eq!(keys_by_file(&backup).len(), 6, "five files and the lock");
+    done(&node, &["backup", backup.to_str().unwrap(), "--verify"]);
 }
 
 const ACCOUNTS: u64 = 40;

@@ -64,7 +64,8 @@ impl<'a, D: Disk> Changes<'a, D> {
         Changes { disk, base, rows: Rows::new(disk, base, &[]), position: Some(String::new()), aged: 0 }
     }
 
-    /// A file begins at the escaped key `start`. Only after a failed try are files of the earlier backup read again.
+    /// A file begins at the escaped key `start`. Unless the last file ended there, the earlier backup's files with
+    /// that key are read from their beginning.
     pub fn begin_file(&mut self, start: &str) -> Result<(), String> {
         if self.position.take().as_deref() != Some(start) {
             self.rows = Rows::new(self.disk, self.base, &unescaped(start)?);

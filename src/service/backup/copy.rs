@@ -1,4 +1,5 @@
-//! Copies a cluster into a folder, one shard after the other, and its users and settings last.
+//! Copies a cluster into a folder, a file for each shard, and its users and settings last. The files get their names in
+//! the order of their keys, while the next shards are copied [ahead](super::ahead).
 //!
 //! The next file begins at the key where the last one ends, whatever shards there are by then. So there is no gap and
 //! no overlap, though shards split and move meanwhile.
@@ -6,20 +7,22 @@
 //! All rows come from one cut. If it ends too early, the backup begins again in a new one. The old files stay until the
 //! first page of the new cut has shown that it is of their cluster.
 
-use std::{collections::BTreeMap, io, path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Mutex, time::Duration};
+
+use futures_util::FutureExt;
 
 use super::{
-    PATH_BYTES_MAX,
-    changes::{Changes, all_rows},
+    ahead::Ahead,
+    changes::Changes,
     parts::{self, Backup, Exported, Link, Writer},
+    reader::{Meter, Pace, Reader, Trouble, WriterOf},
 };
 use crate::{
     api::{
-        cluster::Prophet,
-        export::{ETCD_ROWS, ExportedMetadata, Next, Page},
+        cluster::{Prophet, Shards},
+        export::ExportedMetadata,
         keys::Cut,
     },
-    buggify::buggify,
     client::{
         Client,
         http::{Answer, RequestError, host_of, reason},
@@ -27,15 +30,13 @@ use crate::{
         sessions::version_in,
         tool::parse,
     },
-    env::{Disk, Env},
+    env::{Env, within},
     etcd_layer::rows::RESERVED,
-    http::{export, rows::unescape},
+    http::export,
     probe::probe,
     types::{ClusterId, ClusterVersion, Instant},
-    wire::Refusal,
 };
 
-const MB: u64 = 1 << 20;
 /// Pauses between two tries, and the number of tries for one shard.
 const PAUSE: Duration = Duration::from_secs(1);
 const TRIES: u32 = 60;
@@ -45,17 +46,10 @@ const TRIES_FOR_FRESH: u32 = 5;
 const TRIES_IN_CUT: u32 = 12;
 /// Cuts that one call begins. A backup that takes longer than a cut lasts would begin again for ever.
 const CUTS_MAX: u32 = 4;
-/// A store waits ten seconds for the next question.
-const REST_MAX: Duration = Duration::from_secs(5);
-
-/// How fast a backup reads.
-#[derive(Clone, Copy)]
-pub struct Pace {
-    /// Megabytes a second at the most.
-    pub rate: Option<u64>,
-    /// Bytes of a page, up to [`export::BYTES_MAX`].
-    pub page_bytes: u32,
-}
+/// The list of shards is asked for at most once in this time, since a node without Prophet answers slowly.
+const BOUNDARIES_INTERVAL: Duration = Duration::from_secs(60);
+/// The wait for that list must not outlast a cut or a view.
+const BOUNDARIES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The moments that a backup is to show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +123,8 @@ pub async fn back_up_since<E: Env>(
         Moments::PerShard => Source::Shards,
     };
     let client = Client::with_env(env.clone(), [&nodes[0]]);
-    let (changes, due) = (base.map(|base| Changes::new(env.disk(), base)), env.now());
+    let changes = base.map(|base| Changes::new(env.disk(), base));
+    let meter = Mutex::new(Meter { bytes: 0, due: env.now() });
     let mut copier = Copier {
         env,
         nodes,
@@ -138,8 +133,9 @@ pub async fn back_up_since<E: Env>(
         base,
         changes,
         pace,
-        due,
-        bytes: 0,
+        meter: &meter,
+        ahead: Ahead::new(),
+        boundaries_due: env.now(),
         backup,
         source,
         cuts: 0,
@@ -151,9 +147,11 @@ pub async fn back_up_since<E: Env>(
     }
     if let Some(cut) = copier.source.cut() {
         // The cut also ends by itself.
-        let _ = copier.ask("DELETE", &format!("/cuts?{}", export::cut_parameter(cut))).await;
+        let path = format!("/cuts?{}", export::cut_parameter(cut));
+        let _ = copier.ask("DELETE", &path).await;
     }
-    Ok(Copied { backup: copier.backup, bytes: copier.bytes })
+    let bytes = meter.lock().expect("no holder panics").bytes;
+    Ok(Copied { backup: copier.backup, bytes })
 }
 
 struct Copier<'a, E: Env, P> {
@@ -167,9 +165,10 @@ struct Copier<'a, E: Env, P> {
     base: Option<&'a Backup>,
     changes: Option<Changes<'a, E::Disk>>,
     pace: Pace,
-    /// The next page may be read then.
-    due: Instant,
-    bytes: u64,
+    meter: &'a Mutex<Meter>,
+    ahead: Ahead<'a, WriterOf<E>, Trouble>,
+    /// The list of shards may be asked for again then.
+    boundaries_due: Instant,
     backup: Backup,
     source: Source,
     /// The cuts that were begun.
@@ -211,30 +210,9 @@ impl Tries {
     }
 }
 
-/// Why a step was not done.
-enum Trouble {
-    /// Another try may do.
-    Nodes(String),
-    /// The nodes do not have the cut any more.
-    CutIsOver(String),
-    /// No replica can read a value, or the earlier backup cannot be read.
-    Lost(String),
-    /// The folder takes no more: another try would fail as well.
-    Disk(io::Error),
-    /// The node is of this cluster, and the files are of another one.
-    Cluster(u64),
-    /// Likewise for the earlier backup, which is in this folder and of the second cluster.
-    ForeignBase(u64, String, u64),
-}
-
-impl From<RequestError> for Trouble {
-    fn from(error: RequestError) -> Trouble {
-        Trouble::Nodes(error.to_string())
-    }
-}
-
-impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
-    async fn ask(&self, method: &str, path: &str) -> Result<Answer, RequestError> {
+impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
+    /// It takes `&mut self` since the copies ahead are not `Sync`, and a backup's future must be `Send`.
+    async fn ask(&mut self, method: &str, path: &str) -> Result<Answer, RequestError> {
         self.client.request(method, path, None, &[]).await
     }
 
@@ -251,7 +229,12 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
                 Err(trouble) => self.back_off(trouble, &mut tries).await?,
             }
         };
-        let last = if writer.end.is_empty() { Some(self.metadata().await?) } else { None };
+        let mut last = None;
+        if writer.end.is_empty() {
+            // A copy that is left began at an outdated boundary, or in a range that the backup leaves out.
+            self.ahead.clear();
+            last = Some(self.metadata().await?);
+        }
         let finished = writer.finish(self.env.disk(), &mut self.backup, last);
         finished.map_err(|error| self.words(Trouble::Disk(error)))
     }
@@ -284,6 +267,8 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if tries.count == 1 && matches!(self.source, Source::NextCut) {
             (self.on_progress)(Progress::Note(&format!("the backup waits for a cut: {why}")));
         }
+        // A store may have refused because these copies pin all the views that it allows. They must not use up the tries.
+        self.ahead.finish_all().await;
         self.turn = (self.turn + 1) % self.nodes.len();
         self.client = Client::with_env(self.env.clone(), [&self.nodes[self.turn]]);
         self.env.sleep(PAUSE).await;
@@ -317,13 +302,26 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         }
     }
 
-    async fn try_shard(&mut self) -> Result<Writer<<E::Disk as Disk>::File>, Trouble> {
+    fn reader(&self) -> Reader<'a, E> {
+        let cut = self.source.cut().map(String::from);
+        Reader { env: self.env, client: self.client.clone(), cut, pace: self.pace, meter: self.meter }
+    }
+
+    async fn try_shard(&mut self) -> Result<WriterOf<E>, Trouble> {
         if matches!(self.source, Source::NextCut) {
+            // These copies show the moment of the last cut.
+            self.ahead.clear();
             self.source = self.begin_cut().await?;
         }
         let is_other_moment = self.source.cut().is_some_and(|cut| self.backup.cut.as_deref() != Some(cut));
         let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
-        let mut page = self.page(&from, None).await?;
+        if self.ahead.has(&from) {
+            probe!(Backups, "a backup has begun to copy a shard before its turn");
+            self.copy_ahead_of(&from);
+            return self.ahead.take(&from).await;
+        }
+        let reader = self.reader();
+        let page = self.ahead.beside(reader.page(&from, None)).await?;
         let cluster = self.check_cluster(page.cluster_id).await?;
         let disk = self.env.disk();
         if is_other_moment && self.backup.shards() > 0 {
@@ -331,23 +329,37 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             (self.on_progress)(Progress::Note(note));
             self.backup.discard(disk).map_err(Trouble::Disk)?;
         }
-        let writer = Writer::new(disk, &self.backup, cluster, self.source.cut(), &page.end);
-        let mut writer = writer.map_err(Trouble::Disk)?;
-        if let Some(changes) = &mut self.changes {
-            changes.begin_file(&from).map_err(Trouble::Lost)?;
+        let writer = Writer::new(disk, &self.backup, cluster, self.source.cut(), &page.end).map_err(Trouble::Disk)?;
+        // The other copies begin after the first page, so that they cannot take the view that this shard needs. They
+        // cannot check the cluster of an older build, whose pages do not name it.
+        if page.cluster_id.is_some() && !page.end.is_empty() {
+            self.learn_boundaries(&page.end).await;
+            self.copy_ahead_of(&from);
         }
-        loop {
-            let lines = match &mut self.changes {
-                Some(changes) => changes.of_page(&page).map_err(Trouble::Lost)?,
-                None => all_rows(&page),
-            };
-            let keys = page.rows.bytes().filter(|byte| *byte == b'\n').count();
-            writer.add(&lines, keys, page.ttls.is_some()).map_err(Trouble::Disk)?;
-            writer.count_etcd_rows(&page.rows);
-            let Some(Next { from, view }) = page.next else { return Ok(writer) };
-            buggify!(E, Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
-            page = self.page(&from, Some(&view)).await?;
+        self.ahead.beside(reader.copy_pages(&from, page, writer, self.changes.as_mut())).await
+    }
+
+    /// Asks for the shards, unless the escaped key `next` is a known boundary. A failure costs only time.
+    async fn learn_boundaries(&mut self, next: &str) {
+        if self.ahead.knows(next) || self.env.now() < self.boundaries_due {
+            return;
         }
+        self.boundaries_due = self.env.now() + BOUNDARIES_INTERVAL;
+        let asking = within(self.env, BOUNDARIES_TIMEOUT, self.client.request("GET", "/shards", None, &[]));
+        if let Some(Ok(answer)) = self.ahead.beside(asking).await
+            && let Ok(shards) = parse::<Shards>(&answer)
+        {
+            self.ahead.boundaries = shards.all().iter().map(|shard| shard.range.start_key()).collect();
+        }
+    }
+
+    /// Begins to copy the shards behind the one that has the escaped key `from`.
+    fn copy_ahead_of(&mut self, from: &str) {
+        let cluster = self.backup.cluster.expect("the first page of this call has been checked");
+        let reader = self.reader();
+        self.ahead.fill(from, self.pace.shards_at_once() - 1, |start, slot| {
+            reader.clone().copy_ahead(self.backup.continued_to(start), slot, cluster, self.base).boxed()
+        });
     }
 
     async fn begin_cut(&mut self) -> Result<Source, Trouble> {
@@ -380,7 +392,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     /// Whether the cluster has reserved the range of the etcd layer.
-    async fn is_reserved(&self) -> Result<bool, Trouble> {
+    async fn is_reserved(&mut self) -> Result<bool, Trouble> {
         let answer = self.ask("GET", &key_path(RESERVED)).await?;
         if answer.status == 503 {
             // A cluster from before that layer has no such range, and may refuse this kind of read for good.
@@ -412,43 +424,5 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         } else {
             Err(Trouble::Cluster(cluster))
         }
-    }
-
-    /// Asks for a page. `cut` is empty, or the parameter that names a cut.
-    async fn export(&self, from: &str, view: Option<&str>, cut: &str) -> Result<Answer, RequestError> {
-        let bytes_max = self.pace.page_bytes;
-        // The rows of a keyspace fit together only if they are of one moment.
-        let header = (!cut.is_empty()).then_some(ETCD_ROWS);
-        let path = export::path(from, view, bytes_max) + cut;
-        if path.len() > PATH_BYTES_MAX {
-            let path = export::path_without_key(view, bytes_max) + cut;
-            let answer = self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await?;
-            if !matches!(answer.status, 404 | 405) {
-                return Ok(answer);
-            }
-        }
-        self.client.request("GET", &path, header, &[]).await
-    }
-
-    /// Reads a page, and waits as long as the rate demands.
-    async fn page(&mut self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
-        let cut = self.source.cut().map_or_else(String::new, |cut| format!("&{}", export::cut_parameter(cut)));
-        let view = view.filter(|_| cut.is_empty());
-        let answer = self.export(from, view, &cut).await?;
-        if answer.status == 400 && !cut.is_empty() {
-            return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
-        }
-        let trouble = |why: String| match Refusal::parse_lost(&why) {
-            Some(Refusal::Lost(why)) => Trouble::Lost(why),
-            _ => Trouble::Nodes(why),
-        };
-        let page: Page = parse(&answer).map_err(trouble)?;
-        self.bytes += page.rows.len() as u64;
-        if let Some(rate) = self.pace.rate {
-            let now = self.env.now();
-            self.due = self.due.max(now) + Duration::from_secs_f64(page.rows.len() as f64 / (rate * MB) as f64);
-            self.env.sleep(self.due.since(now).min(REST_MAX)).await;
-        }
-        Ok(page)
     }
 }

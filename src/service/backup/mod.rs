@@ -16,6 +16,7 @@
 //! - no write of a restore or a load takes effect after its end, unless its result says so
 //!   (test `no_write_of_a_restore_arrives_late`).
 
+mod ahead;
 mod chain;
 mod changes;
 mod copy;
@@ -26,6 +27,7 @@ mod load;
 mod metadata;
 mod pairs;
 mod parts;
+mod reader;
 mod records;
 mod rescued;
 mod restore;
@@ -33,11 +35,12 @@ mod restore_keyspaces;
 mod rows;
 mod undo;
 
-pub use copy::{Copied, Moments, Pace, Progress, back_up, back_up_since};
+pub use copy::{Copied, Moments, Progress, back_up, back_up_since};
 pub use keyspaces::{Closed, Keyspace, Keyspaces};
 pub use load::{Sums, Tries, load};
 pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
 pub use parts::{Backup, INCREMENT};
+pub use reader::Pace;
 pub use rescued::Rescued;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use restore_keyspaces::restore_keyspaces;

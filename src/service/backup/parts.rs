@@ -16,6 +16,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::ahead::SHARDS_AT_ONCE;
 use crate::{
     api::export::Metadata,
     env::{Disk, File, Lock},
@@ -50,7 +51,16 @@ const KEYS: &str = "# keys ";
 const EXTENSION: &str = ".rows";
 const EXTENSION_OF_INCREMENT: &str = ".changes";
 const LOCK: &str = "lock";
-const UNFINISHED: &str = "unfinished";
+
+/// The name of a file until it is complete. Slot 0 is for the next file, and the others are for copies
+/// [ahead](super::ahead) of it.
+fn unfinished(slot: usize) -> String {
+    if slot == 0 { "unfinished".into() } else { format!("unfinished-{slot}") }
+}
+
+fn is_unfinished(name: &str) -> bool {
+    (0..=SHARDS_AT_ONCE).any(|slot| name == unfinished(slot))
+}
 
 /// The backup on which an increment builds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -96,7 +106,7 @@ pub struct Backup {
 
 /// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
 pub(super) fn lock(disk: &impl Disk, folder: &Path) -> Result<Box<dyn Lock>, String> {
-    let is_own = |name: &str| extension_of(name).is_some() || [LOCK, UNFINISHED].contains(&name);
+    let is_own = |name: &str| extension_of(name).is_some() || name == LOCK || is_unfinished(name);
     let locked = disk.create_private_dir(folder, is_own).and_then(|()| disk.lock(&folder.join(LOCK)));
     locked.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => format!("another backup into {} is under way", folder.display()),
@@ -232,6 +242,12 @@ impl Backup {
         gaps.into_iter().filter_map(|(is_there, gap)| is_there.then_some(gap)).collect()
     }
 
+    /// A stand-in for this backup as it will be when its files end at the escaped key `end`. It serves only to begin
+    /// a [`Writer`] there.
+    pub(super) fn continued_to(&self, end: String) -> Backup {
+        Backup { folder: self.folder.clone(), since: self.since.clone(), end, ..Backup::default() }
+    }
+
     pub(super) fn is_complete(&self) -> bool {
         !self.files.is_empty() && self.end.is_empty()
     }
@@ -304,17 +320,21 @@ pub(super) enum Exported {
 /// Writes a file of the rows of one shard. It gets its name in the end.
 pub(super) struct Writer<F: File> {
     file: F,
+    /// The name of the file until it is complete.
+    name: String,
     length: u64,
     sum: crc32fast::Hasher,
     /// The rows in the file, and the keys in its range.
     rows: usize,
     keys: usize,
     etcd_rows: usize,
-    /// Whether the export has passed the row that reserves the range of the etcd layer.
+    /// Whether this file has passed the row that reserves the range of the etcd layer.
     is_in_etcd_rows: bool,
     lacks_lifetimes: bool,
     cluster: u64,
     cut: Option<String>,
+    /// The escaped first key of its range.
+    start: String,
     /// The escaped end of its keys.
     pub end: String,
 }
@@ -328,19 +348,34 @@ impl<F: File> Writer<F> {
         cut: Option<&str>,
         end: &str,
     ) -> io::Result<Self> {
-        let file = disk.create(&backup.folder.join(UNFINISHED))?;
+        Writer::in_slot(0, disk, backup, cluster, cut, end)
+    }
+
+    /// As [`Self::new`], in the unfinished file with this number.
+    pub fn in_slot(
+        slot: usize,
+        disk: &impl Disk<File = F>,
+        backup: &Backup,
+        cluster: u64,
+        cut: Option<&str>,
+        end: &str,
+    ) -> io::Result<Self> {
+        let name = unfinished(slot);
+        let file = disk.create(&backup.folder.join(&name))?;
         let sum = crc32fast::Hasher::new();
         let mut writer = Writer {
             file,
+            name,
             length: 0,
             sum,
             rows: 0,
             keys: 0,
             etcd_rows: 0,
-            is_in_etcd_rows: backup.etcd_rows > 0,
+            is_in_etcd_rows: false,
             lacks_lifetimes: false,
             cluster,
             cut: cut.map(String::from),
+            start: backup.end.clone(),
             end: end.into(),
         };
         let kind = if backup.since.is_some() { format!("{INCREMENT}\n") } else { String::new() };
@@ -380,6 +415,11 @@ impl<F: File> Writer<F> {
 
     /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
     pub fn finish(mut self, disk: &impl Disk, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
+        assert!(self.start == backup.end, "a file does not begin where the backup ends");
+        if backup.etcd_rows > 0 {
+            // An earlier file has the row that reserves the range of the etcd layer.
+            self.etcd_rows = self.keys;
+        }
         backup.lacks_users = matches!(last, Some(Exported::Nothing { has_users: true }));
         backup.metadata = if let Some(Exported::Metadata(metadata)) = last { Some(metadata) } else { None };
         let json = backup.metadata.as_ref().map(serde_json::to_string).transpose()?;
@@ -394,8 +434,16 @@ impl<F: File> Writer<F> {
         self.write(&comments.into_iter().flatten().collect::<String>())?;
         self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
         self.file.sync()?;
+        if self.end.is_empty() {
+            // Unused copies go before the last file gets its name, since no command continues a complete backup.
+            for name in disk.list(&backup.folder)? {
+                if is_unfinished(&name) && name != self.name {
+                    disk.remove(&backup.folder.join(name))?;
+                }
+            }
+        }
         let path = backup.next_path(backup.extension());
-        disk.rename(&backup.folder.join(UNFINISHED), &path)?;
+        disk.rename(&backup.folder.join(&self.name), &path)?;
         disk.sync_dir(&backup.folder)?;
         backup.add_cut(self.cut.as_deref());
         backup.files.push(path);
