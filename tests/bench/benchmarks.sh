@@ -7,10 +7,11 @@
 #   ETCD=FOLDER                           the etcd to compare with, instead of that of Debian 13; in "figures", beside Debian's
 #   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4); failover has ten kills for each
 #   LASTS=N                               seconds of each measurement, instead of 2 to 8
-# KEYS of bulk.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through.
+# KEYS of bulk.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through. The part
+# "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-PARTS=(figures failover throughput etcd-api txn watches bulk scale etcd-list)
+PARTS=(figures failover throughput etcd-api txn watches bulk scale etcd-list beyond-memory)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
@@ -20,7 +21,7 @@ work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 trap 'exit 1' INT TERM
 if [ -z "${MATRIXKV:-}" ]; then cargo build --release -p matrixkv --bin matrixkv --bench rust-client; fi
-ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
+[ "${parts[*]}" = beyond-memory ] || ETCD=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)}
 command="just benchmarks"
 for option in ROUNDS LASTS KEYS RATE OLD NODES WATCHERS IDLE MEGABYTES VALUE_BYTES MEMORY_MB; do
     [ -z "${!option:-}" ] || command="$option=$(printf %q "${!option}") $command"
@@ -32,7 +33,7 @@ insert() { bash tests/bench/insert.sh "$@"; }
 # publish MARK ROUNDS [etcd]: $work/table goes to this mark, below the line that says how the present part was measured.
 publish() {
     local conditions
-    conditions=$(PATH=$ETCD:$PATH bash tests/bench/conditions.sh "$command $part" "${@:2}") || return
+    conditions=$(PATH=${ETCD:+$ETCD:}$PATH bash tests/bench/conditions.sh "$command $part" "${@:2}") || return
     printf '%s\n\n' "$conditions" | cat - "$work/table" | insert "$1"
 }
 
@@ -62,10 +63,14 @@ measure_failover() {
     awk -F ' *[|] *' '/kills/ { print "Failover, from `kill -9` of a leader to the next write: median " $3 " ms, maximum " $4 " ms." }' \
         "$work/table" | insert failover README.md
 }
+measure_beyond_memory() {
+    python3 tests/bench/beyond_memory.py | tee "$work/table" && publish beyond-memory 1
+}
 measure() {
     case $1 in
         figures) measure_figures ;;
         failover) measure_failover ;;
+        beyond-memory) measure_beyond_memory ;;
         throughput)
             LASTS=${LASTS:-4} CASES="small shards" TESTS="set scan set-1 get-1" STORES="matrixkv matrixkv-rust etcd-shared" from_bench bench
             ;;
