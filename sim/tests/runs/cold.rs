@@ -136,7 +136,7 @@ impl Node {
                     _ => {}
                 }
             }
-            results.extend(jobs.pop().map(|job| Input::Read(job.run())));
+            results.extend(jobs.pop().map(|job| Input::Read(job.run(Duration::ZERO))));
             let after_job = self.disk.counters();
             self.cost.pages += after_job.pages_read - before.pages_read;
             self.cost.waits_of_turns += after_turn.read_waits - before.read_waits;

@@ -123,3 +123,15 @@ impl Default for Sizes {
         }
     }
 }
+
+/// Who should wait for the next part of a flush.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FlushLag {
+    /// Nobody.
+    #[default]
+    None,
+    /// New writes.
+    Late,
+    /// The entries of other leaders too.
+    Overdue,
+}

@@ -114,8 +114,23 @@ impl Store {
 
     /// Passes a message to its replica. A message for another replica id may create or remove one instead.
     fn step_raft(&mut self, message: RaftMessage) {
+        let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
+        let is_append = inner.get_msg_type() == MessageType::MsgAppend;
+        if is_append && self.must_throttle_append(|| disk_space::brings_commands(&inner)) {
+            return self.throttle_append(message);
+        }
+        self.step_decoded(message, inner);
+    }
+
+    /// As [`Self::step_raft`], for an append that has waited for a flush.
+    pub(super) fn step_throttled(&mut self, message: RaftMessage) {
+        let inner = Message::parse_from_carllerche_bytes(&message.message).expect("it was decoded when it came");
+        self.step_decoded(message, inner);
+    }
+
+    #[inline]
+    fn step_decoded(&mut self, message: RaftMessage, mut inner: Message) {
         let shard = message.shard;
-        let Ok(mut inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
         // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
         let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
         if !self.admit_message(&message) || self.replicas.is(shard, State::Installing) || is_snapshot {

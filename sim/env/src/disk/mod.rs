@@ -14,9 +14,9 @@
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
 //! Limits of the model: single writes take no time, and reads only on the quarter of all machines that has a small
-//! [page cache](cache). What is done inside [`Disk::offload`] takes time by those reads and by its syncs, which wait for
-//! all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless [`SimDisk::interleave`]
-//! was called. Even then it interleaves only with tasks, and not with other such work.
+//! [page cache](cache). What is done inside [`Disk::offload`] takes time by those reads and by its syncs, which wait
+//! for all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless
+//! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other such work.
 
 mod cache;
 mod content;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::Engine;
 use crate::{
     engine::{
-        Blocks, DamagedValue, EngineError, Live, Reclaimer, Shrinking, Table,
+        Blocks, DamagedValue, EngineError, FlushLag, Live, Reclaimer, Shrinking, Table,
         memtable::layers,
         reclaim::{Parts, usage::flush_bytes},
         repair::{self, Repair, scrub::Remedy},
@@ -25,6 +25,8 @@ const DONE_AT: f64 = 0.7;
 /// A flush is late if more than these shares of the other segment are full, at its beginning and at its end. The rest
 /// is for entries that are on their way, and for those of other leaders.
 const LATE_AT: (f64, f64) = (0.35, 0.85);
+/// The same for a flush that is overdue, since those other leaders do not slow down.
+const OVERDUE_AT: (f64, f64) = (0.6, 0.88);
 
 /// Flushes and formats.
 impl Engine {
@@ -76,10 +78,16 @@ impl Engine {
         self.must_flush() && self.share_used() > DONE_AT
     }
 
-    /// Whether new writes should wait for the next part of a flush. It never blocks.
-    pub fn is_flush_late(&self) -> bool {
-        let (done, (first, last)) = (self.memtable().share_flushed(), LATE_AT);
-        done.is_some_and(|done| self.share_used() > first + (last - first) * done)
+    /// How far a flush lags behind the commits. It never blocks.
+    pub fn flush_lag(&self) -> FlushLag {
+        let Some(done) = self.memtable().share_flushed() else { return FlushLag::None };
+        let used = self.share_used();
+        let is_past = |(first, last): (f64, f64)| used > first + (last - first) * done;
+        match (is_past(LATE_AT), is_past(OVERDUE_AT)) {
+            (_, true) => FlushLag::Overdue,
+            (true, false) => FlushLag::Late,
+            (false, false) => FlushLag::None,
+        }
     }
 
     /// How full the segment in use is, from 0 to 1.

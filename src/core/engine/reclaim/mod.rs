@@ -1,6 +1,6 @@
 //! The *slack* of an engine: the bytes that its files occupy, less those that its live rows need. New rows can use the
-//! slack, or [shrinking](crate::engine::reclaim::shrink) can give it back to the disk. So this one figure tells a store how full its
-//! disk is, and tells the [`Reclaimer`] when to shrink.
+//! slack, or [shrinking](crate::engine::reclaim::shrink) can give it back to the disk. So this one figure tells a store
+//! how full its disk is, and tells the [`Reclaimer`] when to shrink.
 
 pub mod shrink;
 pub mod usage;

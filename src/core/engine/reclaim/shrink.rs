@@ -1,6 +1,6 @@
-//! Gives the [slack](crate::engine::reclaim) of the files back to the disk, also when no further commit comes. It flushes what
-//! waits in memory, moves the deferred rows into the tree, and collects extents that a flush would leave alone. If much
-//! of redb's file is free then, it is [rewritten](crate::engine::tree::rewrite).
+//! Gives the [slack](crate::engine::reclaim) of the files back to the disk, also when no further commit comes. It
+//! flushes what waits in memory, moves the deferred rows into the tree, and collects extents that a flush would leave
+//! alone. If much of redb's file is free then, it is [rewritten](crate::engine::tree::rewrite).
 //!
 //! A rewrite also helps against an old view. redb reuses no page while an older transaction reads, but that view stays
 //! with the old file.

@@ -1,7 +1,7 @@
 //! Damage that no read meets. redb answers from its cache, and a journal is read only at a start, so such damage would
 //! wait for a restart, when other nodes may have some too. A scrub therefore checks all blocks of redb's file, and has
-//! the file [rewritten](crate::engine::tree::rewrite) if one is wrong. That repairs a block that is cached or free, and meets any
-//! other. The scrub also has the journal flushed, so that no start needs its old records.
+//! the file [rewritten](crate::engine::tree::rewrite) if one is wrong. That repairs a block that is cached or free, and
+//! meets any other. The scrub also has the journal flushed, so that no start needs its old records.
 
 use std::{
     io,

@@ -1,5 +1,5 @@
-//! Searches a [file of long values](crate::engine::value_log) without its tree, for files that were set aside as damaged. A
-//! value's hash proves that it is the right one, so nothing else in the file has to be sound.
+//! Searches a [file of long values](crate::engine::value_log) without its tree, for files that were set aside as
+//! damaged. A value's hash proves that it is the right one, so nothing else in the file has to be sound.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
-//! Rows of [`Table::Data`](crate::engine::Table::Data) that are flushed, and wait for their turn in the B-tree. In a large
-//! tree each row of a flush would change a page of its own. So a flush saves its rows side by side, as a run, and moves
-//! only a slice of the waiting rows into the tree: neighbours, which share pages.
+//! Rows of [`Table::Data`](crate::engine::Table::Data) that are flushed, and wait for their turn in the B-tree. In a
+//! large tree each row of a flush would change a page of its own. So a flush saves its rows side by side, as a run, and
+//! moves only a slice of the waiting rows into the tree: neighbours, which share pages.
 //!
 //! The slices go through the keys in rounds. A round moves all rows that waited at its beginning, and never turns back:
 //! behind it few rows wait, and each would take a page of its own.

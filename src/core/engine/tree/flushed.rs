@@ -144,7 +144,8 @@ impl Tables {
         self.values.as_ref().expect("only format 12 has pointers")
     }
 
-    /// The user's row with this [hash](crate::engine::row_hash). A deferred row does not hide the older one in the tree.
+    /// The user's row with this [hash](crate::engine::row_hash). A deferred row does not hide the older one in the
+    /// tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
         let in_tree = self.in_tree(Table::Data).get(key)?;
         let deferred = self.deferred.find(key).and_then(|row| row.value);

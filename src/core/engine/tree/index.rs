@@ -1,5 +1,5 @@
-//! The index of *flagged* rows: those of [`Table::Data`] whose first byte is not zero. For a shard these are the rows with
-//! a lock, a TTL or a write id, and its new leader has to find them without reading all others.
+//! The index of *flagged* rows: those of [`Table::Data`] whose first byte is not zero. For a shard these are the rows
+//! with a lock, a TTL or a write id, and its new leader has to find them without reading all others.
 //!
 //! The index follows the B-tree, so it costs a commit nothing, and a lock that ends before its flush never gets there.
 //! It needs no command either: snapshots, splits and merges leave it right by moving rows. A file from before format 14
@@ -28,7 +28,8 @@ pub fn is_flagged(row: &[u8]) -> bool {
     row.first().is_some_and(|kind| *kind != 0)
 }
 
-/// As [`is_flagged`], for a row as redb has it. One that cannot be parsed is listed, so that its reader meets the error.
+/// As [`is_flagged`], for a row as redb has it. One that cannot be parsed is listed, so that its reader meets the
+/// error.
 pub fn is_stored_flagged(row: &[u8]) -> bool {
     match Stored::parse(row) {
         Ok(Stored::Value(value)) => is_flagged(value),

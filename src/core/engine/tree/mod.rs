@@ -48,6 +48,7 @@ use crate::{
     env::{Disk, File},
     log, planted,
     probe::probe,
+    threshold::{Threshold, threshold},
 };
 
 /// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
@@ -57,6 +58,8 @@ pub const PAGES_PER_ROWS: u64 = 2;
 const REWRITE_PARTS: usize = 16;
 /// The same for a part of the first filling of the index.
 const INDEX_PARTS: usize = 4;
+/// A start keeps runs of so many times [`Sizes::deferred_bytes`] in memory, since flushes may overshoot that limit.
+const RUNS_AT_START: Threshold<usize> = threshold!("runs-at-start", 2);
 
 /// The files, and the work on them that is under way.
 pub struct Tree {
@@ -126,8 +129,11 @@ impl Tree {
         self.extents = extents;
         self.retired.add_gaps(gaps);
         // On a disk that is short, moving the rows could fail for good, and more memory is easier to come by.
-        let bytes_max =
-            if self.sizes.must_checkpoint { usize::MAX } else { self.sizes.deferred_bytes.saturating_mul(2) };
+        let bytes_max = if self.sizes.must_checkpoint {
+            usize::MAX
+        } else {
+            self.sizes.deferred_bytes.saturating_mul(RUNS_AT_START.get())
+        };
         let deferred = runs::open(&read, bytes_max).map_err(EngineError::disk)?;
         drop(read);
         let must_move = deferred.is_none();

@@ -1,6 +1,6 @@
-//! The [deferred](crate::engine::tree::deferred) rows on disk. Each flush saves its own rows as a run, and the first and last keys of
-//! its slice. From these a start finds the rows that still wait. Without the slices it would begin their round anew,
-//! and a node that restarts more often than it ends a round would never free a run or an extent.
+//! The [deferred](crate::engine::tree::deferred) rows on disk. Each flush saves its own rows as a run, and the first
+//! and last keys of its slice. From these a start finds the rows that still wait. Without the slices it would begin
+//! their round anew, and a node that restarts more often than it ends a round would never free a run or an extent.
 //!
 //! Invariants:
 //! - redb has the runs of all flushes from that of the oldest deferred row on (asserted in `tree/audit.rs`);

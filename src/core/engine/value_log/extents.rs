@@ -1,5 +1,5 @@
-//! The parts of the [file of long values](crate::engine::value_log) that are in use. Each flush writes one extent. It is free when
-//! redb has no pointer in it any more, and then its space returns to the disk.
+//! The parts of the [file of long values](crate::engine::value_log) that are in use. Each flush writes one extent. It
+//! is free when redb has no pointer in it any more, and then its space returns to the disk.
 //!
 //! Invariants:
 //! - extents do not overlap (asserted);

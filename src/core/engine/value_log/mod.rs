@@ -1,6 +1,6 @@
 //! The file of long values, in format 12. A B-tree writes a whole page for each row that changes, and a page holds few
-//! long values. So a flush writes them one behind the other into an [extent](crate::engine::value_log::extents) of this file, and redb
-//! keeps their pointers (as in WiscKey).
+//! long values. So a flush writes them one behind the other into an [extent](crate::engine::value_log::extents) of this
+//! file, and redb keeps their pointers (as in WiscKey).
 //!
 //! ```text
 //! record    table, length of the key, length of the value, key, value

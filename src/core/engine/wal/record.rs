@@ -1,5 +1,5 @@
-//! A record of the [journal](crate::engine::wal::journal): checksum, number, length, changes. Each checksum is seeded with that of
-//! the record before, so that a record is valid at one place only.
+//! A record of the [journal](crate::engine::wal::journal): checksum, number, length, changes. Each checksum is seeded
+//! with that of the record before, so that a record is valid at one place only.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ const REMOVED: u32 = u32::MAX;
 
 /// Set in the length of a key that is new, in format 12.
 const NEW: u32 = 1 << 31;
-/// Set in the length of a key whose row ends in a [reference](crate::engine::wal::references), in format 12. The first bytes of the row, the
-/// key of the entry and the place in it follow the key.
+/// Set in the length of a key whose row ends in a [reference](crate::engine::wal::references), in format 12. The first
+/// bytes of the row, the key of the entry and the place in it follow the key.
 const REFERS: u32 = 1 << 30;
 /// The first bytes of a row, which are never referenced: they have its head.
 pub const OWN_BYTES: usize = 32;

@@ -38,7 +38,8 @@ impl<M: Machine> Group<M> {
         Some((miss, entries.take(ENTRIES_MAX).take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// The rows of [`Self::take_miss`] were read. With `must_wait` they take too long, and the next turn waits for them.
+    /// The rows of [`Self::take_miss`] were read. With `must_wait` they take too long, and the next turn waits for
+    /// them.
     pub(crate) fn retry_cold(&mut self, must_wait: bool) {
         self.unapplied.retry_cold(must_wait);
     }
@@ -76,6 +77,11 @@ impl<M: Machine> Group<M> {
     /// Keeps a read that this turn has given out, until [`Self::resume_read`] or a change of role.
     pub(crate) fn park_read(&mut self, token: Token) {
         self.reads.parked.insert(token);
+    }
+
+    /// Forgets a parked read. False if it was given up already.
+    pub(crate) fn drop_read(&mut self, token: Token) -> bool {
+        self.reads.parked.remove(&token)
     }
 
     /// A turn gives the read out again. Its read index is applied, so any later view shows a moment during the read.

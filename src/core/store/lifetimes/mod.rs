@@ -135,8 +135,8 @@ impl Expiries {
         }
     }
 
-    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their holds. It moves `from` on
-    /// to the next one, and says whether there is none.
+    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their holds. It moves `from`
+    /// on to the next one, and says whether there is none.
     fn look(
         &mut self,
         view: &View,

@@ -10,6 +10,7 @@ use crate::{
     probe::probe,
     store::{Send, Store, damage::blame, requests::read::SCAN_BYTES_MAX},
     types::ShardId,
+    wire::{DataReply, Refusal},
 };
 
 impl Store {
@@ -23,10 +24,12 @@ impl Store {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.waiting.get(token).expect("it has just been tried");
         let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
+        let timeout = request.until.since(self.now);
         self.waiting.note_prefetch(token);
         self.with_group(shard, |group| group.park_read(token));
         let read = move || (Done::Request(shard, token), prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()));
-        self.readers.submit(Lane::Requests, Some(shard), read);
+        self.readers.submit(Lane::Requests, Some(shard), read).expiry =
+            Some((timeout, Done::LateRequest(shard, token)));
     }
 
     /// The first of these entries of `shard` has missed a row of `view`.
@@ -72,6 +75,12 @@ impl Store {
             Done::Request(shard, token) => {
                 self.with_group(shard, |group| group.resume_read(token));
                 self.dirty.insert(shard);
+            }
+            Done::LateRequest(shard, token) => {
+                let was_parked = self.with_group(shard, |group| group.drop_read(token)) == Some(true);
+                if was_parked && let Some(request) = self.waiting.remove(token) {
+                    self.out.reply(request.ticket, DataReply::Refused(Refusal::too_late()));
+                }
             }
             Done::Entries(shard) => {
                 self.readers.entries.remove(&shard);

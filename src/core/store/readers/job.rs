@@ -1,6 +1,6 @@
 //! A read that a node runs for its store, and its result.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use crate::{
     engine::EngineError,
@@ -41,6 +41,8 @@ pub enum Slice {
 pub enum Done {
     /// The rows for the read with this token.
     Request(ShardId, u64),
+    /// Nothing, since the sender of that read has given up.
+    LateRequest(ShardId, u64),
     /// The rows for the next entries.
     Entries(ShardId),
     /// Old entries for a follower.
@@ -59,6 +61,8 @@ pub struct ReadJob {
     /// Its queue.
     pub lane: Lane,
     shard: Option<ShardId>,
+    /// For a request: the time that its sender still waits, and the result after that time.
+    pub(super) expiry: Option<(Duration, Done)>,
     work: Work,
 }
 
@@ -72,12 +76,16 @@ pub struct ReadResult {
 
 impl ReadJob {
     pub(super) fn new(lane: Lane, shard: Option<ShardId>, work: Work) -> ReadJob {
-        ReadJob { lane, shard, work }
+        ReadJob { lane, shard, expiry: None, work }
     }
 
-    /// Reads the rows. It blocks.
-    pub fn run(self) -> Box<ReadResult> {
-        let (done, result) = (self.work)();
+    /// Reads the rows, unless the job has `waited` so long that nobody needs them. It blocks.
+    pub fn run(self, waited: Duration) -> Box<ReadResult> {
+        let (done, result) = match self.expiry {
+            // Otherwise a disk that is overloaded would serve only requests that have timed out.
+            Some((timeout, late)) if waited >= timeout => (late, Ok(())),
+            _ => (self.work)(),
+        };
         Box::new(ReadResult { done, shard: self.shard, error: result.err() })
     }
 }

@@ -77,9 +77,9 @@ impl Readers {
         lane: Lane,
         shard: Option<ShardId>,
         read: impl FnOnce() -> (Done, Result<(), EngineError>) + Send + 'static,
-    ) {
+    ) -> &mut ReadJob {
         assert!(self.is_enabled, "a store without readers has a job");
-        self.jobs.push(ReadJob::new(lane, shard, Box::new(read)));
+        self.jobs.push_mut(ReadJob::new(lane, shard, Box::new(read)))
     }
 
     /// Whether another page may be read now.

@@ -1,12 +1,19 @@
 //! Writes wait while the engine's flush is late, so that clients slow down to the speed of the disk. If the journal
 //! filled up, the whole store would wait for the flush: reads and heartbeats too, and it would lose its leaderships.
 //!
+//! A leader sees only its own flush. So if a follower's flush lags further, its appends wait as well. Its leaders then
+//! commit with the other followers, or slow down.
+//!
 //! Invariants:
 //! - a write waits only for a part of the time that it has left (asserted);
-//! - the end of a transaction never waits, since its keys are held (asserted).
+//! - the end of a transaction never waits, since its keys are held (asserted);
+//! - a follower's flush is seldom overtaken (test `a_follower_slows_down_to_the_speed_of_its_flush`).
+
+use std::collections::VecDeque;
 
 use super::{limits::check_load, waiting::Waiting};
 use crate::{
+    engine::FlushLag,
     invariant::invariant,
     planted,
     probe::probe,
@@ -14,20 +21,25 @@ use crate::{
     store::Store,
     threshold::{Threshold, threshold},
     types::Instant,
-    wire::{Op, TxnOp},
+    wire::{Op, RaftMessage, TxnOp},
 };
 
 /// A write waits for its time-out divided by this at most.
 const PATIENCE: u32 = 4;
 /// Bytes of waiting writes that go on in one turn, and one write more. All of them could fill the journal at once.
 const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
+/// The same for appends, each byte of which comes back as a row.
+const RELEASE_APPEND_BYTES: usize = 128 << 10;
 
 /// The writes that wait for a flush.
 #[derive(Default)]
 pub(in crate::store) struct Throttle {
-    is_on: bool,
+    lag: FlushLag,
     /// Each with the version of its route.
     writes: Vec<(Waiting, u64)>,
+    /// The oldest first.
+    appends: VecDeque<RaftMessage>,
+    append_bytes: usize,
 }
 
 impl Throttle {
@@ -39,7 +51,7 @@ impl Throttle {
 impl Store {
     /// Keeps a new request if it has to wait, and otherwise gives it back.
     pub(super) fn pass_throttle(&mut self, request: Waiting, epoch_version: u64) -> Option<Waiting> {
-        let must_wait = (self.throttle.is_on || self.has_throttled_writes())
+        let must_wait = (self.throttle.lag >= FlushLag::Late || !self.throttle.writes.is_empty())
             && begins_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::leads)
             && check_load(&request.op, &self.waiting, &self.config).is_ok();
@@ -53,15 +65,47 @@ impl Store {
         None
     }
 
-    /// Whether writes wait, so that [`Self::throttle_writes`] should be called again soon.
-    pub fn has_throttled_writes(&self) -> bool {
-        !self.throttle.writes.is_empty()
+    /// Whether an append has to wait. Later ones wait too, since raft would reject them and send everything again.
+    #[inline]
+    pub(in crate::store) fn must_throttle_append(&self, has_commands: impl FnOnce() -> bool) -> bool {
+        !self.throttle.appends.is_empty() || self.throttle.lag == FlushLag::Overdue && has_commands()
     }
 
-    /// Turns the throttle on or off. Gives the number of writes that have waited, and go on `now`.
-    pub fn throttle_writes(&mut self, now: Instant, is_on: bool) -> usize {
-        self.throttle.is_on = is_on;
-        planted!(OutrunFlush, self.throttle.is_on = false);
+    /// Keeps an append, or drops it if too many wait. Its leader sends it again.
+    pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
+        probe!(Overload, "an append waits for a late flush");
+        let Throttle { appends, append_bytes, .. } = &mut self.throttle;
+        if appends.is_empty() || *append_bytes + bytes_of(&append) <= self.config.requests_bytes_max / 2 {
+            *append_bytes += bytes_of(&append);
+            appends.push_back(append);
+        }
+    }
+
+    fn release_appends(&mut self, now: Instant) {
+        let mut bytes = 0;
+        while bytes < RELEASE_APPEND_BYTES
+            && let Some(append) = self.throttle.appends.pop_front()
+        {
+            self.now = now;
+            self.throttle.append_bytes -= bytes_of(&append);
+            bytes += bytes_of(&append);
+            self.step_throttled(append);
+        }
+    }
+
+    /// Whether writes or appends wait, so that [`Self::throttle_writes`] should be called again soon.
+    pub fn has_throttled_writes(&self) -> bool {
+        !self.throttle.writes.is_empty() || !self.throttle.appends.is_empty()
+    }
+
+    /// Sets the throttle by the `lag` of the flush. Gives the number of writes that have waited, and go on `now`.
+    pub fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
+        self.throttle.lag = lag;
+        planted!(OutrunFlush, self.throttle.lag = FlushLag::None);
+        if self.throttle.lag < FlushLag::Overdue {
+            self.release_appends(now);
+        }
+        let is_on = lag >= FlushLag::Late;
         let is_due = |write: &Waiting| {
             !is_on
                 || now.since(write.since) >= write.until.since(write.since) / PATIENCE
@@ -87,6 +131,10 @@ impl Store {
         }
         count
     }
+}
+
+fn bytes_of(append: &RaftMessage) -> usize {
+    size_of::<RaftMessage>() + append.message.len()
 }
 
 fn begins_write(op: &Op) -> bool {

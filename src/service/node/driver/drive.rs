@@ -17,7 +17,7 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
-    engine::{Batch, Engine, EngineError, Live, View, rows_scanned},
+    engine::{Batch, Engine, EngineError, FlushLag, Live, View, rows_scanned},
     env::{Disk, Env, Space, Work, within},
     invariant::invariant,
     metrics::Metrics,
@@ -76,7 +76,7 @@ pub(in crate::node) trait Driven: Send + 'static {
         false
     }
     /// Lets new writes wait, or go on. Gives the number of those that have waited, and go on now.
-    fn throttle_writes(&mut self, _now: Instant, _is_on: bool) -> usize {
+    fn throttle_writes(&mut self, _now: Instant, _lag: FlushLag) -> usize {
         0
     }
     /// Whether writes wait.
@@ -177,7 +177,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let waits = self.machine.pause_copying(pause.is_some());
         probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
         probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
-        let released = self.machine.throttle_writes(self.steady.at(clock), self.engine.is_flush_late());
+        let released = self.machine.throttle_writes(self.steady.at(clock), self.engine.flush_lag());
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);

@@ -8,7 +8,7 @@ use super::{addresses, users::Users};
 use crate::{
     buggify::buggify,
     config::ClusterSettings,
-    engine::Engine,
+    engine::{Engine, EngineError},
     env::{Channel, Disk, Env, Space},
     etcd, log,
     node::{
@@ -220,7 +220,8 @@ impl<E: Env> HeartbeatClient<E> {
     async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         self.save_version(version).await?;
         let engine = &self.context.engine;
-        let (format, raise): (u64, fn(&Engine, &E::Disk, &Path) -> _) = match version {
+        type Raise<D> = fn(&Engine, &D, &Path) -> Result<(), EngineError>;
+        let (format, raise): (u64, Raise<E::Disk>) = match version {
             _ if version >= ClusterVersion::INDEX && !engine.allows_index() => (14, Engine::allow_index),
             _ if version >= ClusterVersion::SESSIONS && !engine.allows_heads() => (13, Engine::allow_heads),
             _ if version >= ClusterVersion::DIRECT_READS && !engine.is_format_raised() => (12, Engine::raise_format),

@@ -1,5 +1,5 @@
-//! Runs the reads that would make a turn of the store wait for the disk, see `store::readers`. Each [`Lane`] has a queue
-//! of its own, so thousands of cold gets hold up no entry, and a backup holds up neither.
+//! Runs the reads that would make a turn of the store wait for the disk, see `store::readers`. Each [`Lane`] has a
+//! queue of its own, so thousands of cold gets hold up no entry, and a backup holds up neither.
 
 use std::{
     sync::{
@@ -21,6 +21,7 @@ use crate::{
         driver::{mailbox::StoreMailbox, watchdog::Watch},
     },
     store::{Input, Lane, ReadJob},
+    types::Instant,
 };
 
 /// Jobs at once for requests, and as many for entries.
@@ -60,7 +61,7 @@ impl<E: Env> Readers<E> {
 
     /// Runs `job`, and gives its result to the store.
     pub fn begin(&self, job: Box<ReadJob>) {
-        let own = self.clone();
+        let (own, queued) = (self.clone(), self.context.env.now());
         self.context.env.spawn("read cold rows", async move {
             let (env, lane) = (&own.context.env, job.lane);
             let _place = own.queue(lane).acquire().await;
@@ -69,7 +70,7 @@ impl<E: Env> Readers<E> {
                 Lane::Bulk => buggify!(E, Snapshots, "snapshot-read-late"),
             }
             let (began, client_jobs) = (env.now(), own.client_jobs.load(Ordering::Relaxed));
-            let result = own.offload(lane, move || job.run()).await;
+            let result = own.offload(lane, move || job.run(began.since(queued))).await;
             own.store.send_surely(Input::Read(result)).await;
             if lane == Lane::Bulk && own.client_jobs.load(Ordering::Relaxed) > client_jobs {
                 let _all_places = own.bulk.try_acquire_many(own.bulk.available_permits() as u32);
@@ -78,10 +79,10 @@ impl<E: Env> Readers<E> {
         });
     }
 
-    /// Runs a read for a request, when its turn has come.
-    pub async fn run<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> T {
+    /// Runs a read for a request, when its turn has come. `None` if its sender has given up by then.
+    pub async fn run<T: Send + 'static>(&self, until: Instant, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let _place = self.requests.acquire().await;
-        self.offload(Lane::Requests, read).await
+        if self.context.env.now() >= until { None } else { Some(self.offload(Lane::Requests, read).await) }
     }
 
     fn queue(&self, lane: Lane) -> &Semaphore {

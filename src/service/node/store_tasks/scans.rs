@@ -91,13 +91,18 @@ impl<E: Env> Scans<E> {
                 scan.prefetch();
                 scan
             };
-            scan = readers.run(prefetch).await;
+            let Some(prefetched) = readers.run(until, prefetch).await else {
+                return self.refuse(ticket, Refusal::too_late());
+            };
+            scan = prefetched;
             running = self.running.acquire().await;
             page = self.read_cached(&scan).await;
         }
         if let ScanResult::Cold = page {
             // The caches are too small for this page.
-            (page, scan) = readers.run(move || (scan.read(Patience::Waits), scan)).await;
+            let read = readers.run(until, move || (scan.read(Patience::Waits), scan)).await;
+            let Some(read) = read else { return self.refuse(ticket, Refusal::too_late()) };
+            (page, scan) = read;
         }
         // The view ends here, and not with this task.
         let mut request = { scan }.request;

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use super::{elections::Elections, heartbeat::HeartbeatClient, outbox::Outbox, readers::Readers, scans::Scans};
 use crate::{
     config::ClusterSettings,
-    engine::{Batch, EngineError, Live},
+    engine::{Batch, EngineError, FlushLag, Live},
     env::{Env, Signal, Space},
     folder_life::Mark,
     node::{
@@ -189,8 +189,8 @@ impl Driven for Store {
         Store::copies_beside_clients(self)
     }
 
-    fn throttle_writes(&mut self, now: Instant, is_on: bool) -> usize {
-        Store::throttle_writes(self, now, is_on)
+    fn throttle_writes(&mut self, now: Instant, lag: FlushLag) -> usize {
+        Store::throttle_writes(self, now, lag)
     }
 
     fn has_throttled_writes(&self) -> bool {
