@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 
-use super::{ReadJob, ReadResult};
+use super::{ReadJob, ReadResult, Ticket};
 use crate::{
     config::{ClusterSettings, Config},
     engine::View,
@@ -16,11 +16,6 @@ use crate::{
         ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
-
-/// Names the sender of a request, whom `node::driver::mailbox` knows. A raft group knows the request by a token, and
-/// `store::requests::waiting` finds the ticket for it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
-pub struct Ticket(pub u64);
 
 /// A damaged value, as the node knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -280,6 +275,15 @@ pub enum Send {
     },
     /// Asks the driver to read a scan, and to answer its sender.
     Scan(Box<DetachedScan>),
+}
+
+/// The answer to a request for a page of a cut or an export.
+pub struct Served {
+    pub reply: Send,
+    /// Bytes of the rows in it.
+    pub bytes: u64,
+    /// A shard in which the read met a damaged row, and the reason.
+    pub damage: Option<(ShardId, String)>,
 }
 
 /// A confirmed scan with its view.

@@ -40,6 +40,7 @@ mod requests;
 mod scrub;
 mod snapshot;
 mod status;
+mod ticket;
 mod tokens;
 mod turn;
 
@@ -52,11 +53,12 @@ pub use inspect::{
     rescue::{Rescued, rescue, rescue_with},
 };
 pub use io::{
-    Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket,
+    Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus,
 };
 pub use readers::job::{Lane, ReadJob, ReadResult};
 pub use requests::scans::ScanResult;
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
+pub use ticket::Ticket;
 
 use self::{
     change::{early, recover::Recoveries},

@@ -15,7 +15,6 @@ use std::{
 
 use super::{
     pages::{CutPageJob, CutPageRead},
-    read::Served,
     waiting::{Waiting, WaitingRequests},
 };
 use crate::{
@@ -27,6 +26,7 @@ use crate::{
         Send, StoreReady, Ticket,
         damage::Damage,
         feature::{Conditions, Context, Feature},
+        io::Served,
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },

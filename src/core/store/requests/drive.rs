@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{read::Served, waiting::Waiting};
+use super::waiting::Waiting;
 use crate::{
     engine::{EngineError, Patience, View},
     planted,
     probe::probe,
-    store::{Send, Store, Ticket, feature::context, readers::job::Done},
+    store::{Send, Store, Ticket, feature::context, io::Served, readers::job::Done},
     wire::{CutId, CutReply, CutStep, Op, TxnOp},
 };
 

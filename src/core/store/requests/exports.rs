@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::{
     pages::{ExportPageJob, ExportPageRead},
-    read::{Served, bytes_of},
+    read::bytes_of,
 };
 use crate::{
     engine::{EngineError, View},
@@ -23,6 +23,7 @@ use crate::{
         Send, StoreConfig, StoreReady, Ticket,
         damage::Damage,
         feature::{Conditions, Context, Feature},
+        io::Served,
         pinned_view::PinnedView,
     },
     types::{Incarnation, ShardId, StoreId},

@@ -7,7 +7,7 @@ use crate::{
     planted,
     raft::Group,
     shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
-    store::{Send, lifecycle::replica::Replicas},
+    store::lifecycle::replica::Replicas,
     threshold::{Threshold, threshold},
     types::ShardId,
     wire::{
@@ -28,15 +28,6 @@ pub struct Times {
     pub overdue: u64,
     /// An export may pin only a view whose log has reached this time.
     pub logged_min: u64,
-}
-
-/// The answer to a request for a page of a cut or an export.
-pub struct Served {
-    pub reply: Send,
-    /// Bytes of the rows in it.
-    pub bytes: u64,
-    /// A shard in which the read met a damaged row, and the reason.
-    pub damage: Option<(ShardId, String)>,
 }
 
 /// The facts of a read beside its view.
