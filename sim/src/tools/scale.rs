@@ -76,6 +76,8 @@ fn knobs(nodes: usize) -> Knobs {
 }
 
 async fn serve(world: &World) -> Result<Served, String> {
+    // The model is one of CPU time, and slow reads would also change which nodes found the cluster.
+    (0..world.knobs().nodes).for_each(|node| world.disk(node).cache_all_pages());
     start_nodes(world);
     probe::wait_until_fully_replicated(world, FORMS_WITHIN).await?;
     world.sleep(SPREADS_WITHIN).await;

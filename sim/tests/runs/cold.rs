@@ -190,8 +190,16 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         }
         assert_eq!(rows, KEYS);
     });
+    node.judge("a list", 5, |node| {
+        node.ask([Op::Range(Box::new(RangeOp::List {
+            range: KeyRange::all(),
+            rows_max: u32::MAX,
+            bytes_max: 512 << 10,
+        }))]);
+    });
     node.judge("a deletion", 5, |node| {
-        node.ask([Op::Range(Box::new(RangeOp::Delete(KeyRange { start: b"c".to_vec(), end: Vec::new() })))]);
+        let range = KeyRange { start: b"c".to_vec(), end: Vec::new() };
+        node.ask([Op::Range(Box::new(RangeOp::Delete(range)))]);
     });
     assert!(node.rows() < KEYS as usize * 4 / 5);
     node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins: false }])));
@@ -296,4 +304,19 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
     assert!(disk.counters().bytes_written - before > 1 << 20, "the deferred rows are written to the tree");
     engine.audit().unwrap();
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS - 100);
+}
+
+/// The view keeps its runs, so the flushes beside it defer fewer rows.
+#[test]
+fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
+    let sizes = Sizes { segment_bytes: 64 << 10, deferred_bytes: 1 << 20, ..sizes() };
+    let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
+    let mut written = || {
+        overwrite(&engine, &disk, some_keys(KEYS / 3, &mut rng));
+        overwrite(&engine, &disk, some_keys(KEYS / 8, &mut rng))
+    };
+    let alone = written();
+    let _view = engine.view();
+    let beside_view = written();
+    assert!(beside_view > 1.5 * alone, "{alone:.1} bytes for a byte, and {beside_view:.1} beside a view");
 }

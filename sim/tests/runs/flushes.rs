@@ -2,14 +2,14 @@
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    fault::SlowDisk,
+    fault::{Move, MoveKind, SlowDisk},
     knobs::Knobs,
     plan::Plan,
     run::{Options, Verdict, run},
     target::Target,
 };
 
-use crate::support::{at_least, busy, eager, millis, must_hold, patient, secs, splitting};
+use crate::support::{at_least, busy, eager, millis, must_hold, secs, splitting};
 
 /// The sums of a shard follow from the heads of its rows, wherever their values are.
 #[test]
@@ -37,18 +37,18 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
     assert!(planted >= 20 && overtaken < planted / 3);
 }
 
-/// Its leaders have quick disks, so they never delay a write.
+/// Its leader has a quick disk, and so never delays a write.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_follower_slows_down_to_the_speed_of_its_flush() {
     let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
-        let knobs =
-            Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, shard_capacity: 64 << 20, ..eager(busy(62)) };
-        let knobs = Knobs { clients: 8, keys: 200, skew: 1, value_bytes_max: 2000, ..knobs };
-        let knobs = Knobs { journal_bytes_max: 128 << 10, disk_latency: (millis(1), millis(1)), ..patient(knobs) };
-        // At least two of the three follow.
-        let slow = |node: u64| SlowDisk { node: Target::Node(node as usize), latency: millis(25), lasts: secs(4) };
-        let plan = (0..3).fold(Plan::empty(secs(16)), |plan, node| plan.with(secs(3 + 4 * node), slow(node)));
+        let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
+        let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 2000, ..knobs };
+        let mut knobs = Knobs { journal_bytes_max: 64 << 10, disk_latency: (millis(1), millis(1)), ..knobs };
+        knobs.thresholds.insert("throttle-release-bytes".into(), 32 << 10);
+        let plan = Plan::empty(secs(10))
+            .with(secs(3), Move { what: MoveKind::Leader, group: 0, node: 0 })
+            .with(secs(4), SlowDisk { node: Target::Node(1), latency: millis(40), lasts: secs(5) });
         let report = run(Options { bug, ..Options::of_plan(knobs, plan) });
         assert_eq!(report.verdict(), Verdict::Passed, "{report}");
         report.counters.reaches("a commit overtakes a flush, since both segments are full").times

@@ -62,7 +62,8 @@ impl Prefetcher {
         self.values(&pointers)
     }
 
-    /// Reads the first rows with `start <= key < end`: one more than `rows_max` rows, or than `bytes_max` bytes.
+    /// Reads the first rows with `start <= key < end`: one more than `rows_max` rows, or than `bytes_max` bytes of
+    /// keys, and of values if they are wanted.
     pub fn range(
         &self,
         table: Table,
@@ -74,19 +75,20 @@ impl Prefetcher {
             return Ok(());
         }
         let table = if table == Table::Heads { Table::Data } else { table };
-        let (mut pointers, mut bytes) = (Vec::new(), 0);
+        let (mut pointers, mut pointed, mut bytes) = (Vec::new(), 0, 0);
         for row in self.0.clone().scan::<Located>(table, start, end)?.take(rows_max.saturating_add(1)) {
             let (key, row) = row?;
-            bytes += key.len();
-            match row {
-                Located::Value(value) => bytes += value.len(),
+            let value_bytes = match row {
+                Located::Value(value) => value.len(),
                 Located::Pointer(pointer) => {
-                    bytes += pointer.bytes as usize;
-                    if self.needs_value(&key, &pointer, depth)? {
+                    if pointed <= bytes_max && self.needs_value(&key, &pointer, depth)? {
+                        pointed += pointer.bytes as usize;
                         pointers.push(pointer);
                     }
+                    pointer.bytes as usize
                 }
-            }
+            };
+            bytes += key.len() + if depth == Depth::Value { value_bytes } else { 0 };
             if bytes > bytes_max {
                 break;
             }

@@ -281,6 +281,11 @@ impl SimDisk {
         self.machine().cache = Some(PageCache::new(pages, latency));
     }
 
+    /// The machine gets a page cache that holds all its files.
+    pub fn cache_all_pages(&self) {
+        self.machine().cache = None;
+    }
+
     /// The time for which reads have waited outside of offloaded work since the last call.
     pub(super) fn take_read_time(&self) -> Duration {
         self.machine().take_read_time()

@@ -197,6 +197,11 @@ impl Engine {
         assert!(before <= batch.0, "batch {before} was durable, and now {batch:?} is the last");
     }
 
+    /// Bytes of a segment of the journal.
+    pub fn segment_bytes(&self) -> usize {
+        self.0.sizes.segment_bytes
+    }
+
     /// How many commits have written all rows in memory to redb at once, since the file was opened.
     pub fn writes_through(&self) -> u64 {
         self.0.writes_through.load(Ordering::Relaxed)

@@ -20,7 +20,9 @@ use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableHandle as _, Ty
 
 use crate::{engine::EngineError, probe::probe};
 
-/// Times that [`Pages::prefetch`] waits at most: once for each level of the tree, and for reads that end out of order.
+/// Pages that [`Pages::prefetch`] has under way. The system must keep them until the next round takes them.
+const PAGES_AT_ONCE: usize = 128;
+/// Times that it waits for them at most: once for each level of the tree, and for reads that end out of order.
 const ROUNDS_MAX: usize = 8;
 /// A lookup in a cached leaf finds only the next row. So many lookups count as one leaf.
 const LOOKUPS_PER_LEAF: usize = 32;
@@ -150,13 +152,16 @@ impl Pages {
 
     /// Reads the leaves of `keys`, which ascend, side by side.
     pub fn prefetch(&self, mut keys: Vec<&[u8]>) -> Result<(), EngineError> {
-        for _ in 0..ROUNDS_MAX {
-            let (mut cold, mut rest) = (Vec::new(), &keys[..]);
-            while let [key, others @ ..] = rest {
+        for _ in 0..ROUNDS_MAX * keys.len().div_ceil(PAGES_AT_ONCE) {
+            let (mut cold, mut pages, mut rest) = (Vec::new(), 0, &keys[..]);
+            while let [key, others @ ..] = rest
+                && pages < PAGES_AT_ONCE
+            {
                 let Lookup { is_cold, bound } = self.look_up(key)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);
+                    pages += 1;
                 }
                 rest = &rest[same_page..];
             }
@@ -165,6 +170,7 @@ impl Pages {
             let waited = self.0.get(last).map(drop);
             BOUND.take();
             waited.map_err(EngineError::disk)?;
+            cold.extend(rest);
             keys = cold;
         }
         Ok(())

@@ -182,6 +182,16 @@ impl Deferred {
         self.runs.iter().map(|run| run.bytes.len()).sum()
     }
 
+    /// The flush and the bytes of each of those runs.
+    pub fn runs(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
+        self.runs.iter().map(|run| (run.flush, run.bytes.len()))
+    }
+
+    /// Bytes of the list of rows, which no other flush shares.
+    pub fn bytes_of_slots(&self) -> usize {
+        size_of_val(&self.slots[..]) + size_of_val(&self.fences[..])
+    }
+
     pub fn row(&self, nth: usize) -> Row<'_> {
         self.row_at(self.slots[nth])
     }

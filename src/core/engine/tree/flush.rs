@@ -200,7 +200,10 @@ impl Flush {
                 if end > offset {
                     tree.extents.add(offset..end, self.number, tree.retired.next_state());
                 }
-                self.defer(tree.sizes.deferred_bytes)?;
+                // A backup may hold a view for hours, and with it the runs of that time.
+                let bytes_left =
+                    tree.sizes.deferred_bytes.saturating_sub(tree.retired.bytes_of_deferred(&self.before.deferred));
+                self.defer(bytes_left.max(tree.sizes.deferred_bytes.min(self.segment_bytes)))?;
             }
         }
         self.write_tree(tree, if is_divided { self.tree_part_bytes() } else { usize::MAX })

@@ -9,7 +9,10 @@ use std::{
 use redb::Database;
 
 use crate::{
-    engine::{numbers::StateNumber, tree::flushed::Tables},
+    engine::{
+        numbers::StateNumber,
+        tree::{deferred::Deferred, flushed::Tables},
+    },
     planted,
 };
 
@@ -61,6 +64,18 @@ impl Retired {
 
     pub fn bytes_of_files(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// Bytes of memory that views keep for deferred rows, beside those of the `present` state.
+    pub fn bytes_of_deferred(&self, present: &Deferred) -> usize {
+        let (mut runs, mut slots) = (BTreeMap::new(), 0);
+        for tables in self.states.values().filter_map(Weak::upgrade) {
+            runs.extend(
+                tables.deferred.runs().filter(|(flush, _)| present.oldest.is_none_or(|oldest| *flush < oldest)),
+            );
+            slots += tables.deferred.bytes_of_slots();
+        }
+        runs.values().sum::<usize>() + slots
     }
 
     /// Whether [`Self::take_unseen`] would find something.

@@ -153,7 +153,8 @@ impl Expiries {
                 return Ok(false);
             }
             let Head { row, bytes, .. } = Head::read(view, &key)?.unwrap_or_default();
-            budget.take(key.len() + bytes);
+            // A long value is not read.
+            budget.take(key.len() + bytes.min(KNOWN_BYTES));
             if let Some(hold) = row.hold {
                 probe!(Ttls, "a leader finds a hold on its walk");
                 planted!(MissOldHolds, continue);
@@ -280,7 +281,8 @@ impl Lifetimes {
             return Ok(());
         }
         let began = from.clone();
-        let is_done = if budget.is_over() { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
+        let must_pause = budget.is_over() || expiries.is_jammed();
+        let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
         self.next.insert(shard);
         let has_moved = from != began;
         if !matches!(is_done, Ok(true)) {

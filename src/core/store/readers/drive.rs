@@ -20,14 +20,21 @@ impl Store {
     }
 
     /// The confirmed read under `token` has missed a row of `view`. It is answered by a turn after the prefetch.
-    pub(in crate::store) fn prefetch_read(&mut self, token: u64, view: &View) {
+    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<Miss>, view: &View) {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.waiting.get(token).expect("it has just been tried");
         let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
         let timeout = request.until.since(self.now);
+        let is_first = self.waiting.prefetches(token) == 0;
         self.waiting.note_prefetch(token);
         self.with_group(shard, |group| group.park_read(token));
-        let read = move || (Done::Request(shard, token), prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()));
+        let read = move || {
+            let result = match is_first {
+                true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
+                false => prefetch::rest_of_request(&rows, &op, &miss, SCAN_BYTES_MAX.get()),
+            };
+            (Done::Request(shard, token), result)
+        };
         self.readers.submit(Lane::Requests, Some(shard), read).expiry =
             Some((timeout, Done::LateRequest(shard, token)));
     }
@@ -84,8 +91,7 @@ impl Store {
             }
             Done::Entries(shard) => {
                 self.readers.entries.remove(&shard);
-                self.with_group(shard, |group| group.retry_cold(false));
-                self.dirty.insert(shard);
+                self.retry_or_throttle_entries(shard);
             }
             Done::Log(shard) => {
                 self.with_group(shard, |group| group.retry_log());

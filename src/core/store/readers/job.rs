@@ -12,7 +12,7 @@ use crate::{
     types::ShardId,
 };
 
-/// The queue in which a job waits for a thread. None waits behind the jobs of another one.
+/// The queue in which a job waits. The queues share the threads, but none waits for the backlog of another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// The reads of clients.

@@ -15,11 +15,15 @@ use crate::{
 const KEYS_MAX: usize = 512;
 /// Bytes of rows that are read for a command that scans, such as a sweep of deleted rows.
 const COMMAND_SCAN_BYTES: usize = 1 << 20;
+/// Bytes of a short row, about.
+const SHORT_ROW_BYTES: usize = 64;
 
 /// The rows for a read. A page has `page_bytes` at most.
 pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), EngineError> {
     let page = |range: &KeyRange, rows_max: u32, bytes_max: u32, depth| {
-        let limits = (rows_max as usize, page_bytes.min(bytes_max as usize));
+        // A page does not count the heads of its rows.
+        let bytes = page_bytes.min(bytes_max as usize);
+        let limits = (rows_max as usize, bytes + bytes / 8);
         rows.range(Table::Data, (&range.start, &range.end), limits, depth)
     };
     only_fatal(|| match op {
@@ -37,6 +41,18 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         },
         Op::Write(_) | Op::Split { .. } => Ok(()),
     })
+}
+
+/// The rows for a read that has missed one after [`request`]. A page passes over deleted rows and locks, which count
+/// only as bytes.
+pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usize) -> Result<(), EngineError> {
+    let depth = match op {
+        Op::Read(_) | Op::Txn(_) => return request(rows, op, page_bytes),
+        Op::Scan { detail, .. } if *detail != ScanDetail::Values && !miss.is_value => Depth::Head,
+        _ => Depth::Value,
+    };
+    let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or_default());
+    only_fatal(|| rows.range(miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth))
 }
 
 /// The row that an entry has missed, and those that the commands in `entries` name.

@@ -370,8 +370,8 @@ impl Store {
         let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
-        // After its prefetch a read waits, since the caches may be too small for a long page.
-        let may_wait = !self.readers.is_enabled() || self.waiting.was_prefetched(token);
+        // After two prefetches a read waits, since the caches may be too small for a long page.
+        let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
         let patience = if may_wait { Patience::Waits } else { Patience::Fails };
         let read = contained(|| patience.run(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))));
@@ -380,8 +380,8 @@ impl Store {
                 probe!(Routing, "a read meets a damaged value");
                 Ok(DataReply::Refused(self.damage.refusal(&key)))
             }
-            Err(EngineError::Cold(_)) => {
-                self.prefetch_read(token, rows.view);
+            Err(EngineError::Cold(miss)) => {
+                self.prefetch_read(token, miss, rows.view);
                 return Ok(None);
             }
             read => read?,

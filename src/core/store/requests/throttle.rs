@@ -9,7 +9,7 @@
 //! - the end of a transaction never waits, since its keys are held (asserted);
 //! - a follower's flush is seldom overtaken (test `a_follower_slows_down_to_the_speed_of_its_flush`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::{limits::check_load, waiting::Waiting};
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     raft::Group,
     store::Store,
     threshold::{Threshold, threshold},
-    types::Instant,
+    types::{Instant, ShardId},
     wire::{Op, RaftMessage, TxnOp},
 };
 
@@ -28,8 +28,8 @@ use crate::{
 const PATIENCE: u32 = 4;
 /// Bytes of waiting writes that go on in one turn, and one write more. All of them could fill the journal at once.
 const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// The same for appends, each byte of which comes back as a row.
-const RELEASE_APPEND_BYTES: usize = 128 << 10;
+/// Appends get this part of those bytes: they are not limited by what clients have under way, and come back as rows.
+const APPENDS_PART: usize = 8;
 
 /// The writes that wait for a flush.
 #[derive(Default)]
@@ -40,6 +40,8 @@ pub(in crate::store) struct Throttle {
     /// The oldest first.
     appends: VecDeque<RaftMessage>,
     append_bytes: usize,
+    /// Followers that could go on with the entries which they have put off for cold rows.
+    followers: BTreeSet<ShardId>,
 }
 
 impl Throttle {
@@ -81,9 +83,23 @@ impl Store {
         }
     }
 
-    fn release_appends(&mut self, now: Instant) {
+    /// The cold rows for the next entries of `shard` were read. A follower may have megabytes of entries by now, which no
+    /// throttle has seen.
+    pub(in crate::store) fn retry_or_throttle_entries(&mut self, shard: ShardId) {
+        if self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::leads) {
+            self.throttle.followers.insert(shard);
+            return;
+        }
+        self.with_group(shard, |group| group.retry_cold(false));
+        self.dirty.insert(shard);
+    }
+
+    fn release_followers(&mut self, now: Instant) {
+        while let Some(shard) = self.throttle.followers.pop_first() {
+            self.retry_or_throttle_entries(shard);
+        }
         let mut bytes = 0;
-        while bytes < RELEASE_APPEND_BYTES
+        while bytes <= RELEASE_BYTES.get() / APPENDS_PART
             && let Some(append) = self.throttle.appends.pop_front()
         {
             self.now = now;
@@ -95,7 +111,7 @@ impl Store {
 
     /// Whether writes or appends wait, so that [`Self::throttle_writes`] should be called again soon.
     pub fn has_throttled_writes(&self) -> bool {
-        !self.throttle.writes.is_empty() || !self.throttle.appends.is_empty()
+        !self.throttle.writes.is_empty() || !self.throttle.appends.is_empty() || !self.throttle.followers.is_empty()
     }
 
     /// Sets the throttle by the `lag` of the flush. Gives the number of writes that have waited, and go on `now`.
@@ -103,7 +119,7 @@ impl Store {
         self.throttle.lag = lag;
         planted!(OutrunFlush, self.throttle.lag = FlushLag::None);
         if self.throttle.lag < FlushLag::Overdue {
-            self.release_appends(now);
+            self.release_followers(now);
         }
         let is_on = lag >= FlushLag::Late;
         let is_due = |write: &Waiting| {

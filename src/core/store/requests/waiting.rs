@@ -1,6 +1,6 @@
 //! The requests that wait for their result, by token.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -50,8 +50,8 @@ pub struct WaitingRequests {
     aside: usize,
     /// By token of a follower's read: the time of the shard that came with its read index.
     leader_times: BTreeMap<u64, u64>,
-    /// The tokens of the reads whose rows were prefetched, or are now.
-    prefetched: BTreeSet<u64>,
+    /// By token of a read: the number of its prefetches.
+    prefetched: BTreeMap<u64, u8>,
 }
 
 impl WaitingRequests {
@@ -102,7 +102,7 @@ impl WaitingRequests {
         self.in_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
         invariant!(by_shard == self.by_shard, "{by_shard:?} requests wait, and {:?} are counted", self.by_shard);
         invariant!(
-            self.leader_times.keys().chain(&self.prefetched).all(|token| self.by_token.contains_key(token)),
+            self.leader_times.keys().chain(self.prefetched.keys()).all(|token| self.by_token.contains_key(token)),
             "a time or a prefetch is kept for a read that was answered"
         );
     }
@@ -122,12 +122,12 @@ impl WaitingRequests {
     }
 
     pub fn note_prefetch(&mut self, token: u64) {
-        self.prefetched.insert(token);
+        *self.prefetched.entry(token).or_default() += 1;
     }
 
     #[inline]
-    pub fn was_prefetched(&self, token: u64) -> bool {
-        !self.prefetched.is_empty() && self.prefetched.contains(&token)
+    pub fn prefetches(&self, token: u64) -> u8 {
+        self.prefetched.get(&token).copied().unwrap_or(0)
     }
 
     pub fn insert(&mut self, token: u64, waiting: Waiting) {

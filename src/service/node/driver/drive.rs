@@ -30,6 +30,8 @@ use crate::{
 const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// Once its inputs have this many bytes a turn takes no more of them: its batch and messages hold several copies.
 const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
+/// A small journal lowers that, down to this.
+const BYTES_PER_TURN_MIN: usize = 256 << 10;
 
 /// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
 /// that was paused, does not make all peers look silent.
@@ -181,7 +183,9 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
-        while count < INPUTS_PER_TURN.get() && bytes < BYTES_PER_TURN.get() {
+        // The entries and rows of a turn have to fit into a segment of the journal, beside those of the last ones.
+        let bytes_max = BYTES_PER_TURN.get().min((self.engine.segment_bytes() / 4).max(BYTES_PER_TURN_MIN));
+        while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
                 Err(mpsc::error::TryRecvError::Disconnected) => None,

@@ -40,6 +40,8 @@ pub(super) struct Readers<E: Env> {
     requests: Arc<Semaphore>,
     entries: Arc<Semaphore>,
     bulk: Arc<Semaphore>,
+    /// Long scans take only a part of the places for requests.
+    scans: Arc<Semaphore>,
     /// The number of jobs for requests and entries so far.
     client_jobs: Arc<AtomicU64>,
     watch: Watch,
@@ -55,6 +57,7 @@ impl<E: Env> Readers<E> {
             requests: semaphore("reads for requests", CLIENT_JOBS_MAX),
             entries: semaphore("reads for entries", CLIENT_JOBS_MAX),
             bulk: semaphore("reads for bulk work", BULK_JOBS_MAX),
+            scans: semaphore("reads for long scans", CLIENT_JOBS_MAX / 2),
             client_jobs: Arc::default(),
         }
     }
@@ -79,9 +82,9 @@ impl<E: Env> Readers<E> {
         });
     }
 
-    /// Runs a read for a request, when its turn has come. `None` if its sender has given up by then.
+    /// Runs a read for a long scan, when its turn has come. `None` if its sender has given up by then.
     pub async fn run<T: Send + 'static>(&self, until: Instant, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let _place = self.requests.acquire().await;
+        let _places = (self.scans.acquire().await, self.requests.acquire().await);
         if self.context.env.now() >= until { None } else { Some(self.offload(Lane::Requests, read).await) }
     }
 
