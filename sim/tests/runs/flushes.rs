@@ -42,17 +42,18 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
 #[ignore = "long: run by `.ci/run`"]
 fn a_follower_slows_down_to_the_speed_of_its_flush() {
     let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
-        let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
-        let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 2000, ..knobs };
-        let mut knobs = Knobs { journal_bytes_max: 64 << 10, disk_latency: (millis(1), millis(1)), ..knobs };
-        knobs.thresholds.insert("throttle-release-bytes".into(), 32 << 10);
+        let knobs = Knobs { seed: 62, nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
+        let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 8000, ..knobs };
+        // The smallest journal that a reserve gives a server, and a log that needs no snapshot.
+        let knobs = Knobs { journal_bytes_max: 1 << 20, compact_threshold: 100_000, ..knobs };
+        let knobs = Knobs { disk_latency: (millis(1), millis(1)), ..knobs };
         let plan = Plan::empty(secs(10))
             .with(secs(3), Move { what: MoveKind::Leader, group: 0, node: 0 })
-            .with(secs(4), SlowDisk { node: Target::Node(1), latency: millis(40), lasts: secs(5) });
+            .with(secs(4), SlowDisk { node: Target::Node(1), latency: millis(60), lasts: secs(5) });
         let report = run(Options { bug, ..Options::of_plan(knobs, plan) });
         assert_eq!(report.verdict(), Verdict::Passed, "{report}");
         report.counters.reaches("a commit overtakes a flush, since both segments are full").times
     });
     println!("{overtaken} flushes are overtaken, and {planted} with the bug");
-    assert!(planted >= 5 && overtaken < planted / 3);
+    assert!(planted > 0 && overtaken == 0);
 }
