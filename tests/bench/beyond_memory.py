@@ -354,7 +354,7 @@ class Bench:
             time.sleep(0.5)
             return sum(node.counters().disk_reads for node in self.running()) - before < 10
 
-        wait_until("the disks are idle", is_idle)
+        wait_until("the disks are idle", is_idle, 300)
         for node in self.nodes:
             node.set_read_time(READ_NANOS)
 

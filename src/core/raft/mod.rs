@@ -26,6 +26,7 @@ use std::{fmt::Debug, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
+pub(crate) use group::Prefetch;
 pub(crate) use group::keeps_live_majority;
 pub use group::{Fork, Group, GroupReady, Outgoing, SnapshotUse, Status};
 pub use log::unapplied;

@@ -26,7 +26,7 @@ const DONE_AT: f64 = 0.7;
 /// is for entries that are on their way, and for those of other leaders.
 const LATE_AT: (f64, f64) = (0.35, 0.85);
 /// The same for a flush that is overdue, since those other leaders do not slow down.
-const OVERDUE_AT: (f64, f64) = (0.6, 0.88);
+const OVERDUE_AT: (f64, f64) = (0.55, 0.85);
 
 /// Flushes and formats.
 impl Engine {

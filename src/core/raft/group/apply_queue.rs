@@ -33,6 +33,16 @@ pub(super) struct ApplyQueue {
     misses: u8,
 }
 
+/// What has become of the prefetch for an entry.
+#[derive(Clone, Copy)]
+pub(crate) enum Prefetch {
+    Done,
+    /// It takes too long, so the next try waits for the disk.
+    Hangs,
+    /// The store has put it off, so the miss does not count.
+    NotBegun,
+}
+
 /// Whether the next entry waits for cold rows.
 enum Cold {
     No,
@@ -213,9 +223,13 @@ impl ApplyQueue {
         Some(miss)
     }
 
-    pub fn retry_cold(&mut self, must_wait: bool) {
-        if must_wait && self.is_cold() {
-            self.misses = MISSES_MAX;
+    pub fn retry_cold(&mut self, after: Prefetch) {
+        if self.is_cold() {
+            self.misses = match after {
+                Prefetch::Done => self.misses,
+                Prefetch::Hangs => MISSES_MAX,
+                Prefetch::NotBegun => self.misses.saturating_sub(1),
+            };
         }
         self.cold = Cold::No;
     }

@@ -38,10 +38,9 @@ impl<M: Machine> Group<M> {
         Some((miss, entries.take(ENTRIES_MAX).take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// The rows of [`Self::take_miss`] were read. With `must_wait` they take too long, and the next turn waits for
-    /// them.
-    pub(crate) fn retry_cold(&mut self, must_wait: bool) {
-        self.unapplied.retry_cold(must_wait);
+    /// The next turn tries the entry of [`Self::take_miss`] again.
+    pub(crate) fn retry_cold(&mut self, after: Prefetch) {
+        self.unapplied.retry_cold(after);
     }
 
     /// That of the next read of old entries.

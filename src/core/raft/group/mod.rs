@@ -26,6 +26,7 @@ mod stall;
 mod turn;
 mod witness;
 
+pub(crate) use apply_queue::Prefetch;
 pub use fork::Fork;
 pub(crate) use majority::keeps_live_majority;
 pub use snapshot::SnapshotUse;

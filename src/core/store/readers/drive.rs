@@ -8,10 +8,14 @@ use super::{
 use crate::{
     engine::{EngineError, Miss, View},
     probe::probe,
+    raft::Prefetch,
     store::{Send, Store, damage::blame, requests::read::SCAN_BYTES_MAX},
     types::ShardId,
     wire::{DataReply, Refusal},
 };
+
+/// Bytes that a cold key brings into the caches at least.
+const PAGE_BYTES: usize = 4096;
 
 impl Store {
     /// The node runs each [`Send::Read`] and [`Send::Scan`], so that no turn waits for the disk.
@@ -46,9 +50,14 @@ impl Store {
         (miss, entries): (Box<Miss>, Vec<bytes::Bytes>),
         view: &View,
     ) {
-        let rows = view.prefetcher();
+        if self.throttle_cold_entries(shard) {
+            return;
+        }
         self.readers.entries.insert(shard, 0);
-        let read = move || (Done::Entries(shard), prefetch::entries(&rows, &miss, &entries));
+        // The pages of all shards have to stay in the caches until their turn, or they would be read again and again.
+        let keys_max = self.config.answers_bytes_max as usize / PAGE_BYTES / self.readers.entries.len();
+        let rows = view.prefetcher();
+        let read = move || (Done::Entries(shard), prefetch::entries(&rows, &miss, &entries, keys_max));
         self.readers.submit(Lane::Entries, Some(shard), read);
     }
 
@@ -91,7 +100,7 @@ impl Store {
             }
             Done::Entries(shard) => {
                 self.readers.entries.remove(&shard);
-                self.retry_or_throttle_entries(shard);
+                self.retry_entries(shard, Prefetch::Done);
             }
             Done::Log(shard) => {
                 self.with_group(shard, |group| group.retry_log());
@@ -121,9 +130,13 @@ impl Store {
         self.readers.entries.values_mut().for_each(|ticks| *ticks += 1);
         let late: Vec<_> = self.readers.entries.extract_if(.., |_, ticks| *ticks > ticks_max).collect();
         for (shard, _) in late {
-            self.with_group(shard, |group| group.retry_cold(true));
-            self.dirty.insert(shard);
+            self.retry_entries(shard, Prefetch::Hangs);
         }
+    }
+
+    pub(in crate::store) fn retry_entries(&mut self, shard: ShardId, after: Prefetch) {
+        self.with_group(shard, |group| group.retry_cold(after));
+        self.dirty.insert(shard);
     }
 
     /// Fails with the error of a job.

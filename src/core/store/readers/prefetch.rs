@@ -11,7 +11,7 @@ use crate::{
     wire::{Op, RangeOp, ScanDetail, TxnOp, decode},
 };
 
-/// Keys whose rows are read for entries at once, and the rest of their last entry. They must all stay in the caches.
+/// Keys whose rows one job reads for entries at most, and the rest of their last entry.
 const KEYS_MAX: usize = 512;
 /// Bytes of rows that are read for a command that scans, such as a sweep of deleted rows.
 const COMMAND_SCAN_BYTES: usize = 1 << 20;
@@ -55,12 +55,12 @@ pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usiz
     only_fatal(|| rows.range(miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth))
 }
 
-/// The row that an entry has missed, and those that the commands in `entries` name.
-pub fn entries(rows: &Prefetcher, miss: &Miss, entries: &[Bytes]) -> Result<(), EngineError> {
+/// The row that an entry has missed, and those that the commands in `entries` name: about `keys_max`.
+pub fn entries(rows: &Prefetcher, miss: &Miss, entries: &[Bytes], keys_max: usize) -> Result<(), EngineError> {
     only_fatal(|| {
         let mut wanted = Vec::new();
         for entry in entries {
-            if wanted.len() >= KEYS_MAX {
+            if wanted.len() >= keys_max.clamp(1, KEYS_MAX) {
                 break;
             }
             let commands = decode::<Vec<&[u8]>>(entry).unwrap_or_default();

@@ -17,7 +17,7 @@ use crate::{
     invariant::invariant,
     planted,
     probe::probe,
-    raft::Group,
+    raft::{Group, Prefetch},
     store::Store,
     threshold::{Threshold, threshold},
     types::{Instant, ShardId},
@@ -40,7 +40,7 @@ pub(in crate::store) struct Throttle {
     /// The oldest first.
     appends: VecDeque<RaftMessage>,
     append_bytes: usize,
-    /// Followers that could go on with the entries which they have put off for cold rows.
+    /// Followers whose next entry needs cold rows.
     followers: BTreeSet<ShardId>,
 }
 
@@ -83,20 +83,19 @@ impl Store {
         }
     }
 
-    /// The cold rows for the next entries of `shard` were read. A follower may have megabytes of entries by now, which no
-    /// throttle has seen.
-    pub(in crate::store) fn retry_or_throttle_entries(&mut self, shard: ShardId) {
-        if self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::leads) {
+    /// Whether the prefetch for the next entries of `shard` has to wait. A follower may have megabytes of entries that
+    /// it has put off for cold rows, and that no throttle has seen.
+    pub(in crate::store) fn throttle_cold_entries(&mut self, shard: ShardId) -> bool {
+        let must_wait = self.throttle.lag == FlushLag::Overdue && !self.replicas.group(shard).is_some_and(Group::leads);
+        if must_wait {
             self.throttle.followers.insert(shard);
-            return;
         }
-        self.with_group(shard, |group| group.retry_cold(false));
-        self.dirty.insert(shard);
+        must_wait
     }
 
     fn release_followers(&mut self, now: Instant) {
         while let Some(shard) = self.throttle.followers.pop_first() {
-            self.retry_or_throttle_entries(shard);
+            self.retry_entries(shard, Prefetch::NotBegun);
         }
         let mut bytes = 0;
         while bytes <= RELEASE_BYTES.get() / APPENDS_PART

@@ -31,7 +31,7 @@ const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// Once its inputs have this many bytes a turn takes no more of them: its batch and messages hold several copies.
 const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
 /// A small journal lowers that, down to this.
-const BYTES_PER_TURN_MIN: usize = 256 << 10;
+const BYTES_PER_TURN_MIN: usize = 128 << 10;
 
 /// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
 /// that was paused, does not make all peers look silent.
@@ -179,12 +179,14 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let waits = self.machine.pause_copying(pause.is_some());
         probe!(Commits, waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
         probe!(Commits, waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
-        let released = self.machine.throttle_writes(self.steady.at(clock), self.engine.flush_lag());
+        let lag = self.engine.flush_lag();
+        let released = self.machine.throttle_writes(self.steady.at(clock), lag);
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
         // The entries and rows of a turn have to fit into a segment of the journal, beside those of the last ones.
-        let bytes_max = BYTES_PER_TURN.get().min((self.engine.segment_bytes() / 4).max(BYTES_PER_TURN_MIN));
+        let room = self.engine.segment_bytes() / if lag == FlushLag::None { 4 } else { 16 };
+        let bytes_max = BYTES_PER_TURN.get().min(room.max(BYTES_PER_TURN_MIN));
         while count < INPUTS_PER_TURN.get() && bytes < bytes_max {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
