@@ -1,5 +1,5 @@
 //! The engine's journal. A commit appends a record and needs one sync of a few bytes; redb alone would sync twice and
-//! write whole pages. The file has two segments. While commits fill one, a [flush](crate::engine::tree::flush) writes
+//! write whole pages. The file has two segments. While commits fill one, a [flush](crate::engine::tree) writes
 //! the batches of the other to redb. After a crash the batches that redb lacks are read from here.
 //!
 //! The file has a fixed length and is written once when it is created. So a sync writes no metadata, and an append
