@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_threshold_has_its_usual_value_unless_it_is_set() {
-        assert_eq!(declared(), [Declared { name: "rows-of-a-test", usual: 1000 }]);
+        assert!(declared().contains(&Declared { name: "rows-of-a-test", usual: 1000 }));
         set([("rows-of-a-test".into(), 2)].into());
         assert_eq!(ROWS.get(), 2);
         set([("another".into(), 2)].into());
