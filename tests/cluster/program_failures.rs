@@ -113,7 +113,8 @@ fn the_client_leaves_a_paused_node_and_returns_to_it() {
         let retries = async { assert_eq!(retrier.set("retried", "1").await, Ok(())) };
         // This client's own time-out never passes, since its caller gives up first.
         let gives_up = async {
-            assert!(timeout(Duration::from_millis(1100), impatient.get("node")).await.is_err());
+            let answer = timeout(Duration::from_millis(1100), impatient.get("node")).await;
+            assert!(answer.is_err(), "the read did not wait for the paused node: {answer:?}");
             assert_eq!(timeout(PATIENCE, node_of(&impatient)).await.unwrap(), "second");
         };
         tokio::join!(reads, writes, retries, gives_up);
