@@ -37,11 +37,16 @@ pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<
         let mut census = Census::default();
         let mut stores = vec![router.rpc().own_address().to_owned()];
         let (mut members, mut asked) = (Vec::new(), BTreeSet::from_iter(stores.clone()));
+        let mut has_answer = false;
         while !stores.is_empty() || !members.is_empty() {
-            ask_nodes(router, &stores, &members, &mut census).await;
+            has_answer |= ask_nodes(router, &stores, &members, &mut census).await;
             let mut is_new = |address: &String| asked.insert(address.clone());
             stores = census.silent().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
             members = census.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
+        }
+        // All others are found through this node's own answer. Without it, the census would say that nobody is left.
+        if !has_answer {
+            return Err(Error::new(Cause::NoProphet, "this node does not say what it holds; try again"));
         }
         // An administrator may have to name a store that this node has not heard of.
         router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
@@ -82,12 +87,15 @@ async fn ask_for_files_aside<E: Env>(router: &Router<E>, census: &Census) -> BTr
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) {
+/// Returns whether any store gave its inventory.
+async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) -> bool {
     let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, PATIENCE));
     let request = || Request::Prophet(ProphetRequest::Knowledge);
     let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), PATIENCE));
     let (of_stores, of_members) = join(join_all(of_stores), join_all(of_members)).await;
+    let has_answer = of_stores.iter().any(|answer| matches!(answer, Ok(Response::Inventory(_))));
     for answer in of_stores.into_iter().chain(of_members).flatten() {
         census.add_answer(answer);
     }
+    has_answer
 }
