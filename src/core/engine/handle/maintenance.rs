@@ -178,7 +178,8 @@ impl Engine {
         };
         let mut tree = self.tree();
         let backlog = self.memtable().backlog();
-        let (remedies, health) = (&self.0.remedies, &*self.0.health);
+        let remedies = &self.0.remedies;
+        let health = &*self.0.health;
         let parts = Parts { tree: &mut tree, backlog, count_removals, remedies, health };
         reclaimer.look(parts, disk, path, live).inspect_err(|error| self.fail(error))
     }

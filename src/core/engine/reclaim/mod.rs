@@ -110,7 +110,8 @@ impl Reclaimer {
         live: Option<Live>,
         available: u64,
     ) -> Result<(u64, Option<Shrinking>), EngineError> {
-        let (is_short, pages) = (available < self.reserve, occupied(disk, path)?);
+        let is_short = available < self.reserve;
+        let pages = occupied(disk, path)?;
         let live = match live {
             Some(live) => live,
             None if pages > self.slack_bytes_max => Live { rows: 0, logs: tree.bytes_used()? / PAGES_PER_ROWS },

@@ -235,7 +235,8 @@ impl Deferred {
     /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the next one of the round
     /// and those behind it, round the end. Gives the rows that stay, and the slice.
     pub fn exchange(&self, run: Arc<Run>, share: f64, (least, most): (usize, usize)) -> (Deferred, Slice) {
-        let (flush, number) = (run.flush, self.first_run + self.runs.len() as u32);
+        let flush = run.flush;
+        let number = self.first_run + self.runs.len() as u32;
         let (mut all, mut bytes, mut old) = (Vec::with_capacity(self.len() + run.rows().count()), self.bytes, 0);
         for (offset, row) in run.rows() {
             let rank = old + self.count_before(old, row.key);
@@ -272,7 +273,8 @@ impl Deferred {
 
     /// The number of rows from the `nth` on that come before `key`. It costs the logarithm of that number.
     fn count_before(&self, nth: usize, key: &[u8]) -> usize {
-        let (rest, is_before) = (&self.slots[nth..], |slot: &Slot| self.row_at(*slot).key < key);
+        let rest = &self.slots[nth..];
+        let is_before = |slot: &Slot| self.row_at(*slot).key < key;
         let mut end = 1;
         while rest.get(end - 1).is_some_and(is_before) {
             end *= 2;

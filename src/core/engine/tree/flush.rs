@@ -218,7 +218,8 @@ impl Flush {
                 self.before.in_tree(records[0].table).prefetch(records.iter().map(|record| record.key).collect())?;
             }
             for record in records {
-                let (table, key) = (record.table, Key::new(record.key));
+                let table = record.table;
+                let key = Key::new(record.key);
                 let pointer = self.before.pointer(table, &key)?;
                 let Some(pointer) = pointer.filter(|pointer| pointer.offset == record.offset) else { continue };
                 if !pointer.is_of(&key, record.value) {

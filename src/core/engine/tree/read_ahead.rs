@@ -114,7 +114,8 @@ impl<I: Iterator<Item = Row<Located>>> ReadAhead<I> {
 
     /// Replaces the pointers of neighbours by their values, as far as these are sound. False if they are cold.
     fn read_run(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
-        let (first, last) = (&run[0].0, &run[run.len() - 1].0);
+        let first = &run[0].0;
+        let last = &run[run.len() - 1].0;
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
         let length = (last.offset - first.offset) as usize + last.bytes as usize;
         self.buffer.resize(self.buffer.len().max(length), 0);

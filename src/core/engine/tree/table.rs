@@ -137,7 +137,8 @@ impl Cursor {
     fn read_cold(&mut self) -> Result<(), EngineError> {
         self.range = None;
         let next = self.row.as_ref().map_or_else(|| self.start.clone(), |(key, _)| [key.value(), &[0]].concat());
-        let (table, scan_end) = (self.table.counts_as, Some(self.end.clone()));
+        let table = self.table.counts_as;
+        let scan_end = Some(self.end.clone());
         Patience::admit_wait(Miss { table, key: next.clone(), is_value: false, scan_end })?;
         self.table.pages()?.read_ahead(&next, &self.end, self.leaves)?;
         self.leaves = LEAVES_AHEAD.1.min(2 * self.leaves);

@@ -85,7 +85,8 @@ impl<M: Machine> Group<M> {
 
     /// A turn gives the read out again. Its read index is applied, so any later view shows a moment during the read.
     pub(crate) fn resume_read(&mut self, token: Token) {
-        let (index, now) = (self.row.applied, self.now());
+        let index = self.row.applied;
+        let now = self.now();
         self.reads.resume(token, index, now);
     }
 }
