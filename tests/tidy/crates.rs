@@ -62,3 +62,11 @@ fn only_the_core_has_debug_assertions() {
     let wrong = wrong_lines(&folders, |line| line.contains("debug_assert"));
     assert!(wrong.is_empty(), "use `assert!`:\n{}", wrong.join("\n"));
 }
+
+/// A caller that compared the text of a status would miss the other errors with the same cause.
+#[test]
+fn only_the_edges_of_the_etcd_layer_see_a_status() {
+    let folders = ["src/etcd/host", "src/etcd/mvcc", "src/etcd/write", "src/etcd/watch"];
+    let wrong = wrong_lines(&folders, |line| super::words(line).any(|word| word == "Status"));
+    assert!(wrong.is_empty(), "use `Error` and its `Cause`:\n{}", wrong.join("\n"));
+}

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use super::{ROOT, code, files};
 
-const FOLDERS: [&str; 3] = ["src/service", "src/core/store", "src/core/engine"];
+const FOLDERS: [&str; 4] = ["src/etcd", "src/service", "src/core/store", "src/core/engine"];
 
 /// The paragraph after `Invariant:`, or the items after `Invariants:`, each as one line.
 fn stated(source: &str) -> Vec<String> {
@@ -25,7 +25,7 @@ fn each_stated_invariant_names_a_check_that_exists() {
     let root = Path::new(ROOT);
     let read = |path: &Path| fs::read_to_string(path).unwrap();
     let sources: Vec<_> = FOLDERS.iter().flat_map(|folder| files(folder, "rs")).collect();
-    let tests = [sources.clone(), files("tests", "rs"), files("sim/tests", "rs")].concat();
+    let tests = [sources.clone(), files("tests", "rs"), files("sim/tests", "rs"), files("sim/etcd", "rs")].concat();
     let tests: String = tests.iter().map(|path| read(path)).collect();
     let letters = read(&root.join("sim/story/src/invariant.rs"));
     let exists = |check: &str, path: &Path| match check.replace('`', "").split(' ').collect::<Vec<_>>()[..] {

@@ -1,19 +1,19 @@
-//! The status of gRPC for each cause.
+//! Translates between the errors of the node and those of the layer.
 
-use matrixkv_etcd::{Code, Status};
+use matrixkv_etcd::{self as layer, Code, Status};
 
 use crate::error::{Cause, Error, Outcome};
 
-pub(super) fn status_of(error: Error) -> Status {
+pub(super) fn layer_error(error: Error) -> layer::Error {
     if error.outcome() == Outcome::Unknown {
-        return Status::TIMED_OUT;
+        return layer::Error::UNKNOWN;
     }
     match error.cause() {
         // The layer makes its own requests, so its client has done nothing wrong. A retry would be in vain all the same.
         Cause::Invalid | Cause::StaleNumber { .. } | Cause::Unauthenticated | Cause::Denied => {
-            Status::new(Code::FAILED_PRECONDITION, format!("matrixkv: {error}"))
+            layer::Error::refused(Code::FAILED_PRECONDITION, error)
         }
-        Cause::DiskFull { .. } => Status::NO_SPACE,
+        Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),
         Cause::Starting
         | Cause::Stopping
         | Cause::NeedsVersion { .. }
@@ -24,7 +24,7 @@ pub(super) fn status_of(error: Error) -> Status {
         | Cause::Overloaded
         | Cause::NoMemory
         | Cause::ValueLost
-        | Cause::Internal => Status::unavailable(error),
+        | Cause::Internal => layer::Error::unavailable(error),
     }
 }
 

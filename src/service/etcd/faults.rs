@@ -5,7 +5,7 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use matrixkv_etcd::{Host, Pending, Status};
+use matrixkv_etcd::{Error, Host, Pending};
 
 use crate::{
     buggify::{Pause, buggify, hold},
@@ -49,7 +49,7 @@ pub(super) fn call<E: Env, H: Host + Clone>(
 }
 
 fn refused<'a, T: Send + 'a>() -> Pending<'a, T> {
-    ready(Err(Status::unavailable("the simulator has refused the call"))).boxed()
+    ready(Err(Error::unavailable("the simulator has refused the call"))).boxed()
 }
 
 fn begin_late<'a, T: 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<'a, T> {
@@ -61,7 +61,7 @@ fn answer_late<'a, T: Send + 'a>(pause: Pause, call: Pending<'a, T>) -> Pending<
 }
 
 fn lose_answer<'a, T: 'a>(call: Pending<'a, T>) -> Pending<'a, T> {
-    call.map(|_| Err(Status::TIMED_OUT)).boxed()
+    call.map(|_| Err(Error::UNKNOWN)).boxed()
 }
 
 /// The caller hears at once that the outcome is unknown, and the call begins after `pause`.
@@ -76,5 +76,5 @@ fn postpone<H: Host + Clone, T: Send + 'static>(
         let _ = call(&own_host).await;
     };
     host.spawn("postponed etcd call", task.boxed());
-    ready(Err(Status::TIMED_OUT)).boxed()
+    ready(Err(Error::UNKNOWN)).boxed()
 }

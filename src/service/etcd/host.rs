@@ -1,27 +1,25 @@
-//! A node, as the etcd layer uses it. Its rows pass no check of a user, and do not count as requests of clients.
+//! A node, as the etcd layer uses it.
 
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use matrixkv_etcd::{Host, Node, Pending, Permit, Pool, RowPage, Space, Status, rows::RESERVED};
+use matrixkv_etcd::{Error, Host, Node, Pending, Permit, Pool, rows::RESERVED};
 
-use super::{error::status_of, faults};
+use super::{error::layer_error, faults};
 use crate::{
-    budget::PAGE_BYTES_MAX,
     env::Env,
-    error::Error,
     front::Front,
-    router::{CallError, Origin, Router, Scanned},
+    router::{CallError, Router},
     status::Check,
     types::{ClusterVersion, Instant, KeyRange, StoreId},
-    wire::{Edit, EtcdMessage, Forwarded, Program, Ran, Response, ScanDetail, StoreInfo},
+    wire::{EtcdMessage, Forwarded, Response, StoreInfo},
 };
 
 #[derive(Clone)]
 pub(super) struct NodeHost<E: Env> {
-    front: Front<E>,
-    router: Router<E>,
+    pub front: Front<E>,
+    pub router: Router<E>,
 }
 
 impl<E: Env> NodeHost<E> {
@@ -65,7 +63,7 @@ impl<E: Env> Host for NodeHost<E> {
 
     fn readiness(&self) -> Pending<'_, ()> {
         let judge = |checks: Vec<Check>| match checks.into_iter().find(Check::fails).and_then(|check| check.trouble) {
-            Some(trouble) => Err(Status::unavailable(trouble)),
+            Some(trouble) => Err(Error::unavailable(trouble)),
             None => Ok(()),
         };
         self.front.readiness(false).map(judge).boxed()
@@ -84,8 +82,8 @@ impl<E: Env> Host for NodeHost<E> {
         self.front.count_watches(watchers, events);
     }
 
-    fn demand_version(&self) -> Result<(), Status> {
-        self.router.demand_version(ClusterVersion::ETCD).map_err(status_of)
+    fn demand_version(&self) -> Result<(), Error> {
+        self.router.demand_version(ClusterVersion::ETCD).map_err(layer_error)
     }
 
     fn knows(&self, version: ClusterVersion) -> bool {
@@ -97,43 +95,12 @@ impl<E: Env> Host for NodeHost<E> {
     }
 
     fn is_reserved(&self) -> Pending<'_, bool> {
-        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(status_of)).boxed()
+        self.router.is_reserved().map(|is_reserved| is_reserved.map_err(layer_error)).boxed()
     }
 
     fn reserve(&self) -> Pending<'_, ()> {
         // The reservation is no write of the client, so that write has not happened.
-        async move { self.front.reserve_range().await.map_err(|error| status_of(error.without_effect())) }.boxed()
-    }
-
-    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        faults::read::<E, _>(self.router.get(key).map(|value| value.map_err(status_of)).boxed())
-    }
-
-    fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
-        let rows = |page: Result<Scanned, Error>| page.map(|page| (page.rows, page.next)).map_err(status_of);
-        faults::read::<E, _>(
-            self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed(),
-        )
-    }
-
-    fn size(&self, range: KeyRange) -> Pending<'_, u64> {
-        self.router.size(range).map(|bytes| bytes.map_err(status_of)).boxed()
-    }
-
-    fn count(&self, range: KeyRange) -> Pending<'_, u64> {
-        let counted =
-            self.router.scan_for(Origin::default(), range, usize::MAX, PAGE_BYTES_MAX as usize, ScanDetail::Count);
-        counted.map(|counted| counted.map(|counted| counted.count).map_err(status_of)).boxed()
-    }
-
-    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
-        faults::write::<E, _>(self, move |host| {
-            host.front.transact_for_layer(program, space).map(|ran| ran.map_err(status_of)).boxed()
-        })
-    }
-
-    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
-        self.router.by_shard(rows)
+        async move { self.front.reserve_range().await.map_err(|error| layer_error(error.without_effect())) }.boxed()
     }
 
     fn full_nodes(&self) -> Vec<u64> {
@@ -186,9 +153,9 @@ impl<E: Env> Host for NodeHost<E> {
         let reply = move |response| match response {
             Ok(Response::Etcd(EtcdMessage(reply))) => Ok(reply),
             Err(CallError::NotSent) | Ok(Response::NotForwarded) => {
-                Err(Status::unavailable(format_args!("{} cannot be reached", StoreId(node))))
+                Err(Error::unavailable(format_args!("{} cannot be reached", StoreId(node))))
             }
-            _ => Err(Status::TIMED_OUT),
+            _ => Err(Error::UNKNOWN),
         };
         faults::call::<E, _>(self, move |host| {
             host.router.call_store(StoreId(node), Forwarded::Etcd(EtcdMessage(message)), timeout).map(reply).boxed()

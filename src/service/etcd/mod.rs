@@ -5,6 +5,7 @@ mod error;
 mod faults;
 mod host;
 mod peer;
+mod storage;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -23,15 +24,15 @@ use crate::{
     wire::StoreInfo,
 };
 
-use self::{error::status_of, host::NodeHost, peer::Client};
+use self::{error::layer_error, host::NodeHost, peer::Client};
 
 /// The pause before another attempt to prepare the layer.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The layer of the node with this front.
 pub(crate) fn layer<E: Env>(front: &Front<E>, router: &Router<E>, config: &Config) -> Arc<Layer> {
-    let layer =
-        Arc::new(Layer::new(Box::new(NodeHost::new(front.clone(), router.clone())), config, client_url(config)));
+    let host = Box::new(NodeHost::new(front.clone(), router.clone()));
+    let layer = Arc::new(Layer::new(host.clone(), host, config, client_url(config)));
     front.set_layer(&layer);
     layer
 }
@@ -74,7 +75,7 @@ impl AnyHandler for Connection {
 
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
         // Only calls take POST, and the pages are all for probes.
-        (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &status_of(error)))
+        (request.method() == Method::POST).then(|| Connection::refusal(request.headers(), &layer_error(error).into()))
     }
 
     fn needs_listener(&self, request: &Request) -> bool {

@@ -51,7 +51,10 @@ impl<E: Env> Client<E> {
 }
 
 impl<E: Env> Peer for Client<E> {
-    fn sign_in<'a>(&'a self, login: Option<(&'a str, &'a [u8])>) -> Pending<'a, Box<dyn matrixkv_etcd::Caller>> {
+    fn sign_in<'a>(
+        &'a self,
+        login: Option<(&'a str, &'a [u8])>,
+    ) -> Pending<'a, Box<dyn matrixkv_etcd::Caller>, Status> {
         async move {
             let token = login.map(|(name, secret)| Token::new(secret, Some(name.to_owned())));
             let token = token.or_else(|| self.certified_name.clone().map(Token::certified));
@@ -105,8 +108,8 @@ impl<E: Env> matrixkv_etcd::Caller for SignedIn<E> {
         kind: &'static str,
         key: Bytes,
         bytes: usize,
-        call: Pending<'a, Bytes>,
-    ) -> Pending<'a, Bytes> {
+        call: Pending<'a, Bytes, Status>,
+    ) -> Pending<'a, Bytes, Status> {
         async move {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| error_of(failed.insert(status))));

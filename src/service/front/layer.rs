@@ -37,14 +37,14 @@ impl<E: Env> Front<E> {
     /// The keyspaces of the cluster.
     pub(super) async fn all_keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
         let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(Vec::new()) };
-        let reports = layer.report().await.map_err(|status| Error::new(Cause::Unavailable, status.to_string()))?;
+        let reports = layer.report().await.map_err(|why| Error::new(Cause::Unavailable, why.to_string()))?;
         Ok(reports.into_iter().map(figures).collect())
     }
 
     /// See [`Layer::wait_for_repair`]. The repair would take the rows that a tool writes before it for restored ones.
     pub(super) async fn wait_for_keyspaces(&self) -> Result<(), Error> {
         let Some(layer) = self.layer.get().and_then(|layer| layer.upgrade()) else { return Ok(()) };
-        layer.wait_for_repair().await.map_err(|status| Error::new(Cause::Unavailable, status.to_string()))
+        layer.wait_for_repair().await.map_err(|why| Error::new(Cause::Unavailable, why.to_string()))
     }
 
     /// The keyspaces as this node knows them, see [`Layer::own_report`].

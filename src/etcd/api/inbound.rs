@@ -1,0 +1,153 @@
+//! The messages of a call as they arrive, by gRPC or as JSON. Their bytes count in `memory-max` from the first one on.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
+use http_body_util::BodyExt;
+use hyper::body::Frame;
+use matrixkv_base::types::Instant;
+use prost::Message;
+use serde_json::{Deserializer, Value};
+
+use super::json;
+use crate::{
+    format::{
+        Status,
+        grpc::{self, decode},
+        schema::Field,
+    },
+    host::{Budget, Permit, Pool},
+    mvcc::Shared,
+};
+
+/// Bytes of a message of a streaming call, which has two keys at most.
+const STREAMED_BYTES_MAX: usize = 64 << 10;
+/// Commas and braces of a JSON message. Each stands for a value, which takes many times their memory.
+const JSON_VALUES_MAX: usize = 1 << 16;
+/// A long message gets more time whenever so many bytes have arrived, so that a distant client can send it.
+const PROGRESS_BYTES: usize = 64 << 10;
+
+pub(crate) struct Inbound {
+    shared: Arc<Shared>,
+    body: Body,
+    /// The fields of a request, if the call has JSON.
+    json: Option<&'static [Field]>,
+    buffer: BytesMut,
+    permits: Vec<Permit<'static>>,
+    /// Whether the call has one request. A stream may be idle between its messages.
+    is_single: bool,
+    /// The time at which the message that has begun is overdue, unless the buffer reaches this length before.
+    due: Option<(Instant, usize)>,
+}
+
+impl Inbound {
+    pub fn new(shared: Arc<Shared>, body: Body, json: Option<&'static [Field]>) -> Inbound {
+        Inbound { shared, body, json, buffer: BytesMut::new(), permits: Vec::new(), is_single: false, due: None }
+    }
+
+    /// The only message of the call, encoded as protobuf. Its memory counts until `self` is dropped.
+    pub async fn only(&mut self) -> Result<Bytes, Status> {
+        self.is_single = true;
+        let bytes_max = self.shared.limits.message_bytes();
+        let message = match self.json {
+            Some(fields) => {
+                // base64 takes four bytes for three.
+                while self.fill().await? {
+                    if self.buffer.len() > bytes_max / 3 * 4 {
+                        return Err(Status::TOO_LARGE);
+                    }
+                }
+                // An empty body stands for a message without fields.
+                self.take_json(fields)?.or_else(|| self.is_used_up().then(Bytes::new))
+            }
+            None => self.next_encoded(bytes_max).await?,
+        };
+        let message = message.ok_or_else(|| Status::invalid("the request is missing or incomplete"))?;
+        while self.is_used_up() && self.fill().await? {}
+        if self.is_used_up() { Ok(message) } else { Err(Status::invalid("this call takes one request")) }
+    }
+
+    /// The next message of a stream; `None` after the last. Nothing is lost if the future is dropped.
+    pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        let message = self.next_encoded(STREAMED_BYTES_MAX).await?;
+        self.due = None;
+        if self.buffer.is_empty() {
+            (self.buffer, self.permits) = Default::default();
+        }
+        Ok(message.map(decode).transpose()?)
+    }
+
+    async fn next_encoded(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+        loop {
+            let message = match self.json {
+                Some(fields) => self.take_json(fields)?,
+                None => grpc::take_message(&mut self.buffer, bytes_max)?,
+            };
+            if message.is_some() {
+                return Ok(message);
+            }
+            if self.buffer.len() > bytes_max + grpc::PREFIX_BYTES {
+                return Err(Status::TOO_LARGE);
+            }
+            if !self.fill().await? {
+                return if self.is_used_up() { Ok(None) } else { Err(Status::invalid("the request is incomplete")) };
+            }
+        }
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.buffer.is_empty() || self.json.is_some() && self.buffer.trim_ascii().is_empty()
+    }
+
+    /// Reads more bytes. False at their end.
+    pub async fn fill(&mut self) -> Result<bool, Status> {
+        let frame = match self.body.frame().now_or_never() {
+            Some(frame) => frame,
+            None => self.wait_for_frame().await?,
+        };
+        let Some(frame) = frame else { return Ok(false) };
+        let frame = frame.map_err(|error| Status::invalid(format_args!("the request broke off: {error}")))?;
+        let Ok(data) = frame.into_data() else { return Ok(false) };
+        if self.buffer.len() + data.len() > Budget::UNCOUNTED {
+            // A stream that is never empty would else keep the permits of all that it has sent.
+            if self.buffer.len() <= Budget::UNCOUNTED {
+                self.permits.clear();
+            }
+            self.permits.push(self.shared.host.memory(Pool::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
+        }
+        self.buffer.extend_from_slice(&data);
+        Ok(true)
+    }
+
+    /// A message that has begun must end or grow by [`PROGRESS_BYTES`] within the deadline of a request.
+    async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Status> {
+        if !self.is_single && self.is_used_up() && self.body.size_hint().lower() == 0 {
+            return Ok(self.body.frame().await);
+        }
+        let (host, length) = (&*self.shared.host, self.buffer.len());
+        self.due.take_if(|(_, enough)| length >= *enough);
+        let (due, _) = *self.due.get_or_insert((host.now() + self.shared.limits.deadline, length + PROGRESS_BYTES));
+        let late = || Status::unavailable("the request did not arrive in time (limits.request-deadline)");
+        host.within(due.since(host.now()), self.body.frame()).await.ok_or_else(late)
+    }
+
+    /// Takes the first JSON value from the buffer, if it has arrived whole.
+    fn take_json(&mut self, fields: &[Field]) -> Result<Option<Bytes>, Status> {
+        if self.buffer.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > JSON_VALUES_MAX {
+            return Err(Status::TOO_MANY_OPS);
+        }
+        let mut values = Deserializer::from_slice(&self.buffer).into_iter::<Value>();
+        let value = match values.next() {
+            Some(Ok(value)) => value,
+            Some(Err(error)) if !error.is_eof() => {
+                return Err(Status::invalid(format_args!("the JSON is malformed: {error}")));
+            }
+            _ => return Ok(None),
+        };
+        let length = values.byte_offset();
+        self.buffer.advance(length);
+        Ok(Some(json::to_protobuf(&value, fields)?.into()))
+    }
+}

@@ -1,0 +1,147 @@
+//! Translates between JSON and protobuf, as etcd's gateway does: bytes are base64, and long numbers are strings.
+
+use std::io::Write;
+
+use base64::{
+    Engine, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig, general_purpose::STANDARD},
+};
+use prost::encoding::{WireType, encode_key, encode_varint};
+use serde_json::{Value, json};
+
+use crate::format::{
+    Status,
+    schema::{Field, Kind, Wire, next_field},
+};
+
+const ANY_PADDING: GeneralPurposeConfig =
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
+const ALPHABETS: [GeneralPurpose; 2] =
+    [GeneralPurpose::new(&alphabet::STANDARD, ANY_PADDING), GeneralPurpose::new(&alphabet::URL_SAFE, ANY_PADDING)];
+
+/// The message with `fields` that `value` stands for.
+pub(crate) fn to_protobuf(value: &Value, fields: &[Field]) -> Result<Vec<u8>, Status> {
+    let mut message = Vec::new();
+    for (name, value) in value.as_object().ok_or_else(|| Status::invalid("a message must be a JSON object"))? {
+        // As in etcd, whose clients rely on it.
+        let Some(field) = fields.iter().find(|field| is_name_of(field, name)) else { continue };
+        match value {
+            Value::Null => {}
+            Value::Array(values) if field.is_repeated => {
+                values.iter().try_for_each(|value| put(field, value, &mut message))?
+            }
+            _ if field.is_repeated => return Err(Status::invalid(format_args!("{} must be a list", field.name))),
+            value => put(field, value, &mut message)?,
+        }
+    }
+    Ok(message)
+}
+
+/// `range_end` may also be written `rangeEnd`.
+fn is_name_of(field: &Field, name: &str) -> bool {
+    let letters = field.name.bytes().filter(|letter| *letter != b'_');
+    field.name == name || letters.map(|letter| letter.to_ascii_lowercase()).eq(name.to_ascii_lowercase().bytes())
+}
+
+/// A whole number such as `10.0` or `1e3`, as languages write it that have only floats. Beyond 2^53 it may be rounded.
+fn whole(value: &Value) -> Option<i64> {
+    let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
+    (number.fract() == 0.0 && number.abs() < (1_u64 << 53) as f64).then_some(number as i64)
+}
+
+fn put(field: &Field, value: &Value, message: &mut Vec<u8>) -> Result<(), Status> {
+    let wrong = |expected: &str| Status::invalid(format_args!("{} must be {expected}", field.name));
+    let text = value.as_str();
+    let signed = || value.as_i64().or_else(|| text?.parse().ok()).or_else(|| whole(value)).map(|number| number as u64);
+    let owned;
+    let wire = match field.kind {
+        Kind::Signed => Wire::Number(signed().ok_or_else(|| wrong("a whole number of 64 bits"))?),
+        Kind::Unsigned => {
+            let number = value.as_u64().or_else(|| text?.parse().ok()).or_else(|| whole(value)?.try_into().ok());
+            Wire::Number(number.ok_or_else(|| wrong("a whole number from 0"))?)
+        }
+        Kind::Enum => {
+            let by_name = field.values.iter().position(|name| Some(*name) == text).map(|place| place as u64);
+            let number = by_name.or_else(signed).filter(|number| *number < field.values.len() as u64);
+            Wire::Number(number.ok_or_else(|| wrong(&format!("one of {}", field.values.join(", "))))?)
+        }
+        Kind::Bool => Wire::Number(value.as_bool().ok_or_else(|| wrong("true or false"))?.into()),
+        Kind::Text => Wire::Bytes(text.ok_or_else(|| wrong("a string"))?.as_bytes()),
+        Kind::Bytes => {
+            let decode = |text: &str| ALPHABETS.iter().find_map(|alphabet| alphabet.decode(text).ok());
+            // `base64` and MIME encoders break their lines.
+            let decoded = text.and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
+            owned = decoded.ok_or_else(|| wrong("a string in base64"))?;
+            Wire::Bytes(&owned)
+        }
+        Kind::Message(fields) => {
+            owned = to_protobuf(value, fields())?;
+            Wire::Bytes(&owned)
+        }
+    };
+    match wire {
+        Wire::Number(number) => {
+            encode_key(field.number, WireType::Varint, message);
+            encode_varint(number, message);
+        }
+        Wire::Bytes(bytes) => {
+            encode_key(field.number, WireType::LengthDelimited, message);
+            encode_varint(bytes.len() as u64, message);
+            message.extend_from_slice(bytes);
+        }
+    }
+    Ok(())
+}
+
+/// Appends a message that this server has encoded. Like protobuf, it leaves out fields with their default.
+pub(crate) fn write(message: &[u8], fields: &[Field], out: &mut Vec<u8>) {
+    out.push(b'{');
+    let start = out.len();
+    for field in fields {
+        let (mut rest, mut count) = (message, 0);
+        while let Some((number, value)) = next_field(&mut rest) {
+            if number != field.number {
+                continue;
+            }
+            if out.len() > start {
+                out.push(b',');
+            }
+            if count == 0 {
+                let opening = ["\"", field.name, if field.is_repeated { "\":[" } else { "\":" }];
+                opening.iter().for_each(|text| out.extend_from_slice(text.as_bytes()));
+            }
+            count += 1;
+            write_value(field, value, out);
+        }
+        if field.is_repeated && count > 0 {
+            out.push(b']');
+        }
+    }
+    out.push(b'}');
+}
+
+fn write_value(field: &Field, value: Wire<'_>, out: &mut Vec<u8>) {
+    let written = match (field.kind, value) {
+        (Kind::Message(fields), Wire::Bytes(message)) => return write(message, fields(), out),
+        (Kind::Signed, Wire::Number(number)) => write!(out, "\"{}\"", number as i64),
+        (Kind::Unsigned, Wire::Number(number)) => write!(out, "\"{number}\""),
+        (Kind::Enum, Wire::Number(number)) => write!(out, "\"{}\"", field.values[number as usize]),
+        (Kind::Bool, Wire::Number(number)) => write!(out, "{}", number != 0),
+        (Kind::Bytes, Wire::Bytes(bytes)) => write!(out, "\"{}\"", STANDARD.encode(bytes)),
+        (Kind::Text, Wire::Bytes(text)) => write!(out, "{}", json!(String::from_utf8_lossy(text))),
+        _ => unreachable!("codec and table come from one declaration"),
+    };
+    written.expect("a vector takes all bytes");
+}
+
+/// The body of a call that has failed.
+pub(crate) fn error(status: &Status) -> Vec<u8> {
+    json!({ "error": status.message, "code": status.code.0, "message": status.message }).to_string().into()
+}
+
+/// The last line of a stream that has failed.
+pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
+    let http = http::StatusCode::from_u16(status.code.http()).ok().and_then(|code| code.canonical_reason());
+    let error = json!({ "grpc_code": status.code.0, "http_code": status.code.http(), "message": status.message, "http_status": http });
+    format!("{}\n", json!({ "error": error })).into()
+}

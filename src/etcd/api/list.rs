@@ -1,0 +1,145 @@
+//! Answers a list of any length in bounded memory. gRPC names the length of a message before its bytes. So a first pass
+//! measures a long list, and a second one reads it again at the same revision, and sends it in pieces.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use matrixkv_base::probe::probe;
+use prost::{Message, encoding::message};
+
+use super::{json, outbound::Outbound};
+use crate::{
+    format::{
+        Cause, Error, Status,
+        grpc::{self, PREFIX_BYTES},
+        proto::{KeyValue, RangeRequest, RangeResponse},
+    },
+    host::{Budget, Permit, Pool, holding},
+    mvcc::{
+        Draft, Mirror, View,
+        range::{Listing, bytes_of},
+    },
+};
+
+/// A list with more bytes than so many pages is long.
+const SHORT_PAGES: usize = 4;
+/// The number of [`RangeResponse::kvs`].
+const KVS_FIELD: u32 = 2;
+/// The longest message that clients of gRPC take, less room for the other fields.
+const BYTES_MAX: usize = i32::MAX as usize - 256;
+/// The pause after a failed read, and while there is no memory.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The keys of a long list, which are measured and not sent yet.
+pub(crate) struct LongList {
+    /// It names the revision.
+    request: RangeRequest,
+    generation: u64,
+    keys: usize,
+    /// Of their fields in the message.
+    bytes: usize,
+}
+
+/// Answers an [ascending](RangeRequest::is_ascending) request. The response of a long list lacks its keys.
+pub(crate) async fn read(mirror: &Mirror, request: &RangeRequest) -> Result<(RangeResponse, Option<LongList>), Error> {
+    let draft = Draft::new(View::new(mirror));
+    request.check_revision(&draft.view).await?;
+    // One key beyond the limit shows that there are more.
+    let mut listing = Listing::new(&draft, request, request.keys_max().saturating_add(1));
+    let mut response = RangeResponse::default();
+    let mut budget = Some(Budget::new(mirror.host(), Pool::Answers, SHORT_PAGES * mirror.limits().part_bytes));
+    let (mut keys, mut bytes) = (0, 0);
+    while let Some(page) = next_page(mirror, &mut listing).await? {
+        for kv in page {
+            response.more = keys == request.keys_max();
+            if response.more {
+                break;
+            }
+            (keys, bytes) = (keys + 1, bytes + message::encoded_len(KVS_FIELD, &kv));
+            if budget.as_mut().is_some_and(|budget| budget.take(bytes_of(&kv)).is_ok()) {
+                response.kvs.push(kv);
+            } else {
+                (budget, response.kvs) = (None, Vec::new());
+            }
+        }
+        if bytes > BYTES_MAX {
+            return Err(Error::exhausted("the answer exceeds the 2 GB of a message; ask for fewer keys"));
+        }
+    }
+    let head = draft.view.head().await?;
+    (response.header, response.count) = (mirror.shared.header(head.revision), listing.count);
+    let long = budget.is_none().then(|| {
+        let revision = if request.revision > 0 { request.revision } else { head.revision };
+        LongList { request: RangeRequest { revision, ..request.clone() }, generation: head.generation, keys, bytes }
+    });
+    Ok((response, long))
+}
+
+impl LongList {
+    /// Sends the whole answer. `opening` is the framed response without the keys, and the order of fields is free.
+    pub async fn send(&self, mirror: &Mirror, opening: Bytes, is_json: bool, out: &Outbound) -> Result<(), Status> {
+        probe!(Etcd, "a long etcd list is sent in pieces");
+        let mut first = Vec::new();
+        if is_json {
+            json::write(&opening[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
+            first.pop();
+            first.extend(br#","kvs":["#);
+        } else {
+            first.extend(&opening);
+            grpc::set_length(&mut first, opening.len() - PREFIX_BYTES + self.bytes);
+        }
+        out.send(first.into()).await?;
+        let draft = Draft::new(View::new(mirror));
+        let mut listing = Listing::new(&draft, &self.request, self.keys);
+        let (mut keys, mut bytes) = (0, 0);
+        while keys < self.keys {
+            let permit = wait_for_memory(mirror).await;
+            let page = next_page(mirror, &mut listing).await?;
+            let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
+            bytes += page_bytes;
+            // The client must not get the last byte of a wrong answer.
+            let is_last = keys + page.as_ref().map_or(0, Vec::len) == self.keys;
+            let is_same = draft.view.head().await?.generation == self.generation
+                && if is_last { bytes == self.bytes } else { bytes < self.bytes };
+            let Some(page) = page.filter(|_| is_same) else { return Err(Status::COMPACTED) };
+            let mut piece = Vec::with_capacity(page_bytes);
+            for kv in page {
+                if is_json {
+                    piece.extend((keys > 0).then_some(b','));
+                    json::write(&kv.encode_to_vec(), KeyValue::fields(), &mut piece);
+                } else {
+                    message::encode(KVS_FIELD, &kv, &mut piece);
+                }
+                keys += 1;
+            }
+            if !piece.is_empty() {
+                out.send(holding(piece.into(), permit)).await?;
+            }
+        }
+        if is_json { out.send(Bytes::from_static(b"]}")).await } else { Ok(()) }
+    }
+}
+
+/// A failure costs the client all pages so far, so a passing one is waited out until the deadline.
+async fn next_page(mirror: &Mirror, listing: &mut Listing<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
+    let (host, deadline) = (mirror.host(), mirror.host().now() + mirror.limits().deadline);
+    let is_passing = |why: &Error| why.is_transient() || why.is(Cause::NoMemory);
+    loop {
+        match listing.next().await {
+            Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => host.sleep(PAUSE).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The memory for a piece. The connections that do not read their answers are closed in the end, which frees it.
+async fn wait_for_memory(mirror: &Mirror) -> Permit<'static> {
+    loop {
+        // In base64 a page is a third longer.
+        if let Some(permit) = mirror.shared.memory_for_events(mirror.limits().part_bytes / 2 * 3) {
+            return permit;
+        }
+
+        mirror.host().sleep(PAUSE).await;
+    }
+}

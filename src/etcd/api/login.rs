@@ -1,0 +1,47 @@
+//! The tokens of `Authenticate`. One has the user's name and token in it, so each node takes it without any state, and
+//! it is valid exactly as long as the user's token.
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use http::HeaderMap;
+
+use super::{
+    layer::Layer,
+    peer::{Caller, Peer},
+};
+use crate::format::{
+    Status,
+    grpc::{decode, frame},
+    proto::{AuthenticateRequest, AuthenticateResponse},
+};
+
+pub(crate) async fn authenticate(layer: &Layer, peer: &dyn Peer, request: Bytes) -> Result<Bytes, Status> {
+    let AuthenticateRequest { name, password } = decode(request)?;
+    match peer.sign_in(Some((&name, password.as_bytes()))).await {
+        Ok(caller) if caller.user().is_empty() => Err(Status::AUTH_NOT_ENABLED),
+        Ok(_) => {
+            let token = [name, password].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
+            Ok(frame(&AuthenticateResponse { header: layer.shared.header(0), token }))
+        }
+        Err(status) if status == Status::INVALID_TOKEN => Err(Status::AUTH_FAILED),
+        Err(status) => Err(status),
+    }
+}
+
+/// The sender of a request with these headers.
+pub(crate) async fn caller(peer: &dyn Peer, headers: &HeaderMap) -> Result<Box<dyn Caller>, Status> {
+    let Some(token) = ["token", "grpc-metadata-token", "authorization"].into_iter().find_map(|name| headers.get(name))
+    else {
+        return peer.sign_in(None).await;
+    };
+    let parse = || {
+        let token = token.to_str().ok()?;
+        let (name, secret) = token.strip_prefix("Bearer ").unwrap_or(token).split_once('.')?;
+        Some((String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?, URL_SAFE_NO_PAD.decode(secret).ok()?))
+    };
+    // A token of another server makes its client log in again, unless there are no users.
+    let (name, secret) = parse().unwrap_or_default();
+    let caller = peer.sign_in(Some((&name, &secret))).await?;
+    // The last user was removed. Its client must not go on in the keyspace of the time without users.
+    if caller.user().is_empty() && !name.is_empty() { Err(Status::INVALID_TOKEN) } else { Ok(caller) }
+}

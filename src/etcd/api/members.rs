@@ -1,0 +1,57 @@
+//! The list of members.
+
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message;
+
+use crate::{
+    format::{
+        Status,
+        call::{Call, Command, Reply},
+        proto::{Empty, Member},
+    },
+    host::{Host, Node},
+};
+
+/// The time for another node to name its URL.
+const URL_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Members {
+    /// Where clients reach this node; empty without the port.
+    pub url: String,
+    /// The same of the other nodes, as they have named it last.
+    urls: Mutex<BTreeMap<u64, String>>,
+}
+
+impl Members {
+    pub fn new(url: Option<String>) -> Members {
+        Members { url: url.unwrap_or_default(), urls: Mutex::default() }
+    }
+
+    /// The nodes that serve etcd's clients. One that does not answer stays in the list, as in etcd. Clients replace their
+    /// endpoints with the list, so it is whole or refused.
+    pub async fn list(&self, host: &dyn Host) -> Result<Vec<Member>, Status> {
+        let nodes = host.nodes();
+        let call = Bytes::from(Call { command: Some(Command::Url(Empty {})), ..Call::default() }.encode_to_vec());
+        let ask = async |node: &Node| match &node.url {
+            _ if node.id == host.identity().1 => Ok(self.url.clone()),
+            Some(url) => Ok(url.clone()),
+            // It has just joined, or the cluster is being upgraded.
+            None => Reply::decode_outcome(host.call(node.id, call.clone(), host.patience(URL_TIMEOUT)).await?)
+                .map(|reply| reply.text),
+        };
+        let answers = join_all(nodes.iter().map(ask)).await;
+        let (mut urls, mut members) = (self.urls.lock().expect("no holder panics"), Vec::new());
+        for (Node { id, name, peer_url, .. }, answer) in nodes.into_iter().zip(answers) {
+            urls.extend(answer.map(|url| (id, url)));
+            let silent = || Status::unavailable(format_args!("{name} has not told this node its URL yet"));
+            let url = urls.get(&id).ok_or_else(silent)?;
+            if !url.is_empty() {
+                members.push(Member { id, name, peer_urls: vec![peer_url], client_urls: vec![url.clone()] });
+            }
+        }
+        Ok(members)
+    }
+}

@@ -1,0 +1,28 @@
+//! The sending half of a streaming call.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::{backlog::Backlog, session::Session};
+use crate::format::Status;
+
+/// The responses of a streaming call.
+pub(crate) struct Outbound {
+    pub sender: mpsc::Sender<Result<Bytes, Status>>,
+    pub session: Arc<Session>,
+    pub backlog: Arc<Backlog>,
+}
+
+impl Outbound {
+    /// Sends a framed response, when the client has taken the earlier ones.
+    pub async fn send(&self, response: Bytes) -> Result<(), Status> {
+        let response = self.backlog.track(response, self.session.mirror().host().now());
+        let place = self.sender.reserve().await.map_err(|_| Status::unavailable("the client has gone"))?;
+        // A user who was removed gets nothing more, however long the guard still sleeps.
+        self.session.demand_current()?;
+        place.send(Ok(response));
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! The figures of the keyspaces, for an operator.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::{join, join_all};
+use matrixkv_base::types::ClusterVersion;
+use prost::Message;
+
+use super::{layer::Layer, meter::Sizes};
+use crate::format::{
+    Error,
+    call::{Call, Command, Reply},
+    proto::Empty,
+    rows::{Head, Rows},
+};
+
+/// The time for another node to name its watchers.
+const WATCHERS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A keyspace at one moment.
+pub struct Report {
+    /// Empty for the keyspace of the time without users.
+    pub name: String,
+    /// Its state.
+    pub head: Head,
+    /// `None` until it has been measured.
+    pub sizes: Option<Sizes>,
+    /// Its watchers, and the calls that wait for a lock or an election.
+    pub watchers: u64,
+    /// The name of the node that has ordered its writes last.
+    pub sequencer: Option<String>,
+}
+
+impl Layer {
+    /// All keyspaces whose head can be read, with the watchers of the nodes that answer.
+    pub async fn report(&self) -> Result<Vec<Report>, Error> {
+        let (host, mut reports) = (&self.shared.host, Vec::new());
+        if !host.knows(ClusterVersion::ETCD) {
+            return Ok(reports);
+        }
+        let names = self.shared.names().await?;
+        if names.is_empty() {
+            return Ok(reports);
+        }
+        let meters = Vec::from_iter(names.iter().map(|name| self.meter(name)));
+        let (sizes, watchers) = join(join_all(meters.iter().map(|meter| meter.fresh())), self.all_watchers()).await;
+        for (name, sizes) in names.into_iter().zip(sizes) {
+            let Ok(head) = Head::read(self.shared.storage.get(Rows::of(&name).head()).await?.as_ref()) else {
+                continue;
+            };
+            let (watchers, sequencer) = (watchers.get(&name).copied().unwrap_or(0), self.name_of(head.node));
+            reports.push(Report { name, head, sizes, watchers, sequencer });
+        }
+        Ok(reports)
+    }
+
+    /// The keyspaces that this node knows, with its own watchers, and without any wait. Only those whose sequencer runs
+    /// here have that and their sizes.
+    pub fn own_report(&self) -> Vec<Report> {
+        let mut reports = Vec::new();
+        for keyspace in self.all() {
+            let Some(head) = keyspace.mirror().known().filter(|_| !keyspace.mirror().is_replaced()) else { continue };
+            let (name, watchers) = (keyspace.mirror().name.clone(), keyspace.mirror().subscriptions().count() as u64);
+            let is_here = keyspace.writer().has_sequencer() && head.node == self.shared.host.identity().1;
+            let (sizes, sequencer) =
+                if is_here { (self.meter(&name).last(), self.name_of(head.node)) } else { (None, None) };
+            reports.push(Report { name, head, sizes, watchers, sequencer });
+        }
+        reports
+    }
+
+    fn name_of(&self, id: u64) -> Option<String> {
+        self.shared.host.nodes().into_iter().find(|node| node.id == id).map(|node| node.name)
+    }
+
+    async fn all_watchers(&self) -> BTreeMap<String, u64> {
+        let (host, mut all) = (&self.shared.host, self.own_watchers());
+        let mut others = if host.knows(ClusterVersion::ETCD_FIGURES) { host.nodes() } else { Vec::new() };
+        others.retain(|node| node.id != host.identity().1);
+        let call = Call { command: Some(Command::Watchers(Empty {})), ..Call::default() }.encode_to_vec();
+        let calls = others.iter().map(|node| host.call(node.id, call.clone().into(), host.patience(WATCHERS_TIMEOUT)));
+        for reply in join_all(calls).await.into_iter().flatten().flat_map(Reply::decode_outcome) {
+            reply.watchers.into_iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
+        }
+        all
+    }
+}

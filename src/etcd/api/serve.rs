@@ -1,0 +1,226 @@
+//! Answers the requests of a connection: gRPC on HTTP/2, and the JSON gateway on either version of HTTP.
+
+use std::{convert::Infallible, pin::pin, sync::Arc};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, request::Parts};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use matrixkv_base::log;
+
+use super::{
+    backlog::Backlog,
+    election,
+    guard::{LEADER_WITHIN, Wishes},
+    inbound::Inbound,
+    json,
+    layer::Layer,
+    login, maintenance,
+    methods::{Method, Route},
+    pages,
+    peer::Peer,
+    session::Session,
+    streams::{self, Work},
+};
+use crate::{
+    format::{
+        Code, Status,
+        grpc::{self, PREFIX_BYTES, decode, frame},
+    },
+    host::{Budget, Pool, holding},
+};
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// The state that the calls of a connection share.
+pub struct Connection {
+    layer: Arc<Layer>,
+    peer: Box<dyn Peer>,
+    backlog: Arc<Backlog>,
+}
+
+/// The response of a call with one request.
+enum Single {
+    Whole(Bytes),
+    InPieces(Session, Box<Work>),
+}
+
+impl Connection {
+    /// A connection from `peer`.
+    pub fn new(layer: Arc<Layer>, peer: Box<dyn Peer>) -> Connection {
+        Connection { layer, peer, backlog: Arc::default() }
+    }
+
+    /// Resolves when the connection must be closed, because its client does not read.
+    pub async fn overdue(&self) {
+        self.backlog.overdue(&self.layer.shared).await;
+        log::warn!("a client of etcd does not read its responses, so its connection is closed");
+    }
+
+    /// The answer to a request.
+    pub async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let outcome = if head.method == http::Method::POST {
+            self.call(&head, body).await
+        } else {
+            let page = Box::pin(pages::page(&self.layer, &head.uri)).await;
+            page.map(|(status, page)| with_status(status, page.to_string().into()))
+        };
+        outcome.unwrap_or_else(|status| Connection::refusal(&head.headers, &status))
+    }
+
+    /// Whether a call of the gateway at `path` waits for a lock or an election.
+    pub fn is_candidacy(path: &str) -> bool {
+        Route::find(path, false).is_ok_and(|route| matches!(route.method, Method::Lock | Method::Campaign))
+    }
+
+    /// The answer to a request with these headers that has failed.
+    pub fn refusal(headers: &HeaderMap, status: &Status) -> Response<Body> {
+        if !is_grpc(headers) {
+            let code = StatusCode::from_u16(status.code.http()).expect("the table has valid ones");
+            return with_status(code, json::error(status).into());
+        }
+        let mut response = with_type(grpc::CONTENT_TYPE, Body::empty());
+        response.headers_mut().extend(grpc::trailers(Some(status)));
+        response
+    }
+
+    async fn call(&self, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
+        let (host, headers) = (&*self.layer.shared.host, &head.headers);
+        // Any page could else make its visitor's browser write to a node on that visitor's machine.
+        if headers.contains_key(header::ORIGIN) {
+            return Err(Status::new(Code::PERMISSION_DENIED, "matrixkv: this port takes no requests from web pages"));
+        }
+        let is_grpc = is_grpc(headers);
+        let route = Route::find(head.uri.path(), is_grpc)?;
+        let leader = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
+        let needs_leader = leader.is_some_and(|wish| wish == "true");
+        if needs_leader && host.is_cut_off() {
+            return Err(Status::NO_LEADER);
+        }
+        let timeout = grpc::timeout(headers)?;
+        let deadline = timeout.map(|timeout| host.now() + timeout);
+        let wishes = Wishes { needs_leader, deadline, json: (!is_grpc).then(route.response) };
+        let requests = Inbound::new(self.layer.shared.clone(), body, (!is_grpc).then(route.request));
+        let answer = pin!(self.answer(headers, route, requests, wishes));
+        let Some(timeout) = timeout else { return answer.await };
+        // etcd's Go client repeats a call that ends with DEADLINE_EXCEEDED before its own timer does, also a write.
+        let late = if route.method.may_write() { Status::TIMED_OUT } else { Status::DEADLINE_EXCEEDED };
+        host.within(timeout, answer).await.unwrap_or(Err(late))
+    }
+
+    async fn answer(
+        &self,
+        headers: &HeaderMap,
+        route: &Route,
+        mut requests: Inbound,
+        wishes: Wishes,
+    ) -> Result<Response<Body>, Status> {
+        let (layer, host) = (&*self.layer, &*self.layer.shared.host);
+        let content_type = if wishes.json.is_some() { JSON } else { grpc::CONTENT_TYPE };
+        if matches!(route.method, Method::Watch | Method::KeepAlive) {
+            let session = pin!(layer.session(login::caller(&*self.peer, headers).await?));
+            let session = match wishes.needs_leader {
+                true => host.within(host.patience(LEADER_WITHIN), session).await.ok_or(Status::NO_LEADER)??,
+                false => session.await?,
+            };
+            // hyper asks such a client for its body at the first read, but only before the answer has begun.
+            if headers.contains_key(header::EXPECT) {
+                requests.fill().await?;
+            }
+            let work = if route.method == Method::Watch { Work::Watch(requests) } else { Work::KeepAlive(requests) };
+            return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
+        }
+        let mut response = match self.single(headers, route, requests, wishes).await? {
+            Single::Whole(response) => response,
+            Single::InPieces(session, work) => {
+                return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
+            }
+        };
+        if let Some(fields) = wishes.json {
+            let mut text = Vec::new();
+            json::write(&response[PREFIX_BYTES..], fields, &mut text);
+            response = text.into();
+        }
+        if response.len() > Budget::UNCOUNTED {
+            // A write has happened by now, so its client must not hear that it was refused.
+            let refusal = if route.method == Method::Range { Status::TOO_MANY_REQUESTS } else { Status::TIMED_OUT };
+            let permit = host.memory(Pool::Answers, response.len()).ok_or(refusal)?;
+            response = self.backlog.track(holding(response, permit), host.now());
+        }
+        if wishes.json.is_some() {
+            return Ok(with_type(content_type, response.into()));
+        }
+        let frames = [Frame::data(response), Frame::trailers(grpc::trailers(None))].map(Ok::<_, Infallible>);
+        Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
+    }
+
+    /// Answers a call with one request.
+    async fn single(
+        &self,
+        headers: &HeaderMap,
+        route: &Route,
+        mut requests: Inbound,
+        wishes: Wishes,
+    ) -> Result<Single, Status> {
+        let (layer, peer) = (&*self.layer, &*self.peer);
+        match route.method {
+            Method::Authenticate => {
+                return Box::pin(login::authenticate(layer, peer, requests.only().await?)).await.map(Single::Whole);
+            }
+            Method::Members | Method::Alarm | Method::Defragment | Method::Health | Method::AuthStatus => {
+                return Box::pin(maintenance::of_cluster(layer, peer, route.method, requests.only().await?))
+                    .await
+                    .map(Single::Whole);
+            }
+            _ => {}
+        }
+        let caller = match login::caller(peer, headers).await {
+            Err(status) if status == Status::USER_EMPTY && route.method == Method::Status => {
+                return Ok(Single::Whole(frame(&maintenance::status_of_node(layer, 0))));
+            }
+            caller => caller?,
+        };
+        // Before any wait for the cluster: until it is read, the request takes memory that is not counted.
+        let request = requests.only().await?;
+        if route.method == Method::Status {
+            return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
+        }
+        let session = layer.session(caller).await?;
+        match route.method {
+            Method::Lock | Method::Campaign => {
+                return Box::pin(election::campaign(session, route.method, request, wishes)).await.map(Single::Whole);
+            }
+            Method::Observe => return Ok(Single::InPieces(session, Box::new(Work::Observe(decode(request)?)))),
+            _ => {}
+        }
+        let in_flight = session.caller.admit(route.kind)?;
+        if route.method != Method::Range {
+            return session.call(route, request).await.map(Single::Whole);
+        }
+        let (response, long) = session.range(route, request).await?;
+        drop(in_flight);
+        Ok(match long {
+            None => Single::Whole(response),
+            Some(list) => Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))),
+        })
+    }
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn with_type(content_type: HeaderValue, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+fn with_status(status: StatusCode, json: Body) -> Response<Body> {
+    let mut response = with_type(JSON, json);
+    *response.status_mut() = status;
+    response
+}

@@ -1,0 +1,45 @@
+//! The sender of a request, with its keyspace.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{keyspace::Keyspace, peer::Caller};
+use crate::{
+    format::{Status, proto::ResponseHeader, rows::Head},
+    mvcc::Mirror,
+};
+
+pub(crate) struct Session {
+    pub caller: Box<dyn Caller>,
+    pub keyspace: Arc<Keyspace>,
+}
+
+impl Session {
+    pub fn mirror(&self) -> &Mirror {
+        self.keyspace.mirror()
+    }
+
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        self.mirror().shared.header(revision)
+    }
+
+    /// Ends a stream whose user was removed or changed, or has got another keyspace.
+    pub fn demand_current(&self) -> Result<(), Status> {
+        if self.mirror().is_replaced() {
+            return Err(Mirror::replaced().into());
+        }
+        if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
+    }
+
+    /// A sync that counts as a request of this kind.
+    pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+        let mut head = None;
+        let sync = async {
+            head = Some(self.mirror().sync().await?);
+            Ok(Bytes::new())
+        };
+        self.caller.measure(kind, key.clone(), key.len(), Box::pin(sync)).await?;
+        Ok(head.expect("the sync has succeeded"))
+    }
+}

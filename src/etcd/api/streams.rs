@@ -1,0 +1,99 @@
+//! The calls whose answer comes in pieces: watches, keep-alives, observers and long lists. Each runs in a task of its own.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use tokio::sync::mpsc;
+
+use super::{
+    backlog::Backlog,
+    guard::{Wishes, guard},
+    inbound::Inbound,
+    json,
+    list::LongList,
+    outbound::Outbound,
+    session::Session,
+    watch,
+};
+use crate::{
+    format::{
+        Status,
+        grpc::{self, PREFIX_BYTES},
+        proto::LockRequest,
+        schema::Field,
+    },
+    host::holding,
+};
+
+/// The job of a stream.
+pub(crate) enum Work {
+    Watch(Inbound),
+    KeepAlive(Inbound),
+    Observe(LockRequest),
+    /// With its framed response without the keys.
+    List(Bytes, Box<LongList>),
+}
+
+/// Begins a stream, and returns the body of its answer.
+pub(crate) fn begin(session: Session, work: Work, wishes: Wishes, backlog: Arc<Backlog>) -> Result<Body, Status> {
+    let (shared, session) = (session.mirror().shared.clone(), Arc::new(session));
+    let place = shared.stream_place()?;
+    let (sender, mut receiver) = mpsc::channel(1);
+    let out = Outbound { sender, session: session.clone(), backlog };
+    let is_one_document = wishes.json.is_some() && matches!(work, Work::List(..));
+    let run = async move {
+        let _place = place;
+        let work = async {
+            match work {
+                Work::Watch(requests) => watch::serve(&session, requests, &out).await,
+                Work::KeepAlive(requests) => session.keep_alive(requests, &out).await,
+                Work::Observe(request) => session.observe(request, &out).await,
+                Work::List(opening, list) => list.send(session.mirror(), opening, wishes.json.is_some(), &out).await,
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = out.sender.closed() => return,
+            () = session.mirror().host().stopped() => Err(Status::STOPPED),
+            outcome = guard(&session, wishes) => outcome,
+            outcome = work => outcome,
+        };
+        if let Err(status) = outcome {
+            // The client may have gone.
+            let _ = out.sender.send(Err(status)).await;
+        }
+    };
+    shared.host.spawn("etcd stream", Box::pin(run));
+    let mut has_ended = false;
+    let frames = stream::poll_fn(move |context| {
+        if has_ended {
+            return None.into();
+        }
+        receiver.poll_recv(context).map(|item| {
+            has_ended = !matches!(item, Some(Ok(_)));
+            // The status of its head is sent, so only a body that breaks off tells the client of a failure.
+            if is_one_document { item.map(|piece| piece.map(Frame::data)) } else { frame_of(item, wishes.json).map(Ok) }
+        })
+    });
+    Ok(Body::new(StreamBody::new(frames)))
+}
+
+/// The frame for a response of a stream, for its failure, or for its end.
+fn frame_of(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) -> Option<Frame<Bytes>> {
+    Some(match (item, json) {
+        (Some(Ok(response)), None) => Frame::data(response),
+        (end, None) => Frame::trailers(grpc::trailers(end.and_then(Result::err).as_ref())),
+        (Some(Ok(response)), Some(fields)) => {
+            let mut line = b"{\"result\":".to_vec();
+            json::write(&response[PREFIX_BYTES..], fields, &mut line);
+            line.extend_from_slice(b"}\n");
+            Frame::data(holding(line.into(), Box::new(response)))
+        }
+        (Some(Err(status)), Some(_)) => Frame::data(json::stream_error(&status).into()),
+        (None, Some(_)) => return None,
+    })
+}

@@ -1,0 +1,192 @@
+//! The calls with one request and one response, and the stream of keep-alives.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all, stream};
+use prost::Message;
+
+use super::{
+    inbound::Inbound,
+    list::{self, LongList},
+    methods::{Method, Route},
+    outbound::Outbound,
+    session::Session,
+    validate,
+};
+use crate::{
+    format::{
+        Cause, Error, Status,
+        call::{Command, Reply},
+        grpc::{decode, frame},
+        proto::*,
+    },
+    mvcc::{Draft, View, txn},
+    write::routing,
+};
+
+/// A read of the newest revision begins again so often if a compaction overtakes it.
+const READ_TRIES: usize = 4;
+/// Keep-alives of one stream that are under way at once.
+const RENEWALS_AT_ONCE: usize = 64;
+
+/// Runs a read on this node. One of the newest revision begins again if a compaction overtakes it.
+async fn reread<T, F: Future<Output = Result<T, Error>>>(
+    names_revision: bool,
+    read: impl Fn() -> F,
+) -> Result<T, Error> {
+    for _ in 0..READ_TRIES {
+        match read().await {
+            Err(why) if why.is(Cause::Compacted) && !names_revision => {}
+            outcome => return outcome,
+        }
+    }
+    Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
+}
+
+impl Session {
+    /// Answers a range request, with a framed response. That of a long list lacks its keys.
+    pub async fn range(&self, route: &Route, request: Bytes) -> Result<(Bytes, Option<LongList>), Status> {
+        let (bytes, range) = (request.len(), decode::<RangeRequest>(request)?);
+        let is_list = !range.range_end.is_empty() && range.is_ascending();
+        let txn = TxnRequest::of(RequestOp { request_range: Some(range), ..RequestOp::default() });
+        let (key, mut long) = (txn.first_key(), None);
+        if !is_list {
+            let answer = Box::pin(self.kv(Method::Range, txn, bytes));
+            return Ok((self.caller.measure(route.kind, key, bytes, answer).await?, None));
+        }
+        let answer = Box::pin(async {
+            self.check(&txn)?;
+            let range = txn.success[0].request_range.as_ref().expect("it was just made");
+            let response;
+            (response, long) = reread(range.revision > 0, || list::read(self.mirror(), range)).await?;
+            Ok(frame(&response))
+        });
+        Ok((self.caller.measure(route.kind, key, bytes, answer).await?, long))
+    }
+
+    /// Answers any other call in the keyspace, with a framed response.
+    pub async fn call(&self, route: &Route, request: Bytes) -> Result<Bytes, Status> {
+        let (bytes, mut op) = (request.len(), RequestOp::default());
+        let txn = match route.method {
+            Method::Txn => {
+                validate::check_size(&request)?;
+                decode(request)?
+            }
+            Method::Put | Method::Delete => {
+                match route.method {
+                    Method::Put => op.request_put = Some(decode(request)?),
+                    _ => op.request_delete_range = Some(decode(request)?),
+                }
+                TxnRequest::of(op)
+            }
+            method => {
+                return self
+                    .caller
+                    .measure(route.kind, Bytes::new(), bytes, Box::pin(self.other(method, request)))
+                    .await;
+            }
+        };
+        self.caller.measure(route.kind, txn.first_key(), bytes, Box::pin(self.kv(route.method, txn, bytes))).await
+    }
+
+    fn check(&self, txn: &TxnRequest) -> Result<(), Status> {
+        validate::check(txn, self.mirror().limits().key_bytes.saturating_sub(self.mirror().rows.overhead()))
+    }
+
+    /// Runs a transaction that was a request of `method` with so many `bytes`.
+    pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
+        self.check(&txn)?;
+        if !txn.may_write() {
+            let read = || async { txn::run(&mut Draft::new(View::new(self.mirror())), &txn, &|_| false).await };
+            return Ok(reread(txn.names_revision(), read).await?);
+        }
+        if bytes > self.mirror().limits().request_bytes {
+            return Err(Status::TOO_LARGE);
+        }
+        let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
+        Box::pin(self.change(command)).await?.txn.ok_or(Status::TIMED_OUT)
+    }
+
+    async fn kv(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<Bytes, Status> {
+        let mut response = self.transact(method, txn, bytes).await?;
+        let header = self.header(response.header.take().map_or(0, |header| header.revision));
+        let only =
+            if method == Method::Txn { ResponseOp::default() } else { response.responses.pop().unwrap_or_default() };
+        Ok(match (only.response_range, only.response_put, only.response_delete_range) {
+            (Some(range), ..) => frame(&RangeResponse { header, ..range }),
+            (_, Some(put), _) => frame(&PutResponse { header, ..put }),
+            (.., Some(delete)) => frame(&DeleteRangeResponse { header, ..delete }),
+            _ => frame(&TxnResponse { header, ..response }),
+        })
+    }
+
+    pub async fn change(&self, command: Command) -> Result<Reply, Status> {
+        if !self.caller.may_write() {
+            return Err(Status::PERMISSION_DENIED);
+        }
+        Ok(routing::send(self.keyspace.writer(), command).await?)
+    }
+
+    async fn other(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
+        Ok(match method {
+            Method::Compact => {
+                let reply = self.change(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
+                frame(&HeaderResponse { header: self.header(reply.revision) })
+            }
+            Method::Grant => {
+                let Reply { revision, leases, ttl, .. } = self.change(Command::Grant(decode(request)?)).await?;
+                frame(&LeaseResponse {
+                    header: self.header(revision),
+                    id: *leases.first().ok_or(Status::TIMED_OUT)?,
+                    ttl,
+                })
+            }
+            Method::Revoke => {
+                let reply = self.change(Command::Revoke(decode::<LeaseId>(request)?.id)).await?;
+                frame(&HeaderResponse { header: self.header(reply.revision) })
+            }
+            Method::TimeToLive => {
+                let request: LeaseTimeToLiveRequest = decode(request)?;
+                let (id, command) = (request.id, Command::TimeToLive(request));
+                let Reply { revision, ttl, granted_ttl, keys, .. } =
+                    routing::send(self.keyspace.writer(), command).await?;
+                frame(&LeaseTimeToLiveResponse { header: self.header(revision), id, ttl, granted_ttl, keys })
+            }
+            Method::Leases => {
+                let Reply { revision, leases, .. } =
+                    routing::send(self.keyspace.writer(), Command::Leases(decode(request)?)).await?;
+                let leases = leases.into_iter().map(|id| LeaseId { id }).collect();
+                frame(&LeaseLeasesResponse { header: self.header(revision), leases })
+            }
+            Method::Unlock | Method::Proclaim | Method::Leader | Method::Resign => {
+                self.of_election(method, request).await?
+            }
+            _ => unreachable!("the other methods have their own ways"),
+        })
+    }
+
+    /// Answers each keep-alive of a stream, in order.
+    pub async fn keep_alive(&self, requests: Inbound, out: &Outbound) -> Result<(), Status> {
+        let requests = stream::unfold(requests, async |mut requests| {
+            requests.next::<LeaseId>().await.transpose().map(|request| (request, requests))
+        });
+        let mut chunks = Box::pin(requests.ready_chunks(RENEWALS_AT_ONCE));
+        while let Some(requests) = chunks.next().await {
+            // No renewal may be under way while the stream waits for its client: it may hold the read that all share.
+            for response in join_all(requests.into_iter().map(|request| self.renew(request))).await {
+                out.send(response?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew(&self, request: Result<LeaseId, Status>) -> Result<Bytes, Status> {
+        let (request, kind) = (request?, "etcd_lease");
+        self.demand_current()?;
+        let _in_flight = self.caller.admit(kind)?;
+        let renew = async {
+            let Reply { revision, ttl, .. } = self.change(Command::KeepAlive(request.id)).await?;
+            Ok(frame(&LeaseResponse { header: self.header(revision), id: request.id, ttl }))
+        };
+        self.caller.measure(kind, Bytes::new(), request.encoded_len(), Box::pin(renew)).await
+    }
+}

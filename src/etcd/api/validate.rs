@@ -1,0 +1,125 @@
+//! Refuses the requests that are wrong whatever the keyspace holds, by etcd's rules.
+
+use std::collections::BTreeSet;
+
+use crate::format::{
+    Status,
+    proto::{COMPARE_RESULTS, COMPARE_TARGETS, Op, RequestOp, SORT_ORDERS, SORT_TARGETS, TxnRequest},
+    schema::{Wire, next_field},
+};
+
+/// etcd's default for the longest list of a transaction. A nested one has what its parent leaves.
+const LIST_MAX: usize = 128;
+/// Compares and operations at all depths together. Two bytes on the wire take hundreds in memory.
+const ITEMS_MAX: usize = 8192;
+const DEPTH_MAX: usize = 32;
+
+/// Refuses an encoded transaction that would take too much memory once it is decoded.
+pub(crate) fn check_size(message: &[u8]) -> Result<(), Status> {
+    count_items(message, 0, &mut 0)
+}
+
+fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), Status> {
+    const COMPARE: u32 = 1;
+    const NESTED: u32 = 4;
+    // The decoder reports malformed bytes, but it would skip a group and decode what follows.
+    let malformed = || Status::invalid("the transaction is malformed");
+    while !txn.is_empty() {
+        let (number, value) = next_field(&mut txn).ok_or_else(malformed)?;
+        *items += 1;
+        if *items > ITEMS_MAX || depth > DEPTH_MAX {
+            return Err(Status::TOO_MANY_OPS);
+        }
+        let Wire::Bytes(mut op) = value else { continue };
+        while number != COMPARE && number <= 3 && !op.is_empty() {
+            if let (NESTED, Wire::Bytes(nested)) = next_field(&mut op).ok_or_else(malformed)? {
+                count_items(nested, depth + 1, items)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// `key_bytes` is the limit for a key.
+pub(crate) fn check(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
+    check_items(txn, LIST_MAX, key_bytes)?;
+    writes(&txn.success)?;
+    writes(&txn.failure).map(drop)
+}
+
+fn is_value_of(names: &[&str], value: i32) -> bool {
+    usize::try_from(value).is_ok_and(|value| value < names.len())
+}
+
+fn check_items(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
+    let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+    let nested_max = list_max.checked_sub(longest).ok_or(Status::TOO_MANY_OPS)?;
+    // A list continues at its last key with one more byte.
+    let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
+        _ if key.is_empty() => Err(Status::EMPTY_KEY),
+        bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => {
+            Err(Status::invalid(format_args!("a key has {bytes} bytes; {key_bytes} are valid (limits.key-bytes-max)")))
+        }
+        _ => Ok(()),
+    };
+    for compare in &txn.compare {
+        check_key(&compare.key, &compare.range_end)?;
+        if !is_value_of(COMPARE_RESULTS, compare.result) || !is_value_of(COMPARE_TARGETS, compare.target) {
+            return Err(Status::invalid("a compare has an unknown result or target"));
+        }
+    }
+    for op in txn.success.iter().chain(&txn.failure) {
+        // That is etcd's text for an operation without a request.
+        match op.op().ok_or(Status::KEY_NOT_FOUND)? {
+            Op::Range(range) => {
+                check_key(&range.key, &range.range_end)?;
+                if !is_value_of(SORT_ORDERS, range.sort_order) || !is_value_of(SORT_TARGETS, range.sort_target) {
+                    return Err(Status::INVALID_SORT);
+                }
+            }
+            Op::Put(put) => {
+                check_key(&put.key, &[])?;
+                if put.ignore_value && !put.value.is_empty() {
+                    return Err(Status::VALUE_PROVIDED);
+                }
+                if put.ignore_lease && put.lease != 0 {
+                    return Err(Status::LEASE_PROVIDED);
+                }
+            }
+            Op::Delete(delete) => check_key(&delete.key, &delete.range_end)?,
+            Op::Txn(nested) => check_items(nested, nested_max, key_bytes)?,
+        }
+    }
+    Ok(())
+}
+
+/// The keys that a branch may put, and the ranges that it may delete.
+#[derive(Default)]
+struct Writes<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> Writes<'a> {
+    fn put(&mut self, key: &'a [u8]) -> Result<(), Status> {
+        // As in etcd, a deletion of all keys from one on conflicts with nothing.
+        let has =
+            |(start, end): &(&[u8], &[u8])| if end.is_empty() { key == *start } else { *start <= key && key < *end };
+        if self.deletes.iter().any(has) || !self.puts.insert(key) { Err(Status::DUPLICATE_KEY) } else { Ok(()) }
+    }
+}
+
+/// Refuses a branch that may put a key twice, or put and delete it. The order is etcd's, and decides some cases.
+fn writes(branch: &[RequestOp]) -> Result<Writes<'_>, Status> {
+    let mut all = Writes::default();
+    for delete in branch.iter().filter_map(|op| op.request_delete_range.as_ref()) {
+        all.deletes.push((&delete.key, &delete.range_end));
+    }
+    for nested in branch.iter().filter_map(|op| op.request_txn.as_ref()) {
+        let (success, failure) = (writes(&nested.success)?, writes(&nested.failure)?);
+        success.puts.union(&failure.puts).try_for_each(|key| all.put(key))?;
+        all.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
+    }
+    branch.iter().filter_map(|op| op.request_put.as_ref()).try_for_each(|put| all.put(&put.key))?;
+    Ok(all)
+}

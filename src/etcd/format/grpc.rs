@@ -1,0 +1,122 @@
+//! gRPC on HTTP/2: the frame of a message and the trailers of a status, for the server and for the client.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::combinators::UnsyncBoxBody;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{
+    error::Error,
+    status::{Code, Status},
+};
+
+/// Bytes before each message: a flag for compression, and the length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+pub(crate) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+/// A byte stream of any world.
+pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
+
+/// Runs the tasks of a connection.
+#[derive(Clone)]
+pub struct Spawner(pub Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner {
+    fn execute(&self, task: F) {
+        (self.0)(Box::pin(task));
+    }
+}
+
+/// `message` behind its prefix.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
+    frame.resize(PREFIX_BYTES, 0);
+    message.encode_raw(&mut frame);
+    frame_in_place(frame)
+}
+
+/// Fills in the prefix of a message that follows zeros in its place.
+pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
+    let length = frame.len() - PREFIX_BYTES;
+    set_length(&mut frame, length);
+    frame.into()
+}
+
+/// Writes the length of a message into the prefix with which `frame` begins.
+pub(crate) fn set_length(frame: &mut [u8], length: usize) {
+    frame[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
+}
+
+/// Takes the first message from `buffer`, if it has arrived whole. A long one is refused by its prefix.
+pub(crate) fn take_message(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+    let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
+    if prefix.get_u8() != 0 {
+        return Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: compressed messages are not supported"));
+    }
+    let length = prefix.get_u32() as usize;
+    if length > bytes_max {
+        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+        return Err(Status::new(Code::RESOURCE_EXHAUSTED, text));
+    }
+    if buffer.len() < PREFIX_BYTES + length {
+        return Ok(None);
+    }
+    buffer.advance(PREFIX_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
+/// The trailers of a call that has ended with `failure`, or well.
+pub(crate) fn trailers(failure: Option<&Status>) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    let Some(Status { code, message }) = failure else {
+        trailers.insert("grpc-status", HeaderValue::from_static("0"));
+        return trailers;
+    };
+    let message = utf8_percent_encode(message, ESCAPED).to_string();
+    trailers.insert("grpc-status", u16::from(code.0).into());
+    trailers.insert("grpc-message", message.try_into().expect("it is escaped"));
+    trailers
+}
+
+/// The time that the client of a call with these headers waits, if it says so.
+pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let parse = |text: &[u8]| {
+        let (unit, digits) = text.split_last()?;
+        let count = str::from_utf8(digits).ok().filter(|digits| digits.len() <= 8)?.parse().ok()?;
+        Some(match unit {
+            b'H' => Duration::from_secs(count * 3600),
+            b'M' => Duration::from_secs(count * 60),
+            b'S' => Duration::from_secs(count),
+            b'm' => Duration::from_millis(count),
+            b'u' => Duration::from_micros(count),
+            b'n' => Duration::from_nanos(count),
+            _ => return None,
+        })
+    };
+    let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
+    let wrong = || Status::invalid("grpc-timeout: up to eight digits and one of H, M, S, m, u and n are valid");
+    // A timer cannot run for thousands of years, and no call lasts for one.
+    Ok(Some(parse(text.as_bytes()).ok_or_else(wrong)?.min(Duration::from_secs(365 * 86_400))))
+}
+
+/// The outcome that `trailers` report, if they have one.
+pub(crate) fn outcome(trailers: &HeaderMap) -> Option<Result<(), Status>> {
+    let code = trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
+    let message = trailers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
+    let message = percent_decode(message).decode_utf8_lossy().into_owned();
+    Some(if code == 0 { Ok(()) } else { Err(Status::new(Code(code), message)) })
+}
+
+pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Error> {
+    M::decode(message).map_err(|why| Error::refused(Code::INVALID_ARGUMENT, why))
+}

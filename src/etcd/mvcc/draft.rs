@@ -1,0 +1,200 @@
+//! The revisions that a sequencer has evaluated and not yet committed, on top of its view. A read is a draft that stays
+//! empty.
+
+use std::{collections::BTreeSet, mem, ops::Bound};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use matrixkv_base::{probe::probe, types::KeyRange, wire::Edit};
+use prost::Message;
+
+use super::{
+    overlay::Changes,
+    view::{Page, View, Want},
+};
+use crate::format::{
+    Error,
+    proto::{DELETE, Event, KeyValue, PUT},
+    rows::{LogRow, PartBounds},
+};
+
+/// Keys that are read at once.
+pub(super) const KEYS_AT_ONCE: usize = 128;
+
+pub(crate) struct Draft<'a> {
+    pub view: View<'a>,
+    /// The number of revisions that are complete.
+    revisions: i64,
+    /// Whether the revision after them has an event.
+    is_revision_open: bool,
+    /// The keys that were changed or read ahead. They override `deleted`.
+    known: Changes,
+    deleted: Vec<KeyRange>,
+    /// The events that follow those of `parts`.
+    events: Vec<Event>,
+    event_bytes: usize,
+    parts: Vec<PartBounds>,
+}
+
+impl<'a> Draft<'a> {
+    pub fn new(view: View<'a>) -> Draft<'a> {
+        let (known, deleted, events, parts) = Default::default();
+        Draft { view, revisions: 0, is_revision_open: false, known, deleted, events, event_bytes: 0, parts }
+    }
+
+    /// The revision that reads see, which includes the changes of the open one.
+    pub async fn revision(&self) -> Result<i64, Error> {
+        Ok(self.view.head().await?.revision + self.revisions + i64::from(self.is_revision_open))
+    }
+
+    /// Whether a request has begun to make changes. If it fails now, the draft is of no use.
+    pub fn is_revision_open(&self) -> bool {
+        self.is_revision_open
+    }
+
+    /// The next change begins another revision.
+    pub fn end_revision(&mut self) {
+        self.revisions += i64::from(mem::take(&mut self.is_revision_open));
+    }
+
+    pub fn has_revisions(&self) -> bool {
+        self.revisions > 0
+    }
+
+    /// Whether it may have written parts.
+    pub fn has_parts(&self) -> bool {
+        !self.parts.is_empty()
+    }
+
+    /// Whether a further request must wait for the next draft. An ordinary one then needs no part.
+    pub fn is_full(&self) -> bool {
+        self.has_parts() || self.event_bytes > self.view.mirror.limits().part_bytes / 2
+    }
+
+    /// Its row of the log, if it has a revision.
+    pub async fn into_row(self) -> Result<Option<LogRow>, Error> {
+        assert!(!self.is_revision_open, "each request ends its revision");
+        let (after, commits) = self.view.head().await.map(|head| (head.revision, head.commits))?;
+        let Draft { revisions, events, parts, .. } = self;
+        Ok((revisions > 0).then_some(LogRow { after, last: after + revisions, events, parts, commits }))
+    }
+
+    pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
+        match self.known.get(key) {
+            Some(known) => Ok(known.clone()),
+            None if self.is_deleted(key) => Ok(None),
+            None => self.view.get(key).await,
+        }
+    }
+
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        self.deleted.iter().any(|range| range.contains(key))
+    }
+
+    /// Reads keys together that would else be read one after the other, as far as the memory of a page has room.
+    pub async fn read_ahead(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
+        let (keys, mut bytes) = (Vec::from_iter(keys), 0);
+        for keys in keys.chunks(KEYS_AT_ONCE) {
+            let found = try_join_all(keys.iter().map(|key| self.get(key))).await?;
+            bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
+            self.known.extend(keys.iter().cloned().zip(found));
+            if bytes > self.view.mirror.limits().part_bytes {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The first keys of `range`, at a committed revision or with the changes of this draft.
+    pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
+        if revision.is_none() && matches!(want, Want::Key) {
+            return Ok(Page { kvs: Vec::from_iter(self.get(&range.start).await?), next: None });
+        }
+        let mut page = self.view.page(range, want, revision).await?;
+        if revision.is_none() {
+            page.kvs.retain(|kv| !self.is_deleted(&kv.key));
+            let end = page.next.as_deref().unwrap_or(&range.end);
+            let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+            let known = self.known.range::<[u8], _>((Bound::Included(&range.start[..]), end));
+            let changes = known.map(|(key, kv)| (key.clone(), kv.clone())).collect();
+            page.change(changes);
+        }
+        Ok(page)
+    }
+
+    /// Gives `key` a value. `before` is what [`Self::get`] returns for it.
+    pub async fn put(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyValue>) -> Result<(), Error> {
+        self.is_revision_open = true;
+        let mod_revision = self.revision().await?;
+        let (create_revision, version) =
+            before.as_ref().map_or((mod_revision, 0), |kv| (kv.create_revision, kv.version));
+        let kv = KeyValue { key: key.clone(), create_revision, mod_revision, version: version + 1, value, lease };
+        self.known.insert(key, Some(kv.clone()));
+        self.push(Event { kind: PUT, kv: Some(kv), prev_kv: before }).await
+    }
+
+    /// Deletes all keys of `range`, and shows `visit` each before that. Its memory does not grow with the range.
+    pub async fn delete(
+        &mut self,
+        range: &KeyRange,
+        want: Want,
+        mut visit: impl FnMut(&KeyValue) -> Result<(), Error> + Send,
+    ) -> Result<(), Error> {
+        let mut rest = Some(range.clone());
+        while let Some(part) = rest {
+            let Page { kvs, next } = self.page(&part, want, None).await?;
+            for kv in kvs {
+                visit(&kv)?;
+                if let Some(known) = self.known.get_mut(&kv.key) {
+                    *known = None;
+                }
+                self.push_deletion(kv).await?;
+            }
+            rest = next.map(|start| KeyRange { start, end: part.end });
+        }
+        self.deleted.push(range.clone());
+        Ok(())
+    }
+
+    /// Deletes a key of a lease that is revoked.
+    pub async fn delete_leased(&mut self, kv: KeyValue) -> Result<(), Error> {
+        // With parts the draft is full, so no later request reads the key.
+        if !self.has_parts() {
+            self.known.insert(kv.key.clone(), None);
+        }
+        self.push_deletion(kv).await
+    }
+
+    async fn push_deletion(&mut self, before: KeyValue) -> Result<(), Error> {
+        self.is_revision_open = true;
+        let kv = KeyValue { key: before.key.clone(), mod_revision: self.revision().await?, ..KeyValue::default() };
+        self.push(Event { kind: DELETE, kv: Some(kv), prev_kv: Some(before) }).await
+    }
+
+    async fn push(&mut self, event: Event) -> Result<(), Error> {
+        assert!(self.view.is_of_sequencer, "only a sequencer writes");
+        let bytes = prost::encoding::message::encoded_len(3, &event);
+        if !self.events.is_empty() && self.event_bytes + bytes > self.view.mirror.limits().part_bytes {
+            Box::pin(self.stage()).await?;
+        }
+        self.event_bytes += bytes;
+        self.events.push(event);
+        Ok(())
+    }
+
+    /// Writes the events in memory as a part. No reader looks at it before a log row names it.
+    async fn stage(&mut self) -> Result<(), Error> {
+        probe!(Etcd, "a large etcd revision is staged in parts");
+        let (mirror, head) = (self.view.mirror, self.view.head().await?);
+        let key = mirror.rows.part(head.revision, head.commits, self.parts.len());
+        self.parts.push(PartBounds::of(&self.events));
+        self.event_bytes = 0;
+        let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
+        mirror.write_as(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await
+    }
+
+    /// The keys that it has put or read ahead.
+    pub(super) fn known_keys(&self) -> impl Iterator<Item = &KeyValue> {
+        self.known.values().flatten()
+    }
+}

@@ -1,0 +1,99 @@
+//! Lists the keys of leases, as a draft sees them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use matrixkv_base::{types::KeyRange, wire::ScanDetail};
+
+use super::{
+    draft::{Draft, KEYS_AT_ONCE},
+    mirror::Mirror,
+};
+use crate::{
+    format::{Error, proto::KeyValue},
+    host::PAGE_ROWS,
+};
+
+/// Keys of each lease that are read ahead when many leases expire. Most leases have one.
+const KEYS_AHEAD: usize = 4;
+
+/// The keys of a lease, ascending. A key may belong to it if it has an attachment, or an event after the mark.
+pub(crate) struct LeasedKeys {
+    lease: i64,
+    candidates: BTreeSet<Bytes>,
+    /// Of the attachments.
+    prefix: Bytes,
+    /// The attachments from here on are not read yet.
+    next_row: Option<Bytes>,
+}
+
+impl LeasedKeys {
+    /// Begins to list the keys of `lease`.
+    pub async fn of(draft: &Draft<'_>, lease: i64) -> Result<LeasedKeys, Error> {
+        Ok(LeasedKeys::of_each(draft, &[lease]).await?.pop().expect("there is one for each lease"))
+    }
+
+    /// Begins to list the keys of each of `leases`, with one pass over the log.
+    async fn of_each(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+        let (mirror, head) = (draft.view.mirror, draft.view.head().await?);
+        let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
+        let mut attach = |kv: &KeyValue| {
+            if let Some(keys) = recent.get_mut(&kv.lease) {
+                keys.insert(Bytes::copy_from_slice(&kv.key));
+            }
+        };
+        draft.known_keys().for_each(&mut attach);
+        mirror
+            .visit_log(&KeyRange::all(), head.applied, head, |event| event.after().into_iter().for_each(&mut attach))
+            .await?;
+        let begin = |lease: &i64| {
+            let (prefix, candidates) = (mirror.rows.attachment(*lease, &[]), recent.remove(lease).unwrap_or_default());
+            LeasedKeys { lease: *lease, candidates, next_row: Some(prefix.clone()), prefix }
+        };
+        Ok(leases.iter().map(begin).collect())
+    }
+
+    /// As [`Self::of`] for each of `leases`, whose first keys are read together. A key has one lease, so the lists
+    /// stay right while these leases are revoked one after the other.
+    pub async fn read_ahead(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
+        let (mirror, mut lists) = (draft.view.mirror, LeasedKeys::of_each(draft, leases).await?);
+        try_join_all(lists.iter_mut().map(|list| list.read_attachments(mirror, KEYS_AHEAD))).await?;
+        let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(KEYS_AHEAD).cloned());
+        draft.read_ahead(first_keys.collect()).await?;
+        Ok(lists)
+    }
+
+    pub fn lease(&self) -> i64 {
+        self.lease
+    }
+
+    /// Makes candidates of the next attachments.
+    async fn read_attachments(&mut self, mirror: &Mirror, rows_max: usize) -> Result<(), Error> {
+        let Some(start) = self.next_row.take() else { return Ok(()) };
+        let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
+        let (rows, next) = mirror.storage().scan(range, ScanDetail::Keys, rows_max, mirror.limits().part_bytes).await?;
+        self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
+        self.next_row = next;
+        Ok(())
+    }
+
+    /// Some more keys, perhaps none; `None` at the end.
+    pub async fn next(&mut self, draft: &Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
+        let mut keys = Vec::new();
+        let unread = self.next_row.as_ref().map(|row| &row[self.prefix.len()..]);
+        while keys.len() < KEYS_AT_ONCE
+            && self.candidates.first().is_some_and(|key| unread.is_none_or(|unread| &key[..] < unread))
+        {
+            keys.extend(self.candidates.pop_first());
+        }
+        if keys.is_empty() {
+            if self.next_row.is_none() {
+                return Ok(None);
+            }
+            self.read_attachments(draft.view.mirror, PAGE_ROWS.get()).await?;
+        }
+        let found = try_join_all(keys.iter().map(|key| draft.get(key))).await?;
+        Ok(Some(found.into_iter().flatten().filter(|kv| kv.lease == self.lease).collect()))
+    }
+}

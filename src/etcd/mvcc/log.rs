@@ -1,0 +1,258 @@
+//! The log of a keyspace in memory: a decoded row, and the latest rows.
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use matrixkv_base::types::{Instant, KeyRange};
+use prost::Message;
+
+use super::cache::KeyCache;
+use crate::format::{
+    Error,
+    proto::{Event, KeyValue},
+    rows::{LogRow, PartBounds},
+};
+
+/// Bytes of a key that the bounds of a part keep, so that a log row can name thousands of parts.
+const BOUND_BYTES: usize = 64;
+
+/// A row of the log, or one of its parts.
+pub(crate) struct Batch {
+    pub row: LogRow,
+    /// The places of its events, by their keys and then in order.
+    by_key: Vec<u32>,
+    /// Its memory.
+    pub bytes: usize,
+}
+
+impl Batch {
+    pub fn decode(value: Bytes) -> Result<Arc<Batch>, Error> {
+        let encoded = value.len();
+        let row = LogRow::decode(value).ok().filter(|row| row.events.iter().all(|event| event.kv.is_some()));
+        let row = row.ok_or_else(|| Error::torn("a row of the log is malformed"))?;
+        let mut by_key = Vec::from_iter(0..row.events.len() as u32);
+        by_key.sort_by_key(|place| &row.events[*place as usize].subject().key);
+        let bytes = encoded + size_of::<Batch>() + row.events.capacity() * size_of::<Event>();
+        Ok(Arc::new(Batch { row, by_key, bytes }))
+    }
+
+    fn event(&self, place: u32) -> &Event {
+        &self.row.events[place as usize]
+    }
+
+    fn places_in(&self, range: &KeyRange) -> &[u32] {
+        let first = self.by_key.partition_point(|place| self.event(*place).subject().key < range.start);
+        let rest = &self.by_key[first..];
+        let is_inside = |place: &u32| range.end.is_empty() || self.event(*place).subject().key < range.end;
+        if rest.first().is_some_and(is_inside) { &rest[..rest.partition_point(is_inside)] } else { &[] }
+    }
+
+    /// Its own events in `range`, in order.
+    pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
+        let mut places = self.places_in(range).to_vec();
+        places.sort_unstable();
+        places.into_iter().map(|place| self.event(place))
+    }
+
+    /// The contents of the key of `event` before its revision. A transaction can put a key and then delete it.
+    pub fn before_revision<'a>(&'a self, event: &'a Event) -> Option<&'a KeyValue> {
+        let (before, KeyValue { key, mod_revision, .. }) = (event.prev_kv.as_ref()?, event.subject());
+        if before.mod_revision < *mod_revision {
+            return Some(before);
+        }
+        let first = self.events_in(&KeyRange::of_key(key)).find(|event| event.subject().mod_revision == *mod_revision);
+        first?.prev_kv.as_ref()
+    }
+
+    /// Ranges that have the keys of all its events, also of those in its parts.
+    pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
+        self.row.events.iter().map(|event| KeyRange::of_key(&event.subject().key)).chain(of_parts)
+    }
+
+    /// The numbers of its parts that may have events in `range`.
+    pub fn parts_in(&self, range: &KeyRange) -> Vec<usize> {
+        let overlaps =
+            |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });
+        self.row.parts.iter().enumerate().filter(|(_, part)| overlaps(part)).map(|(number, _)| number).collect()
+    }
+}
+
+impl PartBounds {
+    /// Of a part with these events, of which there is at least one.
+    pub(crate) fn of(events: &[Event]) -> PartBounds {
+        let keys = || events.iter().map(|event| &event.subject().key[..]);
+        let short = |key: Option<&[u8]>| key.expect("no part is empty").iter().take(BOUND_BYTES).copied().collect();
+        let (start, last): (Vec<u8>, Vec<u8>) = (short(keys().min()), short(keys().max()));
+        PartBounds { start, end: KeyRange::of_prefix(&last).end }
+    }
+}
+
+/// Older rows of the log that were read lately. Watchers that are behind, and the pages of a list at an old revision,
+/// pass the same rows one after the other, and so share one read of each. It is only a cache.
+#[derive(Default)]
+pub(crate) struct History {
+    /// By their last revisions.
+    batches: BTreeMap<i64, Arc<Batch>>,
+    /// Those revisions, in the order of their reads.
+    order: VecDeque<i64>,
+    /// The latest staged parts, with their keys. Each read of a key in a part's bounds needs the whole part.
+    parts: VecDeque<(Bytes, Arc<Batch>)>,
+    bytes: usize,
+    /// Rises when the rows are dropped, so that a read which has begun before adds none.
+    pub epoch: u64,
+    pub used_at: Instant,
+}
+
+impl History {
+    /// Adds rows whose read has begun in `epoch`, and drops the earliest reads beyond `bytes_max`.
+    pub fn add(&mut self, epoch: u64, batches: &[Arc<Batch>], bytes_max: usize) {
+        for batch in batches.iter().filter(|_| epoch == self.epoch) {
+            if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
+                self.bytes += new.insert(batch.clone()).bytes;
+                self.order.push_back(batch.row.last);
+            }
+        }
+        while self.bytes > bytes_max {
+            let earliest = self.order.pop_front().and_then(|last| self.batches.remove(&last));
+            self.bytes -= earliest.expect("the bytes are theirs").bytes;
+        }
+    }
+
+    /// As [`Self::add`], for a staged part.
+    pub fn add_part(&mut self, epoch: u64, key: Bytes, part: Arc<Batch>, bytes_max: usize) {
+        if epoch == self.epoch {
+            self.parts.push_front((key, part));
+        }
+        while self.parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
+            self.parts.pop_back();
+        }
+    }
+
+    pub fn part(&self, key: &Bytes) -> Option<Arc<Batch>> {
+        self.parts.iter().find(|(own, _)| own == key).map(|(_, part)| part.clone())
+    }
+
+    /// As [`Tail::rows_after`].
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+        let (mut rows, mut bytes, mut end) = (Vec::new(), 0, revision);
+        for (last, batch) in self.batches.range(revision + 1..) {
+            if batch.row.after > end || bytes >= bytes_max {
+                break;
+            }
+            (bytes, end) = (bytes + batch.bytes, *last);
+            rows.push(batch.clone());
+        }
+        rows
+    }
+
+    pub fn clear(&mut self) {
+        *self = History { epoch: self.epoch + 1, ..History::default() };
+    }
+}
+
+/// The latest rows of the log, without a gap. It is only a cache: a reader that misses a row gets it from the cluster.
+#[derive(Default)]
+pub(crate) struct Tail {
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+    /// The revision after which the next row begins.
+    pub end: i64,
+    cache: KeyCache,
+}
+
+/// The memory that a tail may take.
+#[derive(Clone, Copy)]
+pub(crate) struct TailSize {
+    pub log_bytes: usize,
+    pub cache_bytes: usize,
+}
+
+impl Tail {
+    /// An empty one, which continues after `revision`.
+    pub fn after(revision: i64) -> Tail {
+        Tail { end: revision, ..Tail::default() }
+    }
+
+    /// Appends `batch` if it is the next one, and drops the oldest rows beyond `size`.
+    pub fn push(&mut self, batch: Arc<Batch>, size: TailSize) {
+        if batch.row.after != self.end {
+            return;
+        }
+        self.cache.follow(&batch, size.cache_bytes);
+        self.end = batch.row.last;
+        self.bytes += batch.bytes;
+        self.batches.push_back(batch);
+        while self.bytes > size.log_bytes {
+            self.bytes -= self.batches.pop_front().expect("the bytes are theirs").bytes;
+        }
+    }
+
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.cache.get(key).is_some()
+    }
+
+    /// The contents of `key` at `revision`, if they are cached.
+    pub fn key_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
+        let kv = self.cache.get(key).filter(|kv| (kv.mod_revision..=self.end).contains(&revision))?;
+        Some(KeyValue { key: Bytes::copy_from_slice(key), ..kv.clone() })
+    }
+
+    /// Caches the contents that a key had at `revision`, unless the tail may have passed a later change.
+    pub fn keep_key(&mut self, kv: &KeyValue, revision: i64, size: TailSize) {
+        if revision == self.end {
+            self.cache.insert(kv, size.cache_bytes);
+        }
+    }
+
+    fn since(&self, revision: i64) -> impl Iterator<Item = &Arc<Batch>> {
+        self.batches.range(self.batches.partition_point(|batch| batch.row.last <= revision)..)
+    }
+
+    /// About `bytes_max` of the rows that follow `revision`; none if the first of them is not here.
+    pub fn rows_after(&self, revision: i64, bytes_max: usize) -> Vec<Arc<Batch>> {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        for batch in self.since(revision) {
+            if rows.is_empty() && batch.row.after > revision || bytes >= bytes_max {
+                break;
+            }
+            bytes += batch.bytes;
+            rows.push(batch.clone());
+        }
+        rows
+    }
+
+    /// Whether a key of `range` is known to have an event after `revision`.
+    pub fn has_event(&self, range: &KeyRange, revision: i64) -> bool {
+        self.since(revision).any(|batch| batch.row.after >= revision && !batch.places_in(range).is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    fn batch(after: i64, last: i64) -> Arc<Batch> {
+        Batch::decode(LogRow { after, last, ..LogRow::default() }.encode_to_vec().into()).unwrap()
+    }
+
+    #[test]
+    fn the_history_gives_rows_without_a_gap_and_none_of_an_earlier_epoch() {
+        let lasts = |history: &History, revision| {
+            Vec::from_iter(history.rows_after(revision, usize::MAX).iter().map(|batch| batch.row.last))
+        };
+        let (mut history, three) = (History::default(), 3 * batch(1, 2).bytes);
+        history.add(0, &[batch(1, 3), batch(3, 4), batch(6, 7)], three);
+        assert_eq!([2, 4, 6].map(|revision| lasts(&history, revision)), [vec![3, 4], vec![], vec![7]]);
+        history.add(0, &[batch(3, 4), batch(4, 6)], three);
+        assert_eq!([1, 3].map(|revision| lasts(&history, revision)), [vec![], vec![4, 6, 7]]);
+        history.clear();
+        history.add(0, &[batch(1, 3)], three);
+        assert!(lasts(&history, 1).is_empty());
+    }
+}

@@ -1,0 +1,376 @@
+//! A keyspace as one node knows it: its head, and the tail of its log.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    probe::probe,
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+};
+use prost::Message;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+
+use super::{
+    counts::Counts,
+    known::{Known, Lineage},
+    log::{Batch, TailSize},
+    overlay::Overlays,
+    restore,
+    shared::Shared,
+    subscriptions::Subscriptions,
+};
+use crate::{
+    format::{
+        Cause, Error,
+        call::{Call, Command, Reply},
+        proto::{Event, KeyValue},
+        rows::{Head, Rows, number_value},
+    },
+    host::{Host, Limits, PAGE_ROWS, Space, Storage},
+};
+
+/// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
+const SYNC_PAGES: usize = 8;
+
+pub(crate) struct Mirror {
+    pub shared: Arc<Shared>,
+    pub name: String,
+    pub rows: Rows,
+    known: Mutex<Known>,
+    /// Notified when the known head has another revision or generation.
+    advanced: Notify,
+    syncs_begun: AtomicU64,
+    /// The number and the result of the last sync.
+    last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
+    subscriptions: Subscriptions,
+    counts: Counts,
+}
+
+impl Mirror {
+    pub fn new(shared: Arc<Shared>, name: &str) -> Mirror {
+        shared.add_keyspace();
+        Mirror {
+            name: name.to_owned(),
+            rows: Rows::of(name),
+            known: Mutex::new(Known::new(shared.host.now())),
+            advanced: Notify::new(),
+            syncs_begun: AtomicU64::new(0),
+            last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
+            subscriptions: Subscriptions::default(),
+            counts: Counts::default(),
+            shared,
+        }
+    }
+
+    pub fn storage(&self) -> &dyn Storage {
+        &*self.shared.storage
+    }
+
+    pub fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    pub(super) fn counts(&self) -> &Counts {
+        &self.counts
+    }
+
+    pub fn host(&self) -> &dyn Host {
+        &*self.shared.host
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.shared.limits
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().expect("no holder panics")
+    }
+
+    /// Sends `command` to another node, once.
+    pub async fn call(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+        let call = Call { keyspace: self.name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
+        Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
+    }
+
+    /// Whether its user may still inherit the keyspace of the time without users in its place, or has done so.
+    pub fn may_be_replaced(&self) -> bool {
+        !self.name.is_empty() && self.lock().head().is_none_or(Head::is_unused)
+    }
+
+    /// Whether this node knows that its user has done so.
+    pub fn is_replaced(&self) -> bool {
+        self.shared.default_owner().is_some_and(|owner| *owner == self.name) && self.may_be_replaced()
+    }
+
+    /// The error for a request that has reached a keyspace which [is replaced](Self::is_replaced).
+    pub fn replaced() -> Error {
+        Error::unavailable("the user has got the keyspace default in place of this one")
+    }
+
+    pub fn tail_bytes(&self) -> usize {
+        self.shared.share_of(self.limits().tail_bytes)
+    }
+
+    fn tail_size(&self) -> TailSize {
+        let cache_bytes = self.shared.share_of(self.limits().cache_bytes);
+        TailSize { log_bytes: self.tail_bytes(), cache_bytes }
+    }
+
+    /// The latest head that this node has seen. There may be a later one.
+    pub fn known(&self) -> Option<Head> {
+        self.lock().head().cloned()
+    }
+
+    /// When a head was last read or committed.
+    pub fn confirmed(&self) -> Instant {
+        self.lock().confirmed()
+    }
+
+    /// Takes a head that was committed, with the rows of the log that were read before it. `before` is the head that
+    /// was known before both were read.
+    pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
+        let size = self.tail_size();
+        let now = self.host().now();
+        let mut known = self.lock();
+        let has_advanced = known.head().is_some_and(|known| known.revision < head.revision);
+        // The subscriptions move under the lock, so that a stream which sees this head finds its watchers woken.
+        let lineage = known.lineage(before, head);
+        match lineage {
+            Lineage::Outdated => return,
+            Lineage::New => {
+                self.subscriptions.restart(head.revision);
+                known.restart(head, now);
+            }
+            Lineage::Same => {
+                self.subscriptions.advance(head.revision, &batches);
+                known.advance(head, batches, size, now);
+            }
+        }
+        drop(known);
+        if has_advanced || lineage == Lineage::New {
+            self.advanced.notify_waiters();
+        }
+    }
+
+    /// Waits up to `timeout` for a head after `revision`, or of another generation.
+    pub async fn wait_beyond(&self, revision: i64, timeout: Duration) {
+        let advanced = self.advanced.notified();
+        if self.known().is_none_or(|head| head.revision <= revision) {
+            self.host().within(timeout, advanced).await;
+        }
+    }
+
+    /// A head that is read after this call has begun. Concurrent calls share one read.
+    pub async fn sync(&self) -> Result<Head, Error> {
+        let begun_before = self.syncs_begun.load(SeqCst);
+        let mut last = self.last_sync.lock().await;
+        if last.0 <= begun_before {
+            let number = self.syncs_begun.fetch_add(1, SeqCst) + 1;
+            let result = Box::pin(self.read_head()).await;
+            *last = (number, result.and_then(Head::if_open));
+        }
+        last.1.clone()
+    }
+
+    /// Reads the head, and with it the rows of the log that the tail lacks.
+    async fn read_head(&self) -> Result<Head, Error> {
+        let head_key = self.rows.head();
+        let mut pages = 0;
+        let mut is_repaired = false;
+        loop {
+            let (before, end) = {
+                let known = self.lock();
+                (known.head().cloned(), known.tail.end)
+            };
+            let (mut rows, mut has_all) = (Vec::new(), false);
+            if before.is_some() {
+                let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
+                let page =
+                    self.storage().scan(range, ScanDetail::Values, PAGE_ROWS.get() + 1, self.limits().part_bytes);
+                let (found, next) = page.await?;
+                (rows, has_all) = (found, next.is_none());
+            }
+            let row = match rows.pop_if(|(key, _)| *key == head_key) {
+                Some((_, row)) => Some(row),
+                None if has_all => None,
+                None => self.storage().get(head_key.clone()).await?,
+            };
+            // Only after the read does the node know of a restore. Each restore starts a new process, so only a first
+            // head can be from before the repair.
+            if before.is_none() && !is_repaired && self.host().restored() != 0 {
+                Box::pin(restore::wait(&self.shared)).await?;
+                is_repaired = true;
+                continue;
+            }
+            let head = Head::read(row.as_ref())?;
+            let batches = rows.into_iter().map(|(_, row)| Batch::decode(row)).collect::<Result<_, _>>()?;
+            self.learn(before.as_ref(), &head, batches);
+            pages += 1;
+            if self.lock().tail.end >= head.revision || pages == SYNC_PAGES {
+                return Ok(head);
+            }
+        }
+    }
+
+    /// Whether a key of `range` is known to have an event after the mark of `head`.
+    pub fn has_recent_event(&self, range: &KeyRange, head: &Head) -> bool {
+        let known = self.lock();
+        known.is_of(head) && known.tail.has_event(range, head.applied)
+    }
+
+    pub fn has_cached(&self, key: &[u8]) -> bool {
+        self.lock().tail.has_key(key)
+    }
+
+    /// The contents of `key` at `head`, if they are cached.
+    pub fn cached(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
+        let known = self.lock();
+        known.tail.key_at(key, head.revision).filter(|_| known.is_of(head))
+    }
+
+    /// Caches the contents that a key has at `head`.
+    pub fn cache(&self, kv: &KeyValue, head: &Head) {
+        let (size, mut known) = (self.tail_size(), self.lock());
+        // Not only the generation: after a recovery a revision may come again with other events.
+        if known.head() == Some(head) {
+            known.tail.keep_key(kv, head.revision, size);
+        }
+    }
+
+    /// Whether the tail has the row of the log after `revision`.
+    pub fn has_in_tail(&self, revision: i64, head: &Head) -> bool {
+        let known = self.lock();
+        known.is_of(head) && !known.tail.rows_after(revision, 1).is_empty()
+    }
+
+    /// Uses the overlays, which stay as long as the history.
+    pub fn overlays<T>(&self, work: impl FnOnce(&mut Overlays) -> T) -> T {
+        let (now, mut known) = (self.host().now(), self.lock());
+        known.history.used_at = now;
+        work(&mut known.overlays)
+    }
+
+    /// Some rows of the log after `revision`, if the tail has the first of them.
+    pub fn cached_log(&self, revision: i64, head: &Head) -> Option<Vec<Arc<Batch>>> {
+        let known = self.lock();
+        let batches = known.tail.rows_after(revision, self.limits().part_bytes);
+        (known.is_of(head) && !batches.is_empty()).then_some(batches)
+    }
+
+    /// At least one row of the log, from the one that has the revision after `revision` on, without a gap. `head` shows
+    /// that this row was written. It fails with [`Cause::Compacted`] if the row is gone.
+    pub async fn log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, Error> {
+        if let Some(batches) = self.cached_log(revision, head) {
+            return Ok(batches);
+        }
+        if let Ok(batches) = self.read_lately(revision, head) {
+            return Ok(batches);
+        }
+        let _reading = self.shared.log_reader_place().await;
+        // A reader ahead in the queue may have wanted the same rows.
+        let epoch = match self.read_lately(revision, head) {
+            Ok(batches) => return Ok(batches),
+            Err(epoch) => epoch,
+        };
+        probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
+        let range =
+            KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
+        let (rows, _) =
+            self.storage().scan(range, ScanDetail::Values, PAGE_ROWS.get(), self.limits().part_bytes).await?;
+        let mut batches: Vec<Arc<Batch>> = Vec::new();
+        for (_, row) in rows {
+            let batch = Batch::decode(row)?;
+            if batch.row.after > batches.last().map_or(revision, |before| before.row.last) {
+                break;
+            }
+            batches.push(batch);
+        }
+        let mut known = self.lock();
+        if known.is_of(head) {
+            known.history.add(epoch, &batches, self.tail_bytes());
+        }
+        if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
+    }
+
+    /// Some rows of the log after `revision` from the history, or else its epoch.
+    fn read_lately(&self, revision: i64, head: &Head) -> Result<Vec<Arc<Batch>>, u64> {
+        let (now, mut known) = (self.host().now(), self.lock());
+        known.history.used_at = now;
+        let batches = known.history.rows_after(revision, self.limits().part_bytes);
+        if known.is_of(head) && !batches.is_empty() { Ok(batches) } else { Err(known.history.epoch) }
+    }
+
+    /// Frees the history if no reader has used it lately.
+    pub fn forget_history(&self) {
+        let now = self.host().now();
+        self.lock().forget_unused_history(now);
+    }
+
+    /// A staged part of `batch`.
+    pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Error> {
+        let key = self.rows.part(batch.row.after, batch.row.commits, number);
+        let _reading = self.shared.log_reader_place().await;
+        let epoch = {
+            let (now, mut known) = (self.host().now(), self.lock());
+            known.history.used_at = now;
+            match known.history.part(&key) {
+                Some(part) => return Ok(part),
+                None => known.history.epoch,
+            }
+        };
+        let part = Batch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
+        let bytes_max = self.tail_bytes() / 4;
+        self.lock().history.add_part(epoch, key, part.clone(), bytes_max);
+        Ok(part)
+    }
+
+    /// Shows `visit` the events in `range` after `revision`, up to `head` and in order.
+    pub async fn visit_log(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        head: &Head,
+        mut visit: impl FnMut(&Event) + Send,
+    ) -> Result<(), Error> {
+        let mut visit_batch = |batch: &Batch| {
+            batch.events_in(range).filter(|event| event.subject().mod_revision > revision).for_each(&mut visit);
+        };
+        let mut done = revision;
+        while done < head.revision {
+            let batches = self.log(done, head).await?;
+            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+                for number in batch.parts_in(range) {
+                    visit_batch(&*self.part(batch, number).await?);
+                }
+                visit_batch(batch);
+                done = batch.row.last;
+            }
+        }
+        Ok(())
+    }
+
+    /// A transaction that makes `writes` if `sequencer` is the applier.
+    pub fn fenced(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
+        let conditions = vec![(self.rows.applier(), Test::Value(number_value(sequencer)))];
+        let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect();
+        Program { conditions, then, otherwise: Vec::new() }
+    }
+
+    /// Writes and removes rows, unless another sequencer or a tool has taken over. Each write must be harmless while
+    /// `sequencer` is the applier, however late it comes, since a failure may hide that it still will.
+    pub async fn write_as(&self, sequencer: u64, writes: Vec<(Bytes, Edit)>) -> Result<(), Error> {
+        match self.storage().transact(self.fenced(sequencer, writes), Space::Free).await {
+            Ok(ran) if ran.is_then => Ok(()),
+            Ok(_) => Err(Cause::Deposed.into()),
+            Err(why) if why.may_have_happened() => Err(Error::unavailable("a shard did not answer in time")),
+            Err(why) => Err(why),
+        }
+    }
+}

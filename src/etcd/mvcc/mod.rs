@@ -1,0 +1,27 @@
+//! Reads a keyspace at a revision, and evaluates transactions on it. A [`Mirror`] keeps the head and the latest log, a
+//! [`View`] corrects the current rows by that log, and a [`Draft`] adds changes that are not committed yet.
+
+mod cache;
+mod counts;
+mod draft;
+mod known;
+mod leased;
+mod log;
+mod mirror;
+mod overlay;
+pub mod range;
+pub mod restore;
+mod shared;
+mod subscriptions;
+pub mod txn;
+mod view;
+
+pub(crate) use self::{
+    draft::Draft,
+    leased::LeasedKeys,
+    log::Batch,
+    mirror::Mirror,
+    shared::Shared,
+    subscriptions::{Listener, Subscription},
+    view::View,
+};

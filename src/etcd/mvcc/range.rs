@@ -1,0 +1,199 @@
+//! Answers a range request: its filters, its order, its limit and its count.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use matrixkv_base::{probe::probe, types::KeyRange};
+
+use super::{
+    counts::Count,
+    draft::Draft,
+    view::{Page, View, Want},
+};
+use crate::{
+    format::{
+        Cause, Error,
+        proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, key_range},
+    },
+    host::{Budget, PAGE_ROWS},
+};
+
+const NO_ORDER: i32 = 0;
+const DESCENDING: i32 = 2;
+const BY_KEY: i32 = 0;
+/// A page of keys alone has so many times the rows of one with values.
+const KEYS_FACTOR: usize = 10;
+
+/// The rows to read for all keys of a request with this `range_end`.
+pub(crate) fn want_all(range_end: &[u8]) -> Want {
+    if range_end.is_empty() { Want::Key } else { Want::Values(PAGE_ROWS.get()) }
+}
+
+/// The memory of `kv` in an answer.
+pub(crate) fn bytes_of(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}
+
+impl RangeRequest {
+    /// Its limit.
+    pub(crate) fn keys_max(&self) -> usize {
+        usize::try_from(self.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    /// Whether its answer has keys in the order in which they are read.
+    pub(crate) fn is_ascending(&self) -> bool {
+        self.sort_target == BY_KEY && self.sort_order != DESCENDING
+    }
+
+    /// Fails unless the revision that it names, if any, can be read.
+    pub(crate) async fn check_revision(&self, view: &View<'_>) -> Result<(), Error> {
+        if self.revision > 0 {
+            let head = view.head().await?;
+            if self.revision > head.revision {
+                return Err(Cause::FutureRevision.into());
+            }
+            if self.revision < head.compacted {
+                return Err(Cause::Compacted.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn has_filters(&self) -> bool {
+        [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision] != [0; 4]
+    }
+
+    fn admits(&self, kv: &KeyValue) -> bool {
+        let is_within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+        is_within(kv.mod_revision, self.min_mod_revision, self.max_mod_revision)
+            && is_within(kv.create_revision, self.min_create_revision, self.max_create_revision)
+    }
+
+    /// Whether the first keys that pass the filters are the answer. Without an order and filters etcd takes them for
+    /// any target, and sorts only those.
+    fn takes_first_keys(&self) -> bool {
+        self.is_ascending() || self.sort_order == NO_ORDER && !self.has_filters()
+    }
+
+    fn is_sorted_by_value(&self) -> bool {
+        self.sort_target == 4
+    }
+
+    fn compare(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
+        let ascending = match self.sort_target {
+            BY_KEY => a.key.cmp(&b.key),
+            1 => a.version.cmp(&b.version),
+            2 => a.create_revision.cmp(&b.create_revision),
+            3 => a.mod_revision.cmp(&b.mod_revision),
+            _ => a.value.cmp(&b.value),
+        };
+        if self.sort_order == DESCENDING { ascending.reverse() } else { ascending }
+    }
+}
+
+/// The keys of a range request that pass its filters, page by page and ascending.
+pub(crate) struct Listing<'a> {
+    draft: &'a Draft<'a>,
+    request: &'a RangeRequest,
+    rest: Option<KeyRange>,
+    /// After so many more keys, the others are only counted.
+    wanted: usize,
+    /// The keys of the range so far, whether they pass or not.
+    pub count: i64,
+}
+
+impl<'a> Listing<'a> {
+    pub fn new(draft: &'a Draft<'a>, request: &'a RangeRequest, wanted: usize) -> Listing<'a> {
+        Listing { draft, request, rest: key_range(&request.key, &request.range_end), wanted, count: 0 }
+    }
+
+    /// Some more keys, perhaps none; `None` at the end. After a failure it may be called again.
+    pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
+        let (Some(range), request) = (&self.rest, self.request) else { return Ok(None) };
+        let revision = (request.revision > 0).then_some(request.revision);
+        if !request.range_end.is_empty() && (request.count_only || self.wanted == 0) {
+            self.count += Box::pin(count_rest(self.draft, range.clone(), revision)).await?;
+            self.rest = None;
+            return Ok(None);
+        }
+        let want = match want_all(&request.range_end) {
+            Want::Values(rows) if !request.has_filters() => Want::Values(rows.min(self.wanted)),
+            want => want,
+        };
+        let Page { mut kvs, next } = self.draft.page(range, want, revision).await?;
+        self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
+        self.count += kvs.len() as i64;
+        kvs.retain(|kv| request.admits(kv) && !request.count_only);
+        kvs.truncate(self.wanted);
+        self.wanted -= kvs.len();
+        if request.keys_only && !request.is_sorted_by_value() {
+            for kv in &mut kvs {
+                // A slice could keep its whole page in memory.
+                (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+            }
+        }
+        Ok(Some(kvs))
+    }
+}
+
+/// Answers `request`, whose revision is checked already.
+pub(crate) async fn read(
+    draft: &Draft<'_>,
+    request: &RangeRequest,
+    budget: &mut Budget<'_>,
+) -> Result<RangeResponse, Error> {
+    // One key beyond the limit shows that there are more.
+    let wanted = request.keys_max().saturating_add(1);
+    let mut listing = Listing::new(draft, request, if request.takes_first_keys() { wanted } else { usize::MAX });
+    let mut kvs = Vec::new();
+    while let Some(page) = listing.next().await? {
+        for kv in page {
+            budget.take(bytes_of(&kv))?;
+            kvs.push(kv);
+            if kvs.len() >= wanted.saturating_mul(2) {
+                keep_first(&mut kvs, wanted, request, budget);
+            }
+        }
+    }
+    let more = kvs.len() >= wanted;
+    keep_first(&mut kvs, wanted - 1, request, budget);
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    }
+    Ok(RangeResponse { header: ResponseHeader::at(draft.revision().await?), kvs, more, count: listing.count })
+}
+
+/// Sorts `kvs`, and drops all but the first `count`. Equal ones stay in the order of their keys.
+fn keep_first(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut Budget<'_>) {
+    kvs.sort_by(|a, b| request.compare(a, b));
+    budget.give_back(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
+}
+
+/// The number of keys in `range`, with the help of an earlier page of the same list.
+async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+    if draft.view.is_of_sequencer {
+        return count(draft, range, revision).await;
+    }
+    let (counts, head) = (draft.view.mirror.counts(), draft.view.head().await?);
+    let at = (head.generation, revision.unwrap_or(head.revision));
+    let keys = match counts.nearest(at, &range) {
+        Some(earlier) if earlier.range == range => return Ok(earlier.keys),
+        Some(earlier) => {
+            probe!(Etcd, "a page of an etcd list takes its count from an earlier page");
+            earlier.keys - count(draft, KeyRange { end: range.start.clone(), ..earlier.range }, revision).await?
+        }
+        None => count(draft, range.clone(), revision).await?,
+    };
+    counts.add(Count { at, range, keys });
+    Ok(keys)
+}
+
+async fn count(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+    let mut keys = 0;
+    loop {
+        let page = draft.page(&range, Want::Keys(KEYS_FACTOR * PAGE_ROWS.get()), revision).await?;
+        keys += page.kvs.len() as i64;
+        let Some(next) = page.next else { return Ok(keys) };
+        range.start = next;
+    }
+}

@@ -1,0 +1,213 @@
+//! Wakes only the watchers that a revision concerns, so that idle ones cost a write nothing.
+//!
+//! Invariant: a subscription that rests has had no event since it began to, up to the head that its node knows
+//! (test `a_revision_wakes_its_own_watchers_and_a_gap_wakes_all`).
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+};
+
+use matrixkv_base::{
+    probe::probe,
+    types::{KeyRange, RangeIndex},
+};
+use tokio::sync::Notify;
+
+use super::log::Batch;
+
+/// The subscriptions of one keyspace on one node. Its clones are one.
+#[derive(Clone, Default)]
+pub(crate) struct Subscriptions(Arc<Mutex<Table>>);
+
+#[derive(Default)]
+struct Table {
+    index: RangeIndex<Entry>,
+    count: usize,
+    listeners: usize,
+    /// Notified when there is a first listener.
+    first_listener: Arc<Notify>,
+    next_number: u64,
+    /// The events up to this revision have woken their subscriptions.
+    revision: i64,
+}
+
+struct Entry {
+    id: i64,
+    alarm: Arc<Alarm>,
+    is_resting: Arc<AtomicBool>,
+}
+
+/// Wakes the task that has some subscriptions.
+#[derive(Default)]
+struct Alarm {
+    /// The id of each that was woken, and the first revision that may have an event for it.
+    woken: Mutex<BTreeMap<i64, i64>>,
+    rung: Notify,
+}
+
+/// A call that waits for events.
+pub(crate) struct Listener {
+    subscriptions: Subscriptions,
+    alarm: Arc<Alarm>,
+}
+
+/// The interest in a range, until it is dropped. It begins awake.
+pub(crate) struct Subscription {
+    subscriptions: Subscriptions,
+    pub range: KeyRange,
+    number: u64,
+    is_resting: Arc<AtomicBool>,
+}
+
+impl Subscriptions {
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().expect("no holder panics")
+    }
+
+    /// Whether a call waits for events, so that the node should read each new revision at once.
+    pub fn has_listeners(&self) -> bool {
+        self.lock().listeners > 0
+    }
+
+    /// Resolves when a first listener has come since it last did.
+    pub async fn first_listener(&self) {
+        let first = self.lock().first_listener.clone();
+        first.notified().await;
+    }
+
+    pub fn listen(&self) -> Listener {
+        let mut table = self.lock();
+        table.listeners += 1;
+        if table.listeners == 1 {
+            table.first_listener.notify_one();
+        }
+        Listener { subscriptions: self.clone(), alarm: Arc::default() }
+    }
+
+    pub fn count(&self) -> usize {
+        self.lock().count
+    }
+
+    /// `alarm` will name the subscription by `id`.
+    fn add(&self, range: KeyRange, id: i64, alarm: &Arc<Alarm>) -> Subscription {
+        let (mut table, is_resting) = (self.lock(), Arc::<AtomicBool>::default());
+        let number = table.next_number;
+        table.index.insert(&range, number, Entry { id, alarm: alarm.clone(), is_resting: is_resting.clone() });
+        (table.next_number, table.count) = (number + 1, table.count + 1);
+        Subscription { subscriptions: self.clone(), range, number, is_resting }
+    }
+
+    /// The known head has reached `revision`. `batches` are the rows of the log that were read with it.
+    pub fn advance(&self, revision: i64, batches: &[Arc<Batch>]) {
+        let mut table = self.lock();
+        for batch in batches {
+            if table.count == 0 || batch.row.last > revision || batch.row.after > table.revision {
+                break;
+            }
+            if batch.row.last > table.revision {
+                batch.ranges().for_each(|range| table.wake(&range));
+                table.revision = batch.row.last;
+            }
+        }
+        if table.revision < revision {
+            probe!(Etcd, table.count > 0, "a gap in the log that a node has read wakes all etcd watchers");
+            table.wake(&KeyRange::all());
+            table.revision = revision;
+        }
+    }
+
+    /// The known head is at `revision`, and does not follow from the one before it.
+    pub fn restart(&self, revision: i64) {
+        let mut table = self.lock();
+        table.wake(&KeyRange::all());
+        table.revision = revision;
+    }
+}
+
+impl Table {
+    fn wake(&self, range: &KeyRange) {
+        for Entry { id, alarm, is_resting } in self.index.watchers(range) {
+            if is_resting.swap(false, SeqCst) {
+                alarm.woken.lock().expect("no holder panics").insert(*id, self.revision + 1);
+                alarm.rung.notify_one();
+            }
+        }
+    }
+}
+
+impl Listener {
+    pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
+        // An earlier subscription may have had this id.
+        self.alarm.woken.lock().expect("no holder panics").remove(&id);
+        self.subscriptions.add(range, id, &self.alarm)
+    }
+
+    /// The subscriptions that were woken since the last call, each with the first revision that it must look at.
+    pub fn take_woken(&self) -> BTreeMap<i64, i64> {
+        std::mem::take(&mut self.alarm.woken.lock().expect("no holder panics"))
+    }
+
+    /// Resolves when a subscription has been woken since it last did.
+    pub async fn woken(&self) {
+        self.alarm.rung.notified().await;
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.subscriptions.lock().listeners -= 1;
+    }
+}
+
+impl Subscription {
+    /// Rests until an event comes, if its owner has seen all revisions before `next` and none later is known.
+    pub fn rest(&self, next: i64) -> bool {
+        let table = self.subscriptions.lock();
+        self.is_resting.store(table.revision < next, SeqCst);
+        table.revision < next
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut table = self.subscriptions.lock();
+        table.index.remove(&self.range, self.number);
+        table.count -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::format::{
+        proto::{Event, KeyValue},
+        rows::LogRow,
+    };
+
+    fn put(key: &'static str, revision: i64) -> Arc<Batch> {
+        let kv = Some(KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() });
+        let events = vec![Event { kv, ..Event::default() }];
+        let row = LogRow { after: revision - 1, last: revision, events, ..LogRow::default() };
+        Batch::decode(row.encode_to_vec().into()).unwrap()
+    }
+
+    #[test]
+    fn a_revision_wakes_its_own_watchers_and_a_gap_wakes_all() {
+        let subscriptions = Subscriptions::default();
+        let listener = subscriptions.listen();
+        subscriptions.restart(1);
+        let [a, b] = [(0, "a"), (1, "b")].map(|(id, key)| listener.subscribe(KeyRange::of_key(key.as_bytes()), id));
+        assert!(a.rest(2) && b.rest(2));
+        subscriptions.advance(3, &[put("c", 2), put("a", 3)]);
+        assert_eq!(listener.take_woken(), [(0, 3)].into());
+        assert!(!a.rest(3) && a.rest(4));
+        subscriptions.advance(6, &[put("c", 4), put("c", 6)]);
+        assert_eq!(listener.take_woken(), [(0, 5), (1, 5)].into());
+    }
+}

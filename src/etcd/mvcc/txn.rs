@@ -1,0 +1,215 @@
+//! Evaluates a transaction on a draft. A single range, put or deletion is a transaction with that one operation.
+//!
+//! As in etcd, all compares see the keyspace as it was before the transaction, also those of nested ones, and the
+//! chosen operations are checked before the first of them runs.
+
+use std::{cmp::Ordering, collections::BTreeSet};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use matrixkv_base::types::KeyRange;
+
+use super::{
+    draft::Draft,
+    range::{self, bytes_of, want_all},
+};
+use crate::{
+    format::{Cause, Error, proto::*},
+    host::{Budget, Pending, Pool},
+};
+
+const COMPARE_VALUE: i32 = 3;
+
+/// Tells which leases exist, for puts.
+pub(crate) type HasLease<'a> = &'a (dyn Fn(i64) -> bool + Sync);
+
+impl TxnRequest {
+    pub(crate) fn may_write(&self) -> bool {
+        self.has(|op| !matches!(op, Op::Range(_)))
+    }
+
+    /// Whether it may read at a revision that it names.
+    pub(crate) fn names_revision(&self) -> bool {
+        self.has(|op| matches!(op, Op::Range(range) if range.revision > 0))
+    }
+
+    /// Adds the single keys that it may read or change.
+    pub(crate) fn add_keys(&self, keys: &mut BTreeSet<Bytes>) {
+        let compared = self.compare.iter().filter(|compare| compare.range_end.is_empty());
+        keys.extend(compared.map(|compare| compare.key.clone()));
+        for op in self.ops() {
+            match op {
+                Op::Range(range) if range.range_end.is_empty() => drop(keys.insert(range.key.clone())),
+                Op::Delete(delete) if delete.range_end.is_empty() => drop(keys.insert(delete.key.clone())),
+                Op::Put(put) => drop(keys.insert(put.key.clone())),
+                Op::Txn(nested) => nested.add_keys(keys),
+                Op::Range(_) | Op::Delete(_) => {}
+            }
+        }
+    }
+
+    /// Its first key, by which it is measured.
+    pub(crate) fn first_key(&self) -> Bytes {
+        let of_op = |op| match op {
+            Op::Range(range) => range.key.clone(),
+            Op::Put(put) => put.key.clone(),
+            Op::Delete(delete) => delete.key.clone(),
+            Op::Txn(nested) => nested.first_key(),
+        };
+        self.compare
+            .first()
+            .map(|compare| compare.key.clone())
+            .or_else(|| self.ops().next().map(of_op))
+            .unwrap_or_default()
+    }
+
+    fn branch(&self, succeeded: bool) -> impl Iterator<Item = Op<'_>> {
+        if succeeded { &self.success } else { &self.failure }.iter().filter_map(RequestOp::op)
+    }
+}
+
+/// Runs a valid transaction as one revision. If it fails with the revision open, the draft must be dropped.
+pub(crate) async fn run(
+    draft: &mut Draft<'_>,
+    txn: &TxnRequest,
+    has_lease: HasLease<'_>,
+) -> Result<TxnResponse, Error> {
+    let (mirror, mut outcomes, mut chosen) = (draft.view.mirror, Vec::new(), Vec::new());
+    choose(draft, txn, &mut outcomes, &mut chosen).await?;
+    // etcd reports a wrong put before a wrong range.
+    for op in &chosen {
+        if let Op::Put(put) = op {
+            if (put.ignore_value || put.ignore_lease) && draft.get(&put.key).await?.is_none() {
+                return Err(Cause::KeyNotFound.into());
+            }
+            if put.lease != 0 && !has_lease(put.lease) {
+                return Err(Cause::LeaseNotFound.into());
+            }
+        }
+    }
+    for op in &chosen {
+        if let Op::Range(range) = op {
+            range.check_revision(&draft.view).await?;
+        }
+    }
+    let limits = mirror.limits();
+    let bytes_max = if draft.view.is_of_sequencer { limits.write_answer_bytes } else { limits.answer_bytes };
+    let mut budget = Budget::new(mirror.host(), Pool::Answers, bytes_max);
+    outcomes.reverse();
+    let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
+    draft.end_revision();
+    Ok(TxnResponse { header: ResponseHeader::at(draft.revision().await?), ..response })
+}
+
+/// Decides the branch of `txn` and of each nested one on the way, and lists their other operations.
+fn choose<'a, 't: 'a>(
+    draft: &'a Draft<'_>,
+    txn: &'t TxnRequest,
+    outcomes: &'a mut Vec<bool>,
+    chosen: &'a mut Vec<Op<'t>>,
+) -> Pending<'a, ()> {
+    async move {
+        let mut succeeded = true;
+        for compare in &txn.compare {
+            succeeded = succeeded && holds(draft, compare).await?;
+        }
+        outcomes.push(succeeded);
+        for op in txn.branch(succeeded) {
+            match op {
+                Op::Txn(nested) => choose(draft, nested, outcomes, chosen).await?,
+                op => chosen.push(op),
+            }
+        }
+        Ok(())
+    }
+    .boxed()
+}
+
+/// Whether all keys of `compare` pass it.
+async fn holds(draft: &Draft<'_>, compare: &Compare) -> Result<bool, Error> {
+    let (mut rest, mut has_keys) = (key_range(&compare.key, &compare.range_end), false);
+    while let Some(range) = rest {
+        let page = draft.page(&range, want_all(&compare.range_end), None).await?;
+        if !page.kvs.iter().all(|kv| passes(kv, compare)) {
+            return Ok(false);
+        }
+        has_keys |= !page.kvs.is_empty();
+        rest = page.next.map(|start| KeyRange { start, end: range.end });
+    }
+    // A missing key has zeros for its numbers, but no value at all.
+    Ok(has_keys || compare.target != COMPARE_VALUE && passes(&KeyValue::default(), compare))
+}
+
+fn passes(kv: &KeyValue, compare: &Compare) -> bool {
+    let order = match compare.target {
+        0 => kv.version.cmp(&compare.version.unwrap_or_default()),
+        1 => kv.create_revision.cmp(&compare.create_revision.unwrap_or_default()),
+        2 => kv.mod_revision.cmp(&compare.mod_revision.unwrap_or_default()),
+        COMPARE_VALUE => kv.value[..].cmp(compare.value.as_deref().unwrap_or_default()),
+        _ => kv.lease.cmp(&compare.lease.unwrap_or_default()),
+    };
+    match compare.result {
+        0 => order == Ordering::Equal,
+        1 => order == Ordering::Greater,
+        2 => order == Ordering::Less,
+        _ => order != Ordering::Equal,
+    }
+}
+
+/// `outcomes` are those of [`choose`], the next one last.
+fn execute<'a>(
+    draft: &'a mut Draft<'_>,
+    txn: &'a TxnRequest,
+    outcomes: &'a mut Vec<bool>,
+    budget: &'a mut Budget<'_>,
+) -> Pending<'a, TxnResponse> {
+    async move {
+        let succeeded = outcomes.pop().expect("the way is the same");
+        let mut responses = Vec::with_capacity(txn.branch(succeeded).count());
+        for op in txn.branch(succeeded) {
+            let mut response = ResponseOp::default();
+            match op {
+                Op::Range(request) => response.response_range = Some(range::read(draft, request, budget).await?),
+                Op::Put(request) => response.response_put = Some(put(draft, request, budget).await?),
+                Op::Delete(request) => {
+                    response.response_delete_range = Some(Box::pin(delete(draft, request, budget)).await?);
+                }
+                Op::Txn(nested) => response.response_txn = Some(execute(draft, nested, outcomes, budget).await?),
+            }
+            responses.push(response);
+        }
+        Ok(TxnResponse { header: ResponseHeader::at(0), succeeded, responses })
+    }
+    .boxed()
+}
+
+async fn put(draft: &mut Draft<'_>, request: &PutRequest, budget: &mut Budget<'_>) -> Result<PutResponse, Error> {
+    let before = draft.get(&request.key).await?;
+    let kept = || before.as_ref().ok_or(Cause::KeyNotFound);
+    let value = if request.ignore_value { kept()?.value.clone() } else { request.value.clone() };
+    let lease = if request.ignore_lease { kept()?.lease } else { request.lease };
+    let prev_kv = before.clone().filter(|_| request.prev_kv);
+    budget.take(prev_kv.as_ref().map_or(0, bytes_of))?;
+    draft.put(request.key.clone(), value, lease, before).await?;
+    Ok(PutResponse { header: ResponseHeader::at(draft.revision().await?), prev_kv })
+}
+
+async fn delete(
+    draft: &mut Draft<'_>,
+    request: &DeleteRangeRequest,
+    budget: &mut Budget<'_>,
+) -> Result<DeleteRangeResponse, Error> {
+    let (mut deleted, mut prev_kvs) = (0, Vec::new());
+    if let Some(range) = key_range(&request.key, &request.range_end) {
+        let visit = |kv: &KeyValue| {
+            deleted += 1;
+            if request.prev_kv {
+                budget.take(bytes_of(kv))?;
+                prev_kvs.push(kv.clone());
+            }
+            Ok(())
+        };
+        draft.delete(&range, want_all(&request.range_end), visit).await?;
+    }
+    Ok(DeleteRangeResponse { header: ResponseHeader::at(draft.revision().await?), deleted, prev_kvs })
+}

@@ -1,0 +1,331 @@
+//! The watchers of one stream, and the responses that are due for them.
+//!
+//! Invariants:
+//! - a watcher gets each event once and in order, or is canceled (workload `etcd`);
+//! - a notification of progress follows all events up to its revision (test `progress_follows_all_events`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    planted,
+    probe::probe,
+    types::Instant,
+};
+
+use super::watcher::{Gap, Watcher};
+use crate::{
+    format::{
+        Cause, Error,
+        grpc::frame,
+        proto::{DELETE, PUT, WatchCreateRequest, WatchResponse, key_range},
+        rows::Head,
+    },
+    host::holding,
+    mvcc::{Listener, Mirror},
+};
+
+/// The id in a response that concerns no single watcher.
+const NO_WATCHER: i64 = -1;
+/// A quiet watcher that has asked for it is told the revision at this interval.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// Bytes of responses after which the stream waits for its client, before it serves further watchers.
+const ROUND_BYTES: usize = 1 << 20;
+
+pub(crate) struct Stream<'a> {
+    mirror: &'a Mirror,
+    listener: Listener,
+    watchers: BTreeMap<i64, Watcher>,
+    /// The watchers whose subscriptions do not rest. A round looks at no others.
+    awake: BTreeSet<i64>,
+    next_id: i64,
+    generation: u64,
+    /// The client has asked for the progress of all watchers, when the keyspace had this revision.
+    progress_wanted: Option<i64>,
+    /// When the quiet watchers are told the revision next.
+    next_progress: Instant,
+    /// Whether the last round was for the watchers that are furthest behind.
+    serves_oldest: bool,
+    outbox: Vec<Bytes>,
+}
+
+/// When a stream needs its next round.
+#[derive(Clone, Copy)]
+pub(crate) enum Next {
+    Now,
+    /// A read has failed, or there is no memory for events.
+    AfterPause,
+    WhenWoken,
+}
+
+impl Drop for Stream<'_> {
+    fn drop(&mut self) {
+        self.mirror.host().count_watches(-(self.watchers.len() as i64), 0);
+    }
+}
+
+impl<'a> Stream<'a> {
+    pub async fn open(mirror: &'a Mirror) -> Result<Stream<'a>, Error> {
+        let generation = mirror.sync().await?.generation;
+        Ok(Stream {
+            mirror,
+            listener: mirror.subscriptions().listen(),
+            watchers: BTreeMap::new(),
+            awake: BTreeSet::new(),
+            next_id: 0,
+            generation,
+            progress_wanted: None,
+            next_progress: mirror.host().now() + PROGRESS_EVERY,
+            serves_oldest: false,
+            outbox: Vec::new(),
+        })
+    }
+
+    pub fn has_watchers(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
+    /// Resolves when a resting watcher may have an event.
+    pub async fn woken(&self) {
+        self.listener.woken().await;
+    }
+
+    /// The framed responses that are due.
+    pub fn take_responses(&mut self) -> Vec<Bytes> {
+        mem::take(&mut self.outbox)
+    }
+
+    /// Makes the responses for some of the events that the watchers lack, and the notifications of progress.
+    pub async fn round(&mut self) -> Result<Next, Error> {
+        let head = self.mirror.known().expect("there was a sync").if_open()?;
+        // After the look at the head, so that each watcher with an event up to there is among them.
+        for (id, next) in self.listener.take_woken() {
+            if let Some(watcher) = self.watchers.get_mut(&id) {
+                watcher.next = watcher.next.max(next);
+                self.awake.insert(id);
+            }
+        }
+        // Watchers that keep up take turns with those that begin far back.
+        self.serves_oldest = !self.serves_oldest;
+        buggify!(AnyEnv, Etcd, "etcd-watch-late");
+        let has_all = self.advance(&head).await;
+        self.report_progress(&head);
+        let now = self.mirror.host().now();
+        if now >= self.next_progress {
+            self.next_progress = now + PROGRESS_EVERY;
+            self.notify_quiet(&head);
+        }
+        self.awake.retain(|id| !self.watchers[id].subscription.rest(self.watchers[id].next));
+        Ok(match (has_all, self.awake.is_empty()) {
+            (false, _) => Next::AfterPause,
+            (true, false) => Next::Now,
+            (true, true) => Next::WhenWoken,
+        })
+    }
+
+    fn respond(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
+        self.outbox.push(frame(&WatchResponse { header: self.mirror.shared.header(revision), watch_id, ..response }));
+    }
+
+    /// Adds a watcher, or answers with the reason why not. A watcher without a start begins after `head`.
+    pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
+        self.drop_other_generation(head);
+        if let Err(cancel_reason) = self.add(request, head) {
+            let refusal = WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
+            self.respond(NO_WATCHER, head.revision, refusal);
+        }
+    }
+
+    /// Ends a watcher at its client's wish.
+    pub fn remove(&mut self, id: i64) {
+        let revision = self.mirror.known().map_or(0, |head| head.revision);
+        self.cancel(id, revision, WatchResponse::default());
+    }
+
+    /// Reports the progress once all watchers have got the events up to `revision`.
+    pub fn ask_for_progress(&mut self, revision: i64) {
+        self.progress_wanted = Some(revision);
+    }
+
+    /// The error is the reason of the refusal.
+    fn add(&mut self, mut request: WatchCreateRequest, head: &Head) -> Result<(), String> {
+        let mirror = self.mirror;
+        if request.start_revision < 0 {
+            return Err(Error::from(Cause::Compacted).to_string());
+        }
+        let key = if request.key.is_empty() { &[0][..] } else { &request.key };
+        let range = key_range(key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
+        if range.start.len().max(range.end.len()) > mirror.limits().key_bytes {
+            return Err("matrixkv: the key is too long (limits.key-bytes-max)".into());
+        }
+        if request.watch_id < 0 || request.filters.iter().any(|filter| ![PUT, DELETE].contains(filter)) {
+            return Err("matrixkv: the watch has a negative id or an unknown filter".into());
+        }
+        if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
+        }
+        let _place =
+            mirror.shared.watcher_place().ok_or("matrixkv: this node has too many watchers (limits.watchers-max)")?;
+        let mut id = request.watch_id;
+        if id == 0 {
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).expect("watchers are few");
+            self.next_id = id + 1;
+        }
+        let next = if request.start_revision == 0 { head.revision + 1 } else { request.start_revision };
+        // The keys are slices of a buffer of the connection.
+        (request.key, request.range_end) = Default::default();
+        request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
+        // The first revision has no events.
+        let subscription = self.listener.subscribe(range, id);
+        self.watchers.insert(id, Watcher { id, request, subscription, next: next.max(2), is_quiet: true, _place });
+        self.awake.insert(id);
+        mirror.host().count_watches(1, 0);
+        self.respond(id, head.revision, WatchResponse { created: true, ..WatchResponse::default() });
+        if next < head.compacted {
+            self.cancel_as_compacted(id, head, head.compacted, String::new());
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, id: i64, revision: i64, response: WatchResponse) {
+        self.awake.remove(&id);
+        if self.watchers.remove(&id).is_some() {
+            self.mirror.host().count_watches(-1, 0);
+            self.respond(id, revision, WatchResponse { canceled: true, ..response });
+        }
+    }
+
+    /// That makes a client read the keys again. `compact_revision` is the first revision at which a watch can begin.
+    fn cancel_as_compacted(&mut self, id: i64, head: &Head, compact_revision: i64, cancel_reason: String) {
+        probe!(Etcd, "an etcd watcher is told that its revision is compacted");
+        self.cancel(id, head.revision, WatchResponse { compact_revision, cancel_reason, ..WatchResponse::default() });
+    }
+
+    /// Cancels all watchers if a tool has replaced the contents of the keyspace.
+    fn drop_other_generation(&mut self, head: &Head) {
+        if self.generation != head.generation {
+            self.generation = head.generation;
+            // A keyspace that was deleted has no compacted revision, and with a zero no client would read the keys again.
+            let first = head.compacted.max(1);
+            for id in Vec::from_iter(self.watchers.keys().copied()) {
+                self.cancel_as_compacted(id, head, first, "matrixkv: the keyspace was replaced".into());
+            }
+        }
+    }
+
+    /// Serves some rows of the log to the watchers that are next to them. False if it must pause.
+    async fn advance(&mut self, head: &Head) -> bool {
+        self.drop_other_generation(head);
+        let behind = self.awake.iter().map(|id| self.watchers[id].next).filter(|next| *next <= head.revision);
+        let Some(first) = (if self.serves_oldest { behind.min() } else { behind.max() }) else { return true };
+        let mirror = self.mirror;
+        let (mut ended, mut has_all) = (Vec::new(), true);
+        let batches = match mirror.cached_log(first - 1, head) {
+            Some(batches) => Ok(batches),
+            None => {
+                // The rows count only if no tool has replaced the keyspace meanwhile.
+                let batches = mirror.log(first - 1, head).await;
+                if !mirror.sync().await.is_ok_and(|after| after.generation == head.generation) {
+                    return false;
+                }
+                batches
+            }
+        };
+        match batches {
+            Ok(mut batches) => {
+                // A notification of progress names the head, and must not be behind the events either.
+                batches.retain(|batch| batch.row.after < head.revision);
+                let last = batches.last().map_or(first, |batch| batch.row.last);
+                let (header, mut bytes) = (mirror.shared.header(0).unwrap_or_default(), 0);
+                for id in &self.awake {
+                    let watcher = self.watchers.get_mut(id).expect("a canceled watcher is not awake");
+                    if !(first..=last).contains(&watcher.next) {
+                        continue;
+                    }
+                    // The rows in memory are bounded, but their parts are not, so that memory is granted before they are read.
+                    let staged = watcher.staged_bytes(mirror, &batches);
+                    let granted = (staged > 0).then(|| mirror.shared.memory_for_events(staged));
+                    if matches!(granted, Some(None)) {
+                        has_all = false;
+                        break;
+                    }
+                    let responses = match watcher.responses(mirror, &batches, &header).await {
+                        Ok(responses) => responses,
+                        Err(Gap { resume_at, why }) => {
+                            ended.push((watcher.id, resume_at, why));
+                            continue;
+                        }
+                    };
+                    if responses.events > 0 {
+                        let enough =
+                            granted.flatten().filter(|_| responses.bytes <= staged && staged <= 2 * responses.bytes);
+                        let Some(permit) = enough.or_else(|| mirror.shared.memory_for_events(responses.bytes)) else {
+                            probe!(Etcd, "an etcd watcher finds no memory for its events");
+
+                            has_all = false;
+                            break;
+                        };
+                        let mut frames = responses.frames;
+                        let last_frame = frames.pop().map(|frame| holding(frame, permit));
+                        self.outbox.extend(frames.into_iter().chain(last_frame));
+                        mirror.host().count_watches(0, responses.events);
+                        (watcher.is_quiet, bytes) = (false, bytes + responses.bytes);
+                    }
+                    watcher.next = last + 1;
+                    if bytes >= ROUND_BYTES {
+                        break;
+                    }
+                }
+            }
+            Err(why) => {
+                probe!(Etcd, why.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
+                let waiting = self.awake.iter().map(|id| &self.watchers[id]).filter(|watcher| watcher.next == first);
+                ended.extend(waiting.map(|watcher| (watcher.id, first + 1, why.clone())));
+            }
+        }
+        for (id, resume_at, why) in ended {
+            if why.is_transient() {
+                has_all = false;
+            } else {
+                let head = mirror.known().unwrap_or_else(|| head.clone());
+                let reason = if why.is(Cause::Compacted) { String::new() } else { why.to_string() };
+                self.cancel_as_compacted(id, &head, resume_at.max(head.compacted), reason);
+            }
+        }
+        has_all
+    }
+
+    /// Whether `watcher` has got all events up to `head`. A client resumes after a reported revision, so that must not
+    /// be before the start of the watcher either.
+    fn is_at(&self, watcher: &Watcher, head: &Head) -> bool {
+        watcher.next == head.revision + 1 || watcher.next <= head.revision && !self.awake.contains(&watcher.id)
+    }
+
+    /// Answers a request for progress, once all watchers have got the events up to `head`.
+    fn report_progress(&mut self, head: &Head) {
+        if self.progress_wanted.is_none_or(|wanted| wanted > head.revision) {
+            return;
+        }
+        let has_all = self.watchers.values().all(|watcher| self.is_at(watcher, head));
+        planted!(EtcdProgressEarly, let has_all = true);
+        if self.progress_wanted.take_if(|_| has_all).is_some() && !self.watchers.is_empty() {
+            probe!(Etcd, "an etcd watch stream reports its progress");
+            self.respond(NO_WATCHER, head.revision, WatchResponse::default());
+        }
+    }
+
+    fn notify_quiet(&mut self, head: &Head) {
+        let is_due =
+            |watcher: &&Watcher| watcher.request.progress_notify && watcher.is_quiet && self.is_at(watcher, head);
+        for id in Vec::from_iter(self.watchers.values().filter(is_due).map(|watcher| watcher.id)) {
+            probe!(Etcd, "a quiet etcd watcher is told the revision");
+            self.respond(id, head.revision, WatchResponse::default());
+        }
+        self.watchers.values_mut().for_each(|watcher| watcher.is_quiet = true);
+    }
+}

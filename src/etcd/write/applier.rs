@@ -1,0 +1,272 @@
+//! Writes the log into the current rows and attachments, and removes the history that is compacted.
+//!
+//! Invariants:
+//! - each write demands that the applier row has this sequencer's name. A mark alone would not keep a
+//!   predecessor's late write from overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
+//! - the mark rises only after all its rows are written, and a successor begins at the mark of the head. It may write
+//!   older contents into a row then, which readers correct by the log (asserted in `progress.rs`);
+//! - a log row goes only below both the mark and the compacted revision, whose own events stay
+//!   (test `a_compaction_spares_the_log_that_is_not_applied`).
+
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    log,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::{Instant, KeyRange},
+    wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
+};
+
+use super::{
+    progress::{Abandoned, Progress},
+    writer::Writer,
+};
+use crate::{
+    format::{
+        Cause, Error,
+        proto::Event,
+        rows::{Head, current_value, number_value},
+    },
+    host::Space,
+    mvcc::Mirror,
+};
+
+/// Rows of one transaction, which may have 1,024 keys.
+const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
+/// Shards that get a transaction of their own from that many rows. Those run one after the other.
+const SHARDS_MAX: usize = 20;
+/// Rows of the first removal. A scan for keys does not show that a row has megabytes, which a transaction may have to read.
+const FIRST_REMOVAL_ROWS: usize = 8;
+/// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
+const GATHER: Duration = Duration::from_millis(100);
+/// The pause after a failure.
+const PAUSE: Duration = Duration::from_millis(200);
+/// History stays for so long after its compaction, so that watchers who were keeping up still get it.
+const TRIM_DELAY: Duration = Duration::from_secs(3);
+
+pub(crate) struct Applier<'a> {
+    writer: &'a Writer,
+    mirror: &'a Mirror,
+    progress: &'a Progress,
+    name: u64,
+    /// The value of the step row, unless a transaction has timed out.
+    step: u64,
+    /// The history before this revision is gone.
+    trimmed: i64,
+    /// The history before this revision may go from this time on.
+    trim_next: Option<(i64, Instant)>,
+    /// The space that the present pass over the log may take.
+    space: Space,
+    /// Whether a full disk has refused the last pass.
+    lacks_space: bool,
+    /// Rows of the next removal. It doubles after a quick one, and falls back after a slow or failed one.
+    removal_rows: usize,
+}
+
+impl<'a> Applier<'a> {
+    pub fn new(writer: &'a Writer, head: &Head, progress: &'a Progress) -> Applier<'a> {
+        let (name, space, removal_rows) = (head.sequencer, Space::Free, FIRST_REMOVAL_ROWS.min(KEYS.get()));
+        Applier {
+            writer,
+            mirror: &writer.mirror,
+            progress,
+            name,
+            lacks_space: false,
+            step: 0,
+            trimmed: 1,
+            trim_next: None,
+            space,
+            removal_rows,
+        }
+    }
+
+    /// Works until its sequencer ends.
+    pub async fn run(mut self) -> Infallible {
+        let host = self.mirror.host();
+        loop {
+            buggify!(AnyEnv, Etcd, "etcd-applier-late");
+            match self.work().await {
+                Ok(true) => {}
+                Ok(false) if self.lacks_space => host.sleep(PAUSE).await,
+                Ok(false) => {
+                    host.within(TRIM_DELAY, self.progress.next_commit()).await;
+                    host.within(GATHER, self.progress.hurry()).await;
+                }
+                Err(why) => {
+                    if !why.is(Cause::Deposed) {
+                        log::warn!(keyspace = self.mirror.name, %why, "the log of an etcd keyspace is not applied yet");
+                    }
+                    host.sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Applies the log, and removes one page of old rows. Whether there may be more of those.
+    async fn work(&mut self) -> Result<bool, Error> {
+        let head = self.progress.head();
+        if self.progress.applied() < head.revision {
+            // The backlog could take more than half of the reserve, below which even a compaction is refused. So it waits
+            // until all other history is gone that may go, and then takes the reserve only if more of it may go.
+            let frees_space = head.compacted > self.progress.applied() && self.trimmed >= self.progress.applied();
+            self.space = if frees_space { Space::Reserve } else { Space::Free };
+            let applied = self.apply(&head).await;
+            self.lacks_space = applied.as_ref().is_err_and(|why| why.is(Cause::NoSpace));
+            self.writer.life().note_applier(self.lacks_space);
+            match applied {
+                Ok(()) => self.progress.advance(head.revision),
+                Err(why) if why.is(Cause::NoSpace) => {}
+                Err(why) => return Err(why),
+            }
+            self.writer.wake_sequencer();
+        }
+        Ok(self.remove_abandoned().await? || self.trim(&head).await?)
+    }
+
+    async fn apply(&mut self, head: &Head) -> Result<(), Error> {
+        let (mut writes, mut done) = (Writes::default(), self.progress.applied());
+        while done < head.revision {
+            let batches = self.mirror.log(done, head).await?;
+            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+                for number in 0..batch.row.parts.len() {
+                    let part = self.mirror.part(batch, number).await?;
+                    self.add(&mut writes, &part.row.events).await?;
+                }
+                self.add(&mut writes, &batch.row.events).await?;
+                done = batch.row.last;
+            }
+        }
+        self.flush(&mut writes).await
+    }
+
+    async fn add(&mut self, writes: &mut Writes, events: &[Event]) -> Result<(), Error> {
+        let Mirror { rows, .. } = self.mirror;
+        for event in events {
+            let (key, after) = (&event.subject().key, event.after());
+            let (old_lease, lease) = (event.prev_kv.as_ref().map_or(0, |kv| kv.lease), after.map_or(0, |kv| kv.lease));
+            // A predecessor may have written any attachment of these events, so none is left out as short-lived.
+            if old_lease != lease && old_lease != 0 {
+                writes.insert(rows.attachment(old_lease, key), Edit::Remove);
+            }
+            if old_lease != lease && lease != 0 {
+                writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()));
+            }
+            let (row, old_bytes) = (rows.current(key), event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
+            if !writes.rows.contains_key(&row) {
+                writes.old_bytes += old_bytes;
+            }
+            writes.insert(row, after.map_or(Edit::Remove, |kv| Edit::Put(current_value(kv))));
+            if writes.rows.len() >= KEYS.get() || writes.bytes.max(writes.old_bytes) >= self.mirror.limits().part_bytes
+            {
+                self.flush(writes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The first shard of a transaction writes its rows without locks, and the others read each old row twice to lock it.
+    /// So a shard with many rows gets a transaction of its own, in which only the fence is locked.
+    async fn flush(&mut self, writes: &mut Writes) -> Result<(), Error> {
+        let rows = Vec::from_iter(std::mem::take(writes).rows);
+        let mut scattered = Vec::new();
+        for of_shard in self.mirror.storage().by_shard(&rows).into_iter().map(|places| &rows[places]) {
+            if of_shard.len() >= KEYS.get() / SHARDS_MAX {
+                self.write(of_shard.to_vec()).await?;
+            } else {
+                scattered.extend_from_slice(of_shard);
+            }
+        }
+        if scattered.is_empty() { Ok(()) } else { self.write(scattered).await }
+    }
+
+    async fn write(&mut self, rows: Vec<(Bytes, Edit)>) -> Result<(), Error> {
+        // A transaction that has timed out may still happen. Its step keeps it from overwriting those that follow.
+        let (step_key, step) = (self.mirror.rows.step(), self.step);
+        let mut program = self.mirror.fenced(self.name, rows);
+        program.conditions.push((step_key.clone(), Test::Value(number_value(step))));
+        program.then.push(Step::Write(step_key.clone(), Edit::Put(number_value(step + 1)), Lifetime::Forever));
+        program.otherwise.push(Step::Get(step_key));
+        probe!(Etcd, "an etcd applier sends a transaction");
+        let ran = self.mirror.storage().transact(program, self.space).await?;
+        let next_row = number_value(step + 1);
+        let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);
+        probe!(Etcd, was_late, "a transaction of an etcd applier has happened after its timeout");
+        self.step += u64::from(ran.is_then || was_late);
+        if ran.is_then { Ok(()) } else { Err(Cause::Deposed.into()) }
+    }
+
+    async fn remove_abandoned(&mut self) -> Result<bool, Error> {
+        let rows = &self.mirror.rows;
+        let of_parts =
+            |parts: Abandoned| (rows.part(parts.revision, 0, 0), rows.part(parts.revision, parts.commits, 0));
+        let Some((start, end)) = self.progress.abandoned().map(of_parts) else { return Ok(false) };
+        if !self.remove_page(start, end).await? {
+            self.progress.forget_abandoned();
+        }
+        Ok(true)
+    }
+
+    async fn trim(&mut self, head: &Head) -> Result<bool, Error> {
+        // The mark of the head counts, since a successor and other nodes begin there.
+        let (bound, now) = (head.compacted.min(head.applied), self.mirror.host().now());
+        if bound > self.trimmed {
+            self.trim_next.get_or_insert((bound, now + TRIM_DELAY));
+        }
+        let Some((bound, _)) = self.trim_next.filter(|(_, time)| *time <= now) else { return Ok(false) };
+        let rows = &self.mirror.rows;
+        if self.remove_page(rows.log(0), rows.log(bound)).await? {
+            return Ok(true);
+        }
+        // The parts of the first row that stays have the revision before that row. An import has no such row.
+        let first_kept = match self.mirror.log(bound - 1, head).await {
+            Ok(batches) => batches[0].row.after,
+            Err(why) if why.is(Cause::Compacted) => bound - 1,
+            Err(why) => return Err(why),
+        };
+        if !self.remove_page(rows.part(0, 0, 0), rows.part(first_kept, 0, 0)).await? {
+            (self.trimmed, self.trim_next) = (bound, None);
+        }
+        Ok(true)
+    }
+
+    /// Removes the first rows of a range, all in one shard. Whether there may be more.
+    async fn remove_page(&mut self, start: Bytes, end: Bytes) -> Result<bool, Error> {
+        let (host, range) = (self.mirror.host(), KeyRange { start: start.into(), end: end.into() });
+        let storage = self.mirror.storage();
+        let (rows, next) =
+            storage.scan(range, ScanDetail::Keys, self.removal_rows, self.mirror.limits().part_bytes).await?;
+        let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
+        let Some(first_shard) = storage.by_shard(&removals).first().cloned() else { return Ok(next.is_some()) };
+        let has_more = next.is_some() || first_shard.end < removals.len();
+        removals.truncate(first_shard.end);
+        probe!(Etcd, "an etcd applier removes history");
+        buggify!(AnyEnv, Etcd, "etcd-compaction-late");
+        let (began, rows) = (host.now(), removals.len());
+        let removed = self.mirror.write_as(self.name, removals).await;
+        let is_quick = removed.is_ok() && host.now().since(began) < self.mirror.limits().deadline / 4;
+        self.removal_rows = if is_quick { self.removal_rows.max(2 * rows).min(KEYS.get()) } else { rows.div_ceil(4) };
+        removed.map(|()| has_more)
+    }
+}
+
+/// The rows of one transaction, each with its last change.
+#[derive(Default)]
+struct Writes {
+    rows: BTreeMap<Bytes, Edit>,
+    bytes: usize,
+    /// Of the values that they replace or remove, which a shard reads to lock a row.
+    old_bytes: usize,
+}
+
+impl Writes {
+    fn insert(&mut self, key: Bytes, edit: Edit) {
+        let key_bytes = key.len();
+        self.bytes += key_bytes + edit.bytes();
+        if let Some(replaced) = self.rows.insert(key, edit) {
+            self.bytes -= key_bytes + replaced.bytes();
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The head of a keyspace, as its sequencer has written it last. Each commit replaces it on the condition that it is
+//! unchanged.
+//!
+//! Invariants:
+//! - any number of sequencers may run, and only the one whose name the head has can commit
+//!   (test `a_late_commit_of_a_replaced_sequencer_changes_nothing`);
+//! - each commit raises the count of commits, and lowers neither the revision nor the mark (asserted).
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    types::{Attempts, Instant},
+    wire::{Edit, Lifetime, Program, Step, StepResult, Test, When},
+};
+use prost::Message;
+
+use super::progress::Progress;
+use crate::{
+    format::{
+        Cause, Error,
+        rows::{Head, default_owner, number_value},
+    },
+    host::Space,
+    mvcc::{Batch, Mirror},
+};
+
+/// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
+const COMMIT_TRIES: usize = 3;
+
+pub(super) struct Committer<'a> {
+    mirror: &'a Mirror,
+    head: Head,
+    /// The value of the head's row, if there is one.
+    head_row: Option<Bytes>,
+    /// The time up to which [`Head::checkpoint_age`] counts.
+    committed_at: Instant,
+    retention: Duration,
+    progress: Arc<Progress>,
+}
+
+impl<'a> Committer<'a> {
+    /// Writes a new name into the head, unless that has lost the name of the `predecessor`.
+    pub async fn take_over(mirror: &'a Mirror, predecessor: u64) -> Result<Committer<'a>, Error> {
+        let host = mirror.host();
+        let head_row = mirror.storage().get(mirror.rows.head()).await?;
+        let head = Head::read(head_row.as_ref())?.if_open()?;
+        // A third sequencer has come between, and may have confirmed keep-alives that the predecessor's timers lack.
+        if head.sequencer != predecessor {
+            return Err(Cause::Deposed.into());
+        }
+        probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
+        let name = host.random();
+        let progress = Arc::new(Progress::inherit(mirror, &head).await);
+        let retention = mirror.shared.retention();
+        let mut committer = Committer { mirror, head, head_row, committed_at: host.now(), retention, progress };
+        let next = Head { sequencer: name, node: host.identity().1, ..committer.next_head() };
+        let fence = [(mirror.rows.applier(), name), (mirror.rows.step(), 0)];
+        let fence = fence.map(|(key, number)| (key, Edit::Put(number_value(number))));
+        committer.commit(next, None, fence.into(), Space::Reserve).await?;
+        committer.progress.abandon_parts(&committer.head);
+        Ok(committer)
+    }
+
+    pub fn head(&self) -> &Head {
+        &self.head
+    }
+
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    /// Succeeds if the head is unchanged.
+    pub async fn confirm(&self) -> Result<(), Error> {
+        if self.mirror.sync().await? == self.head { Ok(()) } else { Err(Cause::Deposed.into()) }
+    }
+
+    /// Publishes the mark and compacts while nothing is written, and notices a successor.
+    pub async fn tick(&mut self) -> Result<(), Error> {
+        self.retention = self.mirror.shared.retention();
+        let next = self.next_head();
+        let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
+        if essence(&next) == essence(&self.head) {
+            self.confirm().await
+        } else {
+            self.commit(next, None, Vec::new(), Space::Reserve).await
+        }
+    }
+
+    /// Gives up a draft. With parts its count of commits must be used up, or the next attempt would share their keys.
+    pub async fn abandon(&mut self, has_parts: bool) -> Result<(), Error> {
+        if !has_parts {
+            return self.confirm().await;
+        }
+        self.commit(self.next_head(), None, Vec::new(), Space::Reserve).await?;
+        self.progress.abandon_parts(&self.head);
+        Ok(())
+    }
+
+    /// The head of a commit that changes no key.
+    pub fn next_head(&self) -> Head {
+        let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
+        let (commits, checkpoint_age) = (self.head.commits + 1, self.head.checkpoint_age + passed);
+        let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
+        let is_due = |retention: Duration| !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention;
+        // The copy may be old, since a busy sequencer has no ticks.
+        if is_due(self.retention) && is_due(self.mirror.shared.retention()) {
+            probe!(Etcd, next.checkpoint > next.compacted, "an etcd keyspace is compacted by its retention");
+            next.compacted = next.compacted.max(next.checkpoint);
+            (next.checkpoint, next.checkpoint_age) = (next.revision, 0);
+        }
+        next
+    }
+
+    /// Replaces the head with `next`, together with the log row that leads there and with `writes`.
+    pub async fn commit(
+        &mut self,
+        next: Head,
+        row: Option<Bytes>,
+        mut writes: Vec<(Bytes, Edit)>,
+        space: Space,
+    ) -> Result<(), Error> {
+        assert!(next.commits > self.head.commits, "a commit is counted");
+        assert!(next.revision >= self.head.revision, "the revision never falls");
+        assert!((self.head.applied..=next.revision).contains(&next.applied), "the mark rises, up to the revision");
+        let (rows, next_row) = (&self.mirror.rows, Bytes::from(next.encode_to_vec()));
+        let passed = self.mirror.host().now().since(self.committed_at);
+        writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
+        writes.push((rows.head(), Edit::Put(next_row.clone())));
+        let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
+        planted!(EtcdCommitOnAnyHead, let unchanged = Test::When(When::Always));
+        let mut conditions = vec![(rows.head(), unchanged)];
+        if row.is_some() && self.head.is_unused() && !self.mirror.name.is_empty() {
+            // The first revision and `ctl etcd give` exclude each other, or the user would have two keyspaces.
+            match self.mirror.shared.read_default_owner().await? {
+                None => conditions.push((default_owner(), Test::When(When::Absent))),
+                Some(owner) if *owner == self.mirror.name => return Err(Mirror::replaced()),
+                Some(_) => {}
+            }
+        }
+        let program = Program {
+            conditions,
+            then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Lifetime::Forever)).collect(),
+            otherwise: vec![Step::Get(rows.head())],
+        };
+        probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
+        self.swap_head(program, &next_row, space).await?;
+        // The tail decodes the row again, so that it keeps no buffer of a request.
+        let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
+        self.mirror.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));
+        self.progress.committed(&next, batch.as_deref());
+        // Whole milliseconds only, or frequent commits would lose time.
+        self.committed_at = self.committed_at + Duration::from_millis(passed.as_millis() as u64);
+        self.head = next;
+        self.head_row = Some(next_row);
+        Ok(())
+    }
+
+    async fn swap_head(&self, program: Program, next_row: &Bytes, space: Space) -> Result<(), Error> {
+        let mut attempts = Attempts::default();
+        for _ in 0..COMMIT_TRIES {
+            match self.mirror.storage().transact(program.clone(), space).await {
+                Ok(ran) if ran.is_then => return Ok(()),
+                Ok(_) if !attempts.may_have_happened() => {
+                    probe!(Etcd, "an etcd sequencer finds that another one has taken over");
+                    return Err(Cause::Deposed.into());
+                }
+                Ok(ran) => {
+                    let is_own = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);
+                    probe!(Etcd, is_own, "an etcd sequencer finds its commit whose answer was lost");
+                    return if is_own { Ok(()) } else { Err(Error::UNKNOWN) };
+                }
+                Err(why) if why.may_have_happened() => attempts.note(true),
+                Err(why) if !attempts.may_have_happened() => return Err(why),
+                Err(_) => break,
+            }
+        }
+        Err(Error::UNKNOWN)
+    }
+}

@@ -1,0 +1,52 @@
+//! Gathers the writes that go to the sequencer in one call.
+
+use std::{sync::Mutex, time::Duration};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::format::{Error, call::Reply};
+
+/// Writes of one call.
+const WRITES_MAX: usize = 64;
+
+/// The writes for one call.
+pub(super) struct Parcel {
+    pub node: u64,
+    pub timeout: Duration,
+    pub writes: Vec<Bytes>,
+    bytes: usize,
+    pub replies: Vec<oneshot::Sender<Result<Reply, Error>>>,
+}
+
+/// The parcels that have not left yet. The limits on requests in flight bound it.
+#[derive(Default)]
+pub(super) struct Outbox(Mutex<Vec<Parcel>>);
+
+impl Outbox {
+    /// Adds a write. Whether it has begun a parcel, which then needs a task.
+    pub fn push(
+        &self,
+        node: u64,
+        timeout: Duration,
+        write: Bytes,
+        reply: oneshot::Sender<Result<Reply, Error>>,
+        bytes_max: usize,
+    ) -> bool {
+        let mut parcels = self.0.lock().expect("no holder panics");
+        let is_open = |last: &Parcel| last.node == node && last.writes.len() < WRITES_MAX && last.bytes < bytes_max;
+        let is_new = !parcels.last().is_some_and(is_open);
+        if is_new {
+            parcels.push(Parcel { node, timeout, writes: Vec::new(), bytes: 0, replies: Vec::new() });
+        }
+        let parcel = parcels.last_mut().expect("there is one now");
+        (parcel.timeout, parcel.bytes) = (parcel.timeout.min(timeout), parcel.bytes + write.len());
+        parcel.writes.push(write);
+        parcel.replies.push(reply);
+        is_new
+    }
+
+    pub fn take_oldest(&self) -> Parcel {
+        self.0.lock().expect("no holder panics").remove(0)
+    }
+}

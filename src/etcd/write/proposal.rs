@@ -1,0 +1,203 @@
+//! The commands of one commit, evaluated one after the other.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    probe::probe,
+    types::Instant,
+};
+
+use super::{
+    jobs::Job,
+    leases::{TTL_MAX, TTL_MIN},
+    writer::Writer,
+};
+use crate::{
+    format::{
+        Cause, Error,
+        call::{Command, Reply},
+        proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
+        rows::Head,
+    },
+    host::{Budget, Pool},
+    mvcc::{Draft, LeasedKeys, View, txn},
+};
+
+/// Expiries of one commit. Their reads go together, so a round takes a few round trips however many leases end.
+const EXPIRIES_MAX: usize = 100;
+
+pub(super) struct Proposal<'a> {
+    writer: &'a Writer,
+    pub draft: Draft<'a>,
+    /// The leases that it grants, with their TTLs, and those that it revokes.
+    pub lease_changes: BTreeMap<i64, Option<i64>>,
+    pub compacted: i64,
+}
+
+/// The TTL of a lease, if it exists after `changes`.
+fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
+    changes.get(&id).copied().unwrap_or_else(|| writer.life().leases.get(id).map(|lease| lease.ttl))
+}
+
+impl<'a> Proposal<'a> {
+    /// An empty one, for a commit after `head`.
+    pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
+        let draft = Draft::new(View::of_sequencer(&writer.mirror, head.clone()));
+        Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
+    }
+
+    /// Executes the first jobs of `batch`. It ends after one that fails and leaves its revision open.
+    pub async fn evaluate(&mut self, batch: &mut VecDeque<Job>) -> Vec<(Job, Result<Reply, Error>)> {
+        let (mut keys, mut done) = (BTreeSet::new(), Vec::new());
+        for job in batch.iter() {
+            if let Command::Txn(txn) | Command::Put(txn) = &job.command {
+                txn.add_keys(&mut keys);
+            }
+        }
+        // A job that needs a key which could not be read fails by itself.
+        let _ = self.draft.read_ahead(keys).await;
+        while let Some(job) = batch.pop_front() {
+            // Reads at a named revision see only what is committed.
+            let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.names_revision());
+            if self.draft.is_full() || must_be_first && (!done.is_empty() || self.draft.has_revisions()) {
+                batch.push_front(job);
+                break;
+            }
+            let outcome = self.execute(&job.command).await;
+            // After a wait for a shard the time of the other jobs may be over, which the next batch sees.
+            let has_waited = outcome.as_ref().is_err_and(|why| why.is_transient());
+            done.push((job, outcome));
+            if has_waited || self.draft.is_revision_open() {
+                break;
+            }
+        }
+        done
+    }
+
+    /// Revokes the leases that had expired at `time`.
+    pub async fn expire(&mut self, time: Instant) -> Result<(), Error> {
+        let expired = self.writer.life().leases.take_expired(time, EXPIRIES_MAX);
+        if expired.is_empty() {
+            return Ok(());
+        }
+        probe!(Etcd, expired.len() > 1, "several etcd leases expire in one round");
+        buggify!(AnyEnv, Etcd, "etcd-lease-expiry-late");
+        for keys in Box::pin(LeasedKeys::read_ahead(&mut self.draft, &expired)).await? {
+            if self.draft.is_full() {
+                break;
+            }
+            probe!(Etcd, "an etcd lease expires");
+            Box::pin(self.end_lease(keys)).await?;
+        }
+        Ok(())
+    }
+
+    /// A command that fails has changed nothing, unless it leaves the draft's revision open.
+    async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
+        let mut reply = Reply::default();
+        match command {
+            Command::Put(request) if request.ops().any(|op| matches!(op, Op::Put(put) if self.lacks(put.lease))) => {
+                return Err(Cause::LeaseNotFound.into());
+            }
+            Command::Txn(request) | Command::Put(request) => {
+                let has_lease = |id| ttl_of(id, self.writer, &self.lease_changes).is_some();
+                reply.txn = Some(txn::run(&mut self.draft, request, &has_lease).await?);
+            }
+            Command::Compact(revision) if *revision <= self.compacted => return Err(Cause::Compacted.into()),
+            Command::Compact(revision) if *revision > self.draft.revision().await? => {
+                return Err(Cause::FutureRevision.into());
+            }
+            Command::Compact(revision) => self.compacted = *revision,
+            Command::Grant(request) => reply = self.grant(request)?,
+            Command::Revoke(id) => Box::pin(self.revoke(*id)).await?,
+            Command::TimeToLive(request) => reply = Box::pin(self.time_to_live(request)).await?,
+            Command::Leases(_) => {
+                reply.leases =
+                    self.writer.life().leases.ids().filter(|id| !self.lease_changes.contains_key(id)).collect();
+                reply.leases.extend(self.lease_changes.iter().filter(|(_, ttl)| ttl.is_some()).map(|(id, _)| id));
+            }
+            Command::KeepAlive(_)
+            | Command::Follow(_)
+            | Command::Url(_)
+            | Command::Repair(_)
+            | Command::Resign(_)
+            | Command::Watchers(_)
+            | Command::Writes(_) => {
+                unreachable!("these are in no round")
+            }
+        }
+        Ok(Reply { revision: self.draft.revision().await?, ..reply })
+    }
+
+    fn ttl_of(&self, id: i64) -> Option<i64> {
+        ttl_of(id, self.writer, &self.lease_changes)
+    }
+
+    fn lacks(&self, lease: i64) -> bool {
+        lease != 0 && self.ttl_of(lease).is_none()
+    }
+
+    fn grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Error> {
+        let mirror = self.draft.view.mirror;
+        let mut id = request.id;
+        while id == 0 {
+            id = Some((mirror.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
+        }
+        if request.ttl > TTL_MAX {
+            return Err(Cause::TtlTooLarge.into());
+        }
+        if self.ttl_of(id).is_some() {
+            return Err(Cause::LeaseExists.into());
+        }
+        let leases_max = mirror.limits().leases;
+        if self.writer.life().leases.ids().len() >= leases_max {
+            return Err(Error::exhausted(format_args!("the keyspace has {leases_max} leases (limits.memory-max)")));
+        }
+        let ttl = request.ttl.max(TTL_MIN);
+        self.lease_changes.insert(id, Some(ttl));
+        Ok(Reply { leases: vec![id], ttl, ..Reply::default() })
+    }
+
+    /// Ends a lease, and deletes its keys in one revision.
+    async fn revoke(&mut self, id: i64) -> Result<(), Error> {
+        self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
+        self.end_lease(LeasedKeys::of(&self.draft, id).await?).await
+    }
+
+    /// As [`Self::revoke`], for a lease whose `keys` have begun to be listed.
+    async fn end_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
+        while let Some(kvs) = keys.next(&self.draft).await? {
+            for kv in kvs {
+                self.draft.delete_leased(kv).await?;
+            }
+        }
+        self.draft.end_revision();
+        self.lease_changes.insert(keys.lease(), None);
+        Ok(())
+    }
+
+    async fn time_to_live(&self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
+        let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
+        let mirror = self.draft.view.mirror;
+        let lease = self.writer.life().leases.get(request.id);
+        let left = match lease {
+            Some(lease) if !self.lease_changes.contains_key(&request.id) => lease.deadline.since(mirror.host().now()),
+            _ => Duration::from_secs(granted_ttl as u64),
+        };
+        let mut reply = Reply { ttl: left.as_secs() as i64, granted_ttl, ..Reply::default() };
+        if request.keys {
+            let mut budget = Budget::new(mirror.host(), Pool::Answers, mirror.limits().write_answer_bytes);
+            let mut keys = LeasedKeys::of(&self.draft, request.id).await?;
+            while let Some(kvs) = keys.next(&self.draft).await? {
+                budget.take(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;
+                reply.keys.extend(kvs.into_iter().map(|kv| kv.key));
+            }
+        }
+        Ok(reply)
+    }
+}

@@ -1,0 +1,248 @@
+//! Gives the writes of a keyspace their revisions. In each *round* it evaluates a batch of commands at the head that it
+//! wrote last, and [commits](super::commit) the log row with the next head.
+//!
+//! Invariants:
+//! - no result of an evaluation leaves before a commit or a read has shown the head unchanged. So that also confirms
+//!   range reads and errors (test `a_replaced_sequencer_answers_nothing_from_its_old_head`);
+//! - after any failure of a commit it ends, and its successor takes over from the rows alone. The exception is a full
+//!   disk, which has certainly refused the commit (workload `etcd`);
+//! - a commit that adds no row may use the reserve of a full disk, so a compaction always works. Deletions may use a
+//!   small part of it between two compactions, so that keys can go too (test `a_compaction_cures_a_full_disk`).
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use matrixkv_base::{
+    buggify::{AnyEnv, buggify},
+    log,
+    probe::probe,
+    types::Instant,
+    wire::Edit,
+};
+use prost::Message;
+
+use super::{
+    applier::Applier,
+    commit::Committer,
+    handover,
+    jobs::{Job, take_batch, take_successor},
+    leases::seconds,
+    lessor,
+    life::Room,
+    proposal::Proposal,
+    writer::Writer,
+};
+use crate::{
+    format::{
+        Cause, Error,
+        rows::{LogRow, lease_value},
+    },
+    host::Space,
+};
+
+/// An idle sequencer looks at the head at this interval.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Passes `job` to the sequencer on this node, which starts if none runs.
+pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
+    if writer.push(job) {
+        writer.host().spawn("etcd sequencer", Box::pin(run(writer.clone())));
+    }
+}
+
+async fn run(writer: Arc<Writer>) {
+    let keyspace = &writer.mirror.name;
+    let mut jobs = VecDeque::new();
+    let why = match Sequencer::take_over(&writer).await {
+        Ok(mut sequencer) => {
+            log::debug!(keyspace, "this node sequences an etcd keyspace");
+            let progress = sequencer.committer.progress().clone();
+            let applier = Applier::new(&writer, sequencer.committer.head(), &progress);
+            let name = sequencer.committer.head().sequencer;
+            tokio::select! {
+                biased;
+                why = sequencer.serve(&mut jobs) => why,
+                never = lessor::watch_for_outages(&writer, name) => match never {},
+                never = handover::follow_leader(&writer.mirror) => match never {},
+                never = applier.run() => match never {},
+            }
+        }
+        Err(why) => why,
+    };
+    log::debug!(keyspace, %why, "this node no longer sequences an etcd keyspace");
+    // These jobs were in no commit, so their callers may try again.
+    let why = if why.may_have_happened() { Cause::Deposed.into() } else { why };
+    writer.vacate(&mut jobs);
+    jobs.into_iter().for_each(|job| job.answer(Err(why.clone())));
+}
+
+struct Sequencer<'a> {
+    writer: &'a Writer,
+    committer: Committer<'a>,
+}
+
+impl<'a> Sequencer<'a> {
+    async fn take_over(writer: &'a Writer) -> Result<Sequencer<'a>, Error> {
+        let mirror = &*writer.mirror;
+        let before = mirror.sync().await?;
+        let remaining = handover::depose(mirror, &before).await?;
+        buggify!(AnyEnv, Etcd, "etcd-takeover-late");
+        let committer = Committer::take_over(mirror, before.sequencer).await?;
+        // The timers start after the name is written. Until then the predecessor could confirm a later keep-alive.
+        let leases = lessor::load(mirror, remaining).await?;
+        writer.take_office(committer.head().sequencer, leases);
+        Ok(Sequencer { writer, committer })
+    }
+
+    /// Works until it must end, and says why.
+    async fn serve(&mut self, jobs: &mut VecDeque<Job>) -> Error {
+        let host = self.writer.host();
+        let mut next_tick = host.now() + TICK;
+        loop {
+            host.let_others_run().await;
+            buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
+            self.writer.take_jobs(jobs);
+            if let Some(successor) = take_successor(jobs, self.committer.head().sequencer) {
+                successor.answer(Ok(handover::resign(self.writer)));
+                return Cause::Deposed.into();
+            }
+            let now = host.now();
+            let room = self.writer.life().room(self.committer.progress().is_behind(), now);
+            let batch = take_batch(jobs, room, now);
+            let expiry = self.writer.life().leases.next_expiry(now).filter(|_| room == Room::Enough);
+            let compacted = self.committer.head().compacted;
+            let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
+                self.writer.life().begin_round();
+                // After a failure the commit may still happen, so keep-alives wait until this sequencer has ended.
+                self.round(batch, jobs, room, now).await.map(|()| self.writer.end_round())
+            } else if now >= next_tick {
+                next_tick = now + TICK;
+                self.committer.tick().await
+            } else {
+                let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
+                host.within(wake.since(now), self.writer.work()).await;
+                Ok(())
+            };
+            if let Err(why) = outcome {
+                return why;
+            }
+            if self.committer.head().compacted > compacted {
+                self.writer.life().release_reserve();
+            }
+        }
+    }
+
+    /// Evaluates and commits `batch`, and the expiries up to `now`. Jobs that must wait return to the front of `queue`.
+    async fn round(
+        &mut self,
+        mut batch: VecDeque<Job>,
+        queue: &mut VecDeque<Job>,
+        room: Room,
+        now: Instant,
+    ) -> Result<(), Error> {
+        let is_full = room == Room::DiskFull;
+        let mut proposal = Proposal::new(self.writer, self.committer.head());
+        let expired = if room == Room::Enough { proposal.expire(now).await } else { Ok(()) };
+        let mut done = if expired.is_ok() { proposal.evaluate(&mut batch).await } else { Vec::new() };
+        batch.into_iter().rev().for_each(|job| queue.push_front(job));
+        let Proposal { draft, lease_changes, compacted, .. } = proposal;
+        probe!(
+            Etcd,
+            done.len() > 1 && !lease_changes.is_empty(),
+            "an etcd commit changes a lease beside other commands"
+        );
+        let has_parts = draft.has_parts();
+        if lacks_space(&expired) {
+            drop(draft);
+            return self.abandon_for_space(has_parts).await;
+        }
+        expired?;
+        if draft.is_revision_open() {
+            drop(draft);
+            let (job, failure) = done.pop().expect("it has opened the revision");
+            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
+            let outcome = self.committer.abandon(has_parts).await;
+            job.answer(if outcome.is_ok() { failure } else { Err(Cause::Deposed.into()) });
+            return outcome;
+        }
+        let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
+        let outcome = match draft.into_row().await? {
+            None if lease_changes.is_empty() && compacted == self.committer.head().compacted => {
+                self.committer.confirm().await
+            }
+            Some(row) if is_full && !self.take_reserve(&row) => Err(Cause::NoSpace.into()),
+            row => {
+                let space = if adds_rows && !is_full { Space::Free } else { Space::Reserve };
+                self.commit(row, lease_changes, compacted, space).await
+            }
+        };
+        if is_full && adds_rows && lacks_space(&outcome) {
+            // This deletion was alone in its batch.
+            done.into_iter().for_each(|(job, _)| job.answer(Err(Cause::NoSpace.into())));
+            return self.committer.abandon(has_parts).await;
+        }
+        if adds_rows && lacks_space(&outcome) {
+            // Their results stem from a draft that is lost. The next round refuses the writes, and runs the others again.
+            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
+            return self.abandon_for_space(has_parts).await;
+        }
+        for (job, result) in done {
+            job.answer(outcome.clone().and(result));
+        }
+        outcome
+    }
+
+    /// Whether the reserve of a full disk has room for this row of a deletion.
+    fn take_reserve(&self, row: &LogRow) -> bool {
+        let shared = &self.writer.mirror.shared;
+        let bytes_max = shared.share_of(shared.limits.reserve_bytes);
+        let fits = row.parts.is_empty() && self.writer.life().take_reserve(row.encoded_len(), bytes_max);
+        probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
+        fits
+    }
+
+    /// Gives up a draft that a full disk has refused.
+    async fn abandon_for_space(&mut self, has_parts: bool) -> Result<(), Error> {
+        probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
+        self.committer.abandon(has_parts).await?;
+        self.writer.life().note_full_disk(self.writer.host().now());
+        Ok(())
+    }
+
+    async fn commit(
+        &mut self,
+        row: Option<LogRow>,
+        leases: BTreeMap<i64, Option<i64>>,
+        compacted: i64,
+        space: Space,
+    ) -> Result<(), Error> {
+        let mut next = self.committer.next_head();
+        next.revision = row.as_ref().map_or(next.revision, |row| row.last);
+        next.compacted = next.compacted.max(compacted);
+        let write = |(id, ttl): (&i64, &Option<i64>)| {
+            (self.writer.mirror.rows.lease(*id), ttl.map_or(Edit::Remove, |ttl| Edit::Put(lease_value(*id, ttl))))
+        };
+        let writes = leases.iter().map(write).collect();
+        self.writer.life().leases.unsettle(leases.keys().copied());
+        self.committer.commit(next, row.map(|row| row.encode_to_vec().into()), writes, space).await?;
+        let now = self.writer.host().now();
+        let mut life = self.writer.life();
+        if space == Space::Free {
+            life.release_reserve();
+        }
+        for (id, ttl) in leases {
+            match ttl {
+                Some(ttl) => life.leases.start(id, ttl, now + seconds(ttl)),
+                None => life.leases.remove(id),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn lacks_space(outcome: &Result<(), Error>) -> bool {
+    outcome.as_ref().is_err_and(|why| why.is(Cause::NoSpace))
+}
