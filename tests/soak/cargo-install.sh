@@ -51,7 +51,7 @@ simulator_works from-git
 
 (cd source && cargo package --quiet --locked --workspace --no-verify --target-dir "$work/packed")
 patches=()
-for package in matrixkv matrixkv-{base,core,etcd,service,real,checker,story,sim-env,sim}; do
+for package in matrixkv matrixkv-{base,core,etcd,service,real,checker,story,sim-env,etcd-sim,sim}; do
     mkdir "$package"
     tar -xzf packed/package/"$package"-[0-9]*.crate --strip-components=1 -C "$package"
     # The packages are in no registry, so cargo is told where they find each other.

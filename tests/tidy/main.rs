@@ -17,7 +17,7 @@ use std::{
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// The folder of each package, and its files and folders with code.
-const PACKAGES: [(&str, &[&str]); 10] = [
+const PACKAGES: [(&str, &[&str]); 11] = [
     ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster"]),
     ("src/base", &["src/base"]),
     ("src/core", &["src/core"]),
@@ -27,11 +27,12 @@ const PACKAGES: [(&str, &[&str]); 10] = [
     ("sim", &["sim/src", "sim/tests"]),
     ("sim/checker", &["sim/checker"]),
     ("sim/env", &["sim/env"]),
+    ("sim/etcd", &["sim/etcd"]),
     ("sim/story", &["sim/story", "tests/core", "tests/stories", "tests/tidy"]),
 ];
 
 /// The modules of the product and of the simulator. Each imports only modules before it.
-const LAYERS: [(&str, &[&str]); 6] = [
+const LAYERS: [(&str, &[&str]); 7] = [
     (
         "sim/checker/src",
         &[
@@ -71,6 +72,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
         "src/core",
         &["health", "env", "admission", "restore", "folder_life", "engine", "raft", "shard", "store", "prophet"],
     ),
+    ("src/etcd", &["format", "host", "mvcc", "write", "watch", "api"]),
     // With the modules of the crates below, since `api` and `env` may not import all of those.
     (
         "src/service",
@@ -310,7 +312,7 @@ fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
 /// Files that import each other want another one below them. The simulator may have pairs.
 #[test]
 fn files_import_each_other_in_no_circle() {
-    let product = ["src", "src/base", "src/core", "src/service"].map(|root| (root, 1));
+    let product = ["src", "src/base", "src/core", "src/etcd", "src/service"].map(|root| (root, 1));
     let simulator = ["sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"].map(|root| (root, 2));
     for (root, files_max) in product.into_iter().chain(simulator) {
         let mut reached = imports(root);

@@ -20,9 +20,10 @@ use matrixkv_sim::{
 
 use super::plans::{self, REGRESSIONS};
 
-/// By default so many focused runs follow each round of the explorer and each seed of the engine, and a mixed seed
-/// comes after so many rounds. The focused runs then get about three quarters of the time.
+/// By default so many focused runs follow each round of the explorer, with its seeds of the engine and of the etcd layer.
+/// A mixed seed comes after so many rounds. The focused runs then get about three quarters of the time.
 const FOCUSED_RUNS_PER_ROUND: usize = 5;
+const ETCD_SEEDS_PER_ROUND: usize = 10;
 const ROUNDS_PER_MIXED_SEED: usize = 5;
 
 #[derive(Args)]
@@ -34,7 +35,7 @@ pub struct Hunt {
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
     /// Run only seeds of these profiles, in turn: focused, all, calm, storm, disk, membership, limits, or a file like
-    /// those in cfg/profiles/ [default: focused seeds, mixed seeds, the explorer and the engine]
+    /// those in cfg/profiles/ [default: focused seeds, mixed seeds, the explorer, the engine and the etcd layer]
     #[arg(long, value_delimiter = ',')]
     profile: Vec<Profile>,
     /// The first seed, to repeat a hunt [default: a fresh one]
@@ -51,6 +52,7 @@ enum Source {
     Seeds(Profile),
     Explorer,
     Engine,
+    EtcdLayer,
 }
 
 /// A hunt under way, which its jobs share.
@@ -71,6 +73,8 @@ struct Totals {
     failed_schedules: u64,
     engine_seeds: u64,
     failed_engine_seeds: u64,
+    etcd_seeds: u64,
+    failed_etcd_seeds: u64,
     counters: Counters,
     /// A failure could not be saved, which ends the hunt.
     error: Option<String>,
@@ -106,6 +110,7 @@ impl<'a> Hunter<'a> {
         if turns.is_empty() {
             for _ in 0..ROUNDS_PER_MIXED_SEED {
                 turns.extend([Source::Explorer, Source::Engine]);
+                turns.extend(vec![Source::EtcdLayer; ETCD_SEEDS_PER_ROUND]);
                 turns.extend(vec![Source::Seeds(Profile::focused()); FOCUSED_RUNS_PER_ROUND]);
             }
             turns.push(Source::Seeds(Profile::all()));
@@ -127,6 +132,10 @@ impl<'a> Hunter<'a> {
                 (Source::Explorer, _) => self.explore(),
                 (Source::Engine, seed) => {
                     self.crash_engine(seed);
+                    Ok(())
+                }
+                (Source::EtcdLayer, seed) => {
+                    self.search_etcd_layer(seed);
                     Ok(())
                 }
             };
@@ -196,11 +205,27 @@ impl<'a> Hunter<'a> {
         totals.failed_engine_seeds += u64::from(!is_good);
     }
 
+    fn search_etcd_layer(&self, seed: u64) {
+        let Some(is_good) = unless_interrupted(move || super::etcd::passes(seed)) else { return };
+        let mut totals = self.totals();
+        totals.etcd_seeds += 1;
+        totals.failed_etcd_seeds += u64::from(!is_good);
+    }
+
     fn conclude(self) -> Result<bool, String> {
         let explorer = self.explorer.into_inner().expect("no job panics");
         let totals = self.totals.into_inner().expect("no job panics");
         let Totals {
-            seeds, failed_seeds, failed_schedules, engine_seeds, failed_engine_seeds, counters, error, ..
+            seeds,
+            failed_seeds,
+            failed_schedules,
+            engine_seeds,
+            failed_engine_seeds,
+            etcd_seeds,
+            failed_etcd_seeds,
+            counters,
+            error,
+            ..
         } = totals;
         let mut gaps = Gaps::of(&counters);
         gaps.probes.retain(|probe| !explorer.probes.contains_key(probe));
@@ -212,18 +237,25 @@ impl<'a> Hunter<'a> {
         if engine_seeds > 0 {
             println!("the engine ran {engine_seeds} seeds: {failed_engine_seeds} failed");
         }
+        if etcd_seeds > 0 {
+            println!("the etcd layer ran {etcd_seeds} seeds: {failed_etcd_seeds} failed");
+        }
         if failed_seeds + failed_schedules > 0 && error.is_none() {
             println!("the failures are reported above, and kept in {}", self.arguments.keep.display());
         }
         let hollow = counters.never_worked();
         hollow.iter().for_each(|why| println!("{why}"));
-        let is_good = failed_seeds + failed_schedules + failed_engine_seeds == 0 && hollow.is_none();
+        let is_good =
+            failed_seeds + failed_schedules + failed_engine_seeds + failed_etcd_seeds == 0 && hollow.is_none();
         let mut counts = format!("{} of {seeds} seeds passed", seeds - failed_seeds);
         if failed_schedules > 0 {
             counts += &format!(", and {failed_schedules} of the explorer's schedules failed");
         }
         if failed_engine_seeds > 0 {
             counts += &format!(", and {failed_engine_seeds} of the engine's seeds failed");
+        }
+        if failed_etcd_seeds > 0 {
+            counts += &format!(", and {failed_etcd_seeds} of the etcd layer's seeds failed");
         }
         if hollow.is_some() {
             counts += ", but they tested too little";

@@ -3,6 +3,7 @@
 
 mod chaos;
 mod engine;
+mod etcd;
 mod explain;
 mod explore;
 mod histories;
@@ -67,6 +68,8 @@ enum Command {
     Explore(explore::Explore),
     /// Crash the storage engine alone, and compare it with a model; exit status 1 if a seed fails
     Engine(engine::Engine),
+    /// Run the etcd layer alone, over a double of its storage with faults; exit status 1 if a seed fails
+    Etcd(etcd::Etcd),
     /// Run a story, such as one that `explore` wrote, and print its output; exit status 1 if a check fails
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
@@ -200,6 +203,7 @@ pub fn main() -> ExitCode {
         Command::Hunt(hunt) => hunt::hunt(&hunt),
         Command::Explore(arguments) => explore::explore(&arguments),
         Command::Engine(arguments) => Ok(engine::engine(&arguments)),
+        Command::Etcd(arguments) => Ok(etcd::etcd(&arguments)),
         Command::Story(story) => explore::story(&story),
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),

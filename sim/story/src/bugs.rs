@@ -24,6 +24,8 @@ pub enum Finder {
     Explorer,
     /// A seed of `sim/tests/runs/engine_crash` fails, which has many more crashes than a cluster's run.
     EngineCrashes,
+    /// A seed of the etcd layer over its double fails, see `sim/etcd/tests/layer/search.rs`.
+    EtcdLayer,
     /// A test in this file of `sim/tests/runs` plants the bug itself, and asserts a particular effect.
     Test(&'static str),
     /// Two runs of one seed have different traces, see `.ci/leaks.sh`.
@@ -455,6 +457,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::EtcdReadWithoutLog => (&[Transactions], &[Scenario("etcd::sequencers_change")]),
         Bug::EtcdProgressEarly => (&[Watch], &[Scenario("etcd::a_user_has_tiny_limits_and_a_short_history")]),
         Bug::EtcdExpireAtTakeover => (&[Keys], &[Scenario("etcd::sequencers_change")]),
+        Bug::EtcdConfirmAfterTakeover => (&[Keys], &[EtcdLayer]),
         Bug::ReserveWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
 
         // Their author had not read the simulator.

@@ -522,6 +522,8 @@ bugs! {
     EtcdProgressEarly = "etcd-progress-early",
     /// A new sequencer of the etcd layer gives no lease its TTL again.
     EtcdExpireAtTakeover = "etcd-expire-at-takeover",
+    /// A sequencer of the etcd layer confirms a keep-alive although the head names its successor.
+    EtcdConfirmAfterTakeover = "etcd-confirm-after-takeover",
     /// The range of the etcd layer is reserved although a client has written a key since it was found empty.
     ReserveWithoutLock = "reserve-without-lock",
     /// A store adds a replica although it could not save the address of that replica's store.

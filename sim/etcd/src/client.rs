@@ -1,0 +1,224 @@
+//! A client of one node. It speaks gRPC to the layer without a socket, and shows its answers to the oracle.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::body::Body;
+use bytes::{Buf, Bytes, BytesMut};
+use futures_channel::mpsc;
+use futures_util::{FutureExt, StreamExt, future::AbortHandle};
+use http::{HeaderMap, Request};
+use http_body_util::BodyExt;
+use matrixkv_base::types::KeyRange;
+use matrixkv_etcd::{Caller, Code, Connection, Message, Peer, Pending, Permit, Status, proto::*};
+
+use crate::world::World;
+
+/// Bytes before each message of gRPC.
+const PREFIX_BYTES: usize = 5;
+
+/// A request for all keys that begin with `prefix`.
+pub fn prefix(prefix: &str) -> RangeRequest {
+    let KeyRange { start, end } = KeyRange::of_prefix(prefix.as_bytes());
+    RangeRequest { key: start.into(), range_end: end.into(), ..RangeRequest::default() }
+}
+
+/// A call ends when its future is dropped, as when its client gives up.
+#[derive(Clone)]
+pub struct Client {
+    world: Arc<World>,
+    node: usize,
+    keyspace: &'static str,
+    /// Whether its calls demand a leader.
+    pub needs_leader: bool,
+}
+
+/// A call that has begun.
+pub struct Stream {
+    requests: mpsc::UnboundedSender<Bytes>,
+    body: Body,
+    buffer: BytesMut,
+}
+
+/// Anyone may write the keyspace with this name.
+struct User(&'static str);
+
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+fn frame(message: &impl Message) -> Bytes {
+    [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat().into()
+}
+
+fn failure(trailers: &HeaderMap) -> Option<Status> {
+    let text = |name| trailers.get(name).and_then(|value| value.to_str().ok());
+    let code = text("grpc-status")?.parse().ok().filter(|code| *code != 0)?;
+    Some(Status::new(Code(code), text("grpc-message")?.to_owned()))
+}
+
+fn broken() -> Status {
+    Status::new(Code::UNKNOWN, "the node has died")
+}
+
+impl Client {
+    pub(crate) fn new(world: Arc<World>, node: usize, keyspace: &'static str) -> Client {
+        Client { world, node, keyspace, needs_leader: false }
+    }
+
+    async fn send(&self, method: &str, body: Body) -> Result<Body, Status> {
+        let (process, layer) = self.world.state().nodes[self.node].process.clone().ok_or_else(broken)?;
+        let package = if method.contains('.') { "" } else { "etcdserverpb." };
+        let request = Request::post(format!("/{package}{method}"))
+            .header("content-type", "application/grpc")
+            .header("hasleader", self.needs_leader.to_string());
+        let connection = Arc::new(Connection::new(layer, Box::new(User(self.keyspace))));
+        let response = connection.respond(request.body(body).expect("the head is valid"));
+        let (response, handle) = futures_util::future::abortable(response);
+        let _abort = AbortOnDrop(handle);
+        let response = process.spawn(response).await.ok().and_then(Result::ok).ok_or_else(broken)?;
+        failure(response.headers()).map_or(Ok(response.into_body()), Err)
+    }
+
+    /// Calls a method such as `KV/Range`, or `v3lockpb.Lock/Lock` with its package.
+    pub async fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
+        let body = self.send(method, frame(request).into()).await?;
+        Stream { requests: mpsc::unbounded().0, body, buffer: BytesMut::new() }.next().await
+    }
+
+    /// Begins a streaming call such as `Watch/Watch`.
+    pub async fn stream(&self, method: &str) -> Result<Stream, Status> {
+        let (requests, sent) = mpsc::unbounded();
+        let body = self.send(method, Body::from_stream(sent.map(Ok::<Bytes, Infallible>))).await?;
+        Ok(Stream { requests, body, buffer: BytesMut::new() })
+    }
+
+    /// Puts a key with a lease, or with zero for none. Gives its revision.
+    pub async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
+        let put =
+            PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..Default::default() };
+        Ok(self.call::<PutResponse>("KV/Put", &put).await?.header.unwrap_or_default().revision)
+    }
+
+    /// Deletes all keys that begin with `keys`. Gives their number.
+    pub async fn delete(&self, keys: &str) -> Result<i64, Status> {
+        let RangeRequest { key, range_end, .. } = prefix(keys);
+        let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+        Ok(self.call::<DeleteRangeResponse>("KV/DeleteRange", &delete).await?.deleted)
+    }
+
+    /// Reads a range without filters, in the order of its keys.
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let asked_at = self.world.state().oracle.revision();
+        let response = self.call("KV/Range", &request).await?;
+        if self.keyspace.is_empty() {
+            self.world.state().oracle.judge_range(&request, &response, asked_at);
+        }
+        Ok(response)
+    }
+
+    /// The value of a key.
+    pub async fn get(&self, key: &str) -> Result<Option<Bytes>, Status> {
+        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+        Ok(self.range(request).await?.kvs.pop().map(|kv| kv.value))
+    }
+
+    /// Makes the revisions before this one unreadable.
+    pub async fn compact(&self, revision: i64) -> Result<(), Status> {
+        self.call::<HeaderResponse>("KV/Compact", &CompactionRequest { revision, physical: false }).await.map(drop)
+    }
+
+    /// Takes the lease `id` for so many seconds.
+    pub async fn grant(&self, id: i64, ttl: i64) -> Result<(), Status> {
+        let sent = self.world.now();
+        let granted: LeaseResponse = self.call("Lease/LeaseGrant", &LeaseGrantRequest { id, ttl }).await?;
+        self.promise(id, sent, granted.ttl);
+        Ok(())
+    }
+
+    /// Renews a lease. Gives its TTL, or zero if it is gone.
+    pub async fn keep_alive(&self, id: i64) -> Result<i64, Status> {
+        let sent = self.world.now();
+        let renewed: LeaseResponse = self.call("Lease/LeaseKeepAlive", &LeaseId { id }).await?;
+        self.promise(id, sent, renewed.ttl);
+        Ok(renewed.ttl)
+    }
+
+    /// The whole seconds that a lease has left, or -1 if it is gone.
+    pub async fn time_to_live(&self, id: i64) -> Result<i64, Status> {
+        let sent = self.world.now();
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let left: LeaseTimeToLiveResponse = self.call("Lease/LeaseTimeToLive", &request).await?;
+        self.promise(id, sent, left.ttl);
+        Ok(left.ttl)
+    }
+
+    fn promise(&self, id: i64, sent: Duration, seconds: i64) {
+        if self.keyspace.is_empty() && seconds > 0 {
+            self.world.state().oracle.promise(id, sent + Duration::from_secs(seconds as u64));
+        }
+    }
+}
+
+impl Stream {
+    /// Queues a request. If the call has ended, its responses say why.
+    pub fn send(&self, request: &impl Message) {
+        let _ = self.requests.unbounded_send(frame(request));
+    }
+
+    /// The next response. Nothing is lost if the future is dropped.
+    pub async fn next<R: Message + Default>(&mut self) -> Result<R, Status> {
+        loop {
+            let length = self.buffer.get(1..PREFIX_BYTES).map(|mut length| length.get_u32() as usize);
+            if let Some(length) = length.filter(|length| self.buffer.len() >= PREFIX_BYTES + length) {
+                self.buffer.advance(PREFIX_BYTES);
+                return Ok(R::decode(self.buffer.split_to(length)).expect("the layer's responses are valid"));
+            }
+            match self.body.frame().await.and_then(Result::ok).ok_or_else(broken)?.into_data() {
+                Ok(data) => self.buffer.extend_from_slice(&data),
+                Err(frame) => return Err(frame.trailers_ref().and_then(failure).unwrap_or_else(broken)),
+            }
+        }
+    }
+}
+
+impl Peer for User {
+    fn sign_in<'a>(&'a self, _: Option<(&'a str, &'a [u8])>) -> Pending<'a, Box<dyn Caller>, Status> {
+        async { Ok(Box::new(User(self.0)) as Box<dyn Caller>) }.boxed()
+    }
+}
+
+impl Caller for User {
+    fn user(&self) -> &str {
+        self.0
+    }
+
+    fn keyspace(&self) -> &str {
+        self.0
+    }
+
+    fn may_write(&self) -> bool {
+        true
+    }
+
+    fn is_current(&self) -> bool {
+        true
+    }
+
+    fn admit(&self, _: &'static str) -> Result<Permit<'_>, Status> {
+        Ok(Box::new(()))
+    }
+
+    fn measure<'a>(
+        &'a self,
+        _: &'static str,
+        _: Bytes,
+        _: usize,
+        call: Pending<'a, Bytes, Status>,
+    ) -> Pending<'a, Bytes, Status> {
+        call
+    }
+}

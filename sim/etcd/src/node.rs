@@ -1,0 +1,249 @@
+//! One node as its layer sees it: the doubles of [`Host`] and of [`Storage`].
+
+use std::{future::pending, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use madsim::time::sleep;
+use matrixkv_base::{
+    types::{ClusterVersion, Instant, KeyRange},
+    wire::{Edit, Program, Ran, ScanDetail},
+};
+use matrixkv_etcd::{Cause, Error, Host, Pending, Permit, Pool, RowPage, Space, Storage};
+
+use crate::world::{Access, Kind, World};
+
+#[derive(Clone)]
+pub(crate) struct Node {
+    pub world: Arc<World>,
+    /// Its id is one more.
+    pub place: usize,
+}
+
+struct Memory {
+    node: Node,
+    pool: usize,
+    bytes: usize,
+}
+
+impl Drop for Memory {
+    fn drop(&mut self) {
+        self.node.world.state().nodes[self.node.place].memory[self.pool] -= self.bytes;
+    }
+}
+
+impl Host for Node {
+    fn now(&self) -> Instant {
+        Instant::default() + self.world.now().saturating_sub(self.world.state().nodes[self.place].clock_lag)
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        sleep(duration).boxed()
+    }
+
+    fn spawn(&self, _: &'static str, task: BoxFuture<'static, ()>) {
+        madsim::task::spawn(task);
+    }
+
+    fn let_others_run(&self) -> BoxFuture<'_, ()> {
+        madsim::task::yield_now().boxed()
+    }
+
+    fn random(&self) -> u64 {
+        self.world.state().rng.id()
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        pending().boxed()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn is_stopping(&self) -> bool {
+        false
+    }
+
+    fn readiness(&self) -> Pending<'_, ()> {
+        async { Ok(()) }.boxed()
+    }
+
+    fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
+        let size = self.world.config.limits.bodies_bytes_max();
+        let pool = pool as usize;
+        let bytes = bytes.min(size);
+        let node = &mut self.world.state().nodes[self.place];
+        if node.memory[pool] + bytes > size {
+            return None;
+        }
+        node.memory[pool] += bytes;
+        Some(Box::new(Memory { node: self.clone(), pool, bytes }))
+    }
+
+    fn count_watches(&self, _: i64, _: u64) {}
+
+    fn demand_version(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn knows(&self, version: ClusterVersion) -> bool {
+        version <= self.world.setup.version
+    }
+
+    fn restored(&self) -> u64 {
+        self.world.state().restored
+    }
+
+    fn is_reserved(&self) -> Pending<'_, bool> {
+        async { Ok(true) }.boxed()
+    }
+
+    fn reserve(&self) -> Pending<'_, ()> {
+        async { Ok(()) }.boxed()
+    }
+
+    fn full_nodes(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn identity(&self) -> (u64, u64) {
+        (1, self.place as u64 + 1)
+    }
+
+    fn nodes(&self) -> Vec<matrixkv_etcd::Node> {
+        let node = |id| matrixkv_etcd::Node {
+            id,
+            name: format!("node{id}"),
+            peer_url: String::new(),
+            url: Some(format!("http://node{id}")),
+            retention: None,
+        };
+        (1..=self.world.state().nodes.len() as u64).map(node).collect()
+    }
+
+    fn leader_of(&self, _: &[u8], failures: usize) -> Option<u64> {
+        let nodes = &self.world.state().nodes;
+        let guess = if failures.is_multiple_of(2) { nodes[self.place].leader } else { failures / 2 % nodes.len() };
+        Some(guess as u64 + 1)
+    }
+
+    fn patience(&self, usual: Duration) -> Duration {
+        usual + self.world.setup.round_trip
+    }
+
+    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> Pending<'_, Bytes> {
+        let world = self.world.clone();
+        let answer = async move {
+            let (process, is_isolated) = {
+                let callee = &world.state().nodes[node as usize - 1];
+                (callee.process.clone(), callee.is_isolated)
+            };
+            if is_isolated {
+                sleep(timeout).await;
+                return Err(Error::UNKNOWN);
+            }
+            let (process, layer) = process.ok_or_else(|| Error::unavailable("the node cannot be reached"))?;
+            process.spawn(async move { layer.answer(message).await }).await.map_err(|_| Error::UNKNOWN)
+        };
+        self.world.carry(Access { node: self.place, kind: Kind::Call, keys: Vec::new() }, timeout, answer).boxed()
+    }
+}
+
+impl Node {
+    /// The first rows of `range` in one shard.
+    async fn page(
+        &self,
+        range: KeyRange,
+        detail: ScanDetail,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<RowPage, Error> {
+        let access = Access { node: self.place, kind: Kind::Read, keys: vec![range.start.clone().into()] };
+        let world = self.world.clone();
+        let read = async move {
+            let rows = &world.state().rows;
+            Ok(rows.page(&range, detail, rows_max, bytes_max, rows.now()))
+        };
+        self.world.carry(access, self.world.config.limits.request_deadline, read).await
+    }
+
+    async fn all(&self, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        Ok(self.scan(range, ScanDetail::Values, usize::MAX, usize::MAX).await?.0)
+    }
+}
+
+impl Storage for Node {
+    fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
+        async move { Ok(self.all(KeyRange::of_key(&key)).await?.pop().map(|(_, value)| value)) }.boxed()
+    }
+
+    fn scan(&self, mut range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
+        async move {
+            let mut rows = Vec::new();
+            loop {
+                let bytes = bytes_of(&rows);
+                if rows.len() >= rows_max || bytes >= bytes_max {
+                    return Ok((rows, Some(range.start.into())));
+                }
+                let (more, next) = self.page(range.clone(), detail, rows_max - rows.len(), bytes_max - bytes).await?;
+                rows.extend(more);
+                let Some(next) = next else { return Ok((rows, None)) };
+                range.start = next.into();
+            }
+        }
+        .boxed()
+    }
+
+    fn size(&self, range: KeyRange) -> Pending<'_, u64> {
+        async move { Ok(bytes_of(&self.all(range).await?) as u64) }.boxed()
+    }
+
+    fn count(&self, range: KeyRange) -> Pending<'_, u64> {
+        async move { Ok(self.all(range).await?.len() as u64) }.boxed()
+    }
+
+    fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {
+        let keys = program.keys().into_iter().filter(|(_, key_use)| key_use.may_write).map(|(key, _)| key).collect();
+        let access = Access { node: self.place, kind: Kind::Write, keys };
+        let deadline = self.world.config.limits.request_deadline;
+        self.world.carry(access, deadline, execute(self.world.clone(), program, space)).boxed()
+    }
+
+    fn by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>> {
+        let stored = &self.world.state().rows;
+        let mut end = 0;
+        let places = rows.chunk_by(|(a, _), (b, _)| stored.shard_of(a) == stored.shard_of(b)).map(|same| {
+            end += same.len();
+            end - same.len()..end
+        });
+        places.collect()
+    }
+}
+
+fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
+    rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+/// As in a real cluster, a transaction locks its keys beyond the first shard for three round trips.
+async fn execute(world: Arc<World>, program: Program, space: Space) -> Result<Ran, Error> {
+    let round_trip = world.setup.round_trip;
+    let keys = Vec::from_iter(program.keys().into_iter().map(|(key, _)| key));
+    while keys.iter().any(|key| world.state().locks.contains(key)) {
+        sleep(round_trip / 4).await;
+    }
+    let first_shard = world.state().rows.shard_of(&keys[0]);
+    let locked = Vec::from_iter(keys.into_iter().filter(|key| !first_shard.contains(key)));
+    if !locked.is_empty() {
+        world.state().locks.extend(locked.clone());
+        sleep(3 * round_trip).await;
+    }
+    let state = &mut *world.state();
+    state.locks.retain(|key| !locked.contains(key));
+    if state.is_disk_full && space == Space::Free && !program.only_removes() {
+        return Err(Cause::NoSpace.into());
+    }
+    let (ran, changed) = state.rows.run(&program);
+    state.oracle.see(&changed, &state.rows, world.now());
+    Ok(ran)
+}

@@ -1,0 +1,127 @@
+//! Follows the commits of the keyspace without users, and so knows each key at each revision.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use matrixkv_etcd::{
+    Message,
+    proto::{KeyValue, RangeRequest, RangeResponse},
+    rows::{self, Head, LogRow, current_value},
+};
+
+use crate::rows::Rows;
+
+/// The layer counts whole milliseconds.
+const ROUNDING: Duration = Duration::from_millis(2);
+
+#[derive(Default)]
+pub(crate) struct Oracle {
+    /// The last revision, once there is one.
+    revision: Option<i64>,
+    mark: i64,
+    /// Of each key: its contents from each revision on that has changed it.
+    keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
+    /// The time until which each lease is promised to its holder, and the time at which its row has gone.
+    promised: BTreeMap<i64, Duration>,
+    ended: BTreeMap<i64, Duration>,
+    /// It judges nothing after a test has replaced rows.
+    pub is_blind: bool,
+    pub failures: Vec<String>,
+}
+
+impl Oracle {
+    pub fn revision(&self) -> i64 {
+        self.revision.unwrap_or(1)
+    }
+
+    pub fn fail(&mut self, why: String) {
+        if !self.is_blind {
+            self.failures.push(why);
+        }
+    }
+
+    fn key_at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
+        self.keys.get(key)?.iter().rev().find(|(since, _)| *since <= revision)?.1.as_ref()
+    }
+
+    /// A transaction has `changed` these keys at `now`.
+    pub fn see(&mut self, changed: &[Bytes], stored: &Rows, now: Duration) {
+        let rows = rows::Rows::of("");
+        let mut suspects = Vec::new();
+        for key in changed {
+            let value = stored.get(key);
+            if (rows.log(0)..rows.head()).contains(key) {
+                value.into_iter().for_each(|row| self.append(LogRow::decode(row).expect("a row of the log"), stored));
+            } else if *key == rows.head() {
+                let mark = Head::read(value.as_ref()).expect("a head").applied;
+                let passed =
+                    self.keys.iter().filter(|(_, changes)| changes.last().is_some_and(|last| last.0 > self.mark));
+                suspects.extend(passed.map(|(key, _)| key.clone()));
+                self.mark = mark;
+            } else if rows.leases().contains(key) && value.is_none() {
+                let id = i64::from_be_bytes(*key.last_chunk().expect("the key ends with the id"));
+                self.ended.insert(id, now);
+                self.judge_lease(id);
+            } else if let Some(key) = key.strip_prefix(&rows.current(&[])[..]) {
+                suspects.push(Bytes::copy_from_slice(key));
+            }
+        }
+        for key in suspects {
+            let Some((revision, contents)) = self.keys.get(&key).and_then(|changes| changes.last()) else { continue };
+            if *revision <= self.mark && stored.get(&rows.current(&key)) != contents.as_ref().map(current_value) {
+                self.fail(format!("the row of {key:?} lacks revision {revision}, and the mark is {}", self.mark));
+            }
+        }
+    }
+
+    fn append(&mut self, row: LogRow, stored: &Rows) {
+        if row.after != self.revision() {
+            self.fail(format!("a commit follows revision {}, and the last one is {}", row.after, self.revision()));
+        }
+        self.revision = Some(row.last);
+        let part = |number| stored.get(&rows::Rows::of("").part(row.after, row.commits, number));
+        let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
+        for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
+            let kv = event.kv.expect("an event has a key");
+            let before = self.key_at(&kv.key, i64::MAX);
+            if before != event.prev_kv.as_ref() {
+                self.fail(format!("revision {} rests on {:?}, and not on {before:?}", kv.mod_revision, event.prev_kv));
+            }
+            let after = (kv.version > 0).then(|| kv.clone());
+            self.keys.entry(kv.key).or_default().push((kv.mod_revision, after));
+        }
+    }
+
+    /// Judges a plain, ascending range that was asked for when the last revision was `asked_at`.
+    pub fn judge_range(&mut self, request: &RangeRequest, response: &RangeResponse, asked_at: i64) {
+        let header = response.header.as_ref().map_or(0, |header| header.revision);
+        let revision = if request.revision > 0 { request.revision } else { header };
+        let is_inside = |key: &&Bytes| **key == request.key || **key < request.range_end;
+        let keys = self.keys.range(request.key.clone()..).map(|(key, _)| key).take_while(is_inside);
+        let mut expected = Vec::from_iter(keys.filter_map(|key| self.key_at(key, revision).cloned()));
+        let count = expected.len() as i64;
+        if request.limit > 0 {
+            expected.truncate(request.limit as usize);
+        }
+        if header < asked_at || response.kvs != expected || response.count != count {
+            self.fail(format!(
+                "{request:?} after revision {asked_at} gets {response:?}, and not {count}: {expected:?}"
+            ));
+        }
+    }
+
+    /// A client was told that a lease lasts `until` then. It does not revoke that lease.
+    pub fn promise(&mut self, id: i64, until: Duration) {
+        let promised = self.promised.entry(id).or_default();
+        *promised = until.max(*promised);
+        self.judge_lease(id);
+    }
+
+    fn judge_lease(&mut self, id: i64) {
+        if let Some((ended, promised)) = self.ended.get(&id).zip(self.promised.get(&id))
+            && *ended + ROUNDING < *promised
+        {
+            self.fail(format!("lease {id} has ended at {ended:?}, and was promised until {promised:?}"));
+        }
+    }
+}

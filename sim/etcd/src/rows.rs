@@ -1,0 +1,107 @@
+//! The rows of a cluster, each with all its versions, and the boundaries of its shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use matrixkv_base::{
+    types::KeyRange,
+    wire::{Found, Program, Ran, ScanDetail, Slot},
+};
+use matrixkv_etcd::RowPage;
+
+/// A moment is the number of transactions that had written by then.
+#[derive(Default)]
+pub struct Rows {
+    versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
+    /// The first key of each shard but the first.
+    boundaries: BTreeSet<Bytes>,
+    now: u64,
+}
+
+impl Rows {
+    /// The present moment.
+    pub fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// Begins a shard at `key`.
+    pub fn split(&mut self, key: Bytes) {
+        self.boundaries.insert(key);
+    }
+
+    /// The range of the shard that has `key`.
+    pub fn shard_of(&self, key: &[u8]) -> KeyRange {
+        let key = Bytes::copy_from_slice(key);
+        let start = self.boundaries.range(..=key.clone()).next_back();
+        let end = self.boundaries.range(key.clone()..).find(|end| **end != key);
+        let [start, end] = [start, end].map(|bound| bound.map(|key| key.to_vec()).unwrap_or_default());
+        KeyRange { start, end }
+    }
+
+    /// The present value of a row.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.get_at(key, self.now)
+    }
+
+    pub(crate) fn get_at(&self, key: &[u8], moment: u64) -> Option<Bytes> {
+        self.versions.get(key)?.iter().rev().find(|(written, _)| *written <= moment)?.1.clone()
+    }
+
+    /// The rows that `range` had at `moment`, ascending.
+    pub fn scan<'a>(&'a self, range: &'a KeyRange, moment: u64) -> impl Iterator<Item = (Bytes, Bytes)> + 'a {
+        let keys = self.versions.range(Bytes::from(range.start.clone())..).map(|(key, _)| key);
+        keys.take_while(|key| range.contains(key)).filter_map(move |key| Some((key.clone(), self.get_at(key, moment)?)))
+    }
+
+    /// The first rows that `range` had at `moment` in one shard, and the start of the next page.
+    pub(crate) fn page(
+        &self,
+        range: &KeyRange,
+        detail: ScanDetail,
+        rows_max: usize,
+        bytes_max: usize,
+        moment: u64,
+    ) -> RowPage {
+        let inside = range.shared_with(&self.shard_of(&range.start)).expect("a page has a first key");
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for (key, value) in self.scan(&inside, moment) {
+            if rows.len() >= rows_max || bytes >= bytes_max {
+                return (rows, Some(key));
+            }
+            let value = if detail == ScanDetail::Values { value } else { Bytes::new() };
+            bytes += key.len() + value.len();
+            rows.push((key, value));
+        }
+        (rows, (inside.end != range.end).then(|| inside.end.clone().into()))
+    }
+
+    /// Writes or removes rows at one moment.
+    pub fn write(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
+        self.now += 1;
+        for (key, value) in changes {
+            self.versions.entry(key).or_default().push((self.now, value));
+        }
+    }
+
+    /// Takes the shard of `key` back to an earlier `moment`, as a restore from snapshots may.
+    pub fn take_back(&mut self, key: &[u8], moment: u64) {
+        let shard = self.shard_of(key);
+        let keys = self.versions.keys().filter(|key| shard.contains(key));
+        self.write(Vec::from_iter(keys.map(|key| (key.clone(), self.get_at(key, moment)))));
+    }
+
+    /// Runs a transaction, and also gives the keys that it has changed.
+    pub(crate) fn run(&mut self, program: &Program) -> (Ran, Vec<Bytes>) {
+        let slot = |(key, _): (Bytes, _)| {
+            let found = self.get(&key).map(|value| Found { value, version: 0, millis_left: None });
+            Slot { key, found, next_version: 0, change: None }
+        };
+        let mut slots = Vec::from_iter(program.keys().into_iter().map(slot));
+        let ran = program.evaluate(&mut slots, u64::from(u32::MAX)).expect("the layer's programs are valid");
+        slots.retain(|slot| slot.change.is_some());
+        let changed = Vec::from_iter(slots.iter().map(|slot| slot.key.clone()));
+        self.write(slots.into_iter().map(|slot| (slot.key, slot.found.map(|found| found.value))));
+        (ran, changed)
+    }
+}

@@ -1,0 +1,9 @@
+//! The rules of `src/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
+
+mod leases;
+mod reads;
+mod restores;
+mod search;
+mod support;
+mod watches;
+mod writes;

@@ -1,0 +1,70 @@
+//! The order of a read, and the cache of keys.
+
+use matrixkv_etcd::{Message, rows::Head};
+
+use crate::support::*;
+
+#[test]
+fn the_log_corrects_a_row_that_is_too_old() {
+    run(async |cluster| {
+        cluster.client(0).put("a", "old", 0).await.unwrap();
+        applied(cluster).await;
+        refuse(cluster, is_applying);
+        cluster.client(0).put("a", "new", 0).await.unwrap();
+        assert_eq!(cluster.client(1).get("a").await, Ok(Some("new".into())));
+    });
+}
+
+/// The answer with the rows is held while the key changes and the mark passes that change, or the read itself is.
+#[test]
+fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
+    for fate in [Fate::HoldAnswer(secs(4)), Fate::Hold(secs(4))] {
+        run(async |cluster| {
+            cluster.client(0).put("key/a", "", 0).await.unwrap();
+            applied(cluster).await;
+            cluster.once(fate, |access| access.node == 1 && access.is(Kind::Read, &layout().current(&[])));
+            let delete = async {
+                sleep(millis(300)).await;
+                cluster.client(0).delete("key/").await.unwrap();
+            };
+            let (read, ()) = join(cluster.client(1).range(prefix("key/")), delete).await;
+            assert_eq!(read.unwrap().count, 0);
+        });
+    }
+}
+
+#[test]
+fn a_cached_key_does_not_hide_a_write_on_another_node() {
+    // With small pages a sync ends before the tail has reached the head.
+    for setup in [Setup::default(), with_threshold(("etcd-page-rows", 1))] {
+        run_with(setup, async |cluster| {
+            cluster.client(0).put("a", "old", 0).await.unwrap();
+            cluster.client(1).get("a").await.unwrap();
+            refuse(cluster, |access| is_applying(access) || access.node == 1);
+            for _ in 0..30 {
+                cluster.client(0).put("other", "", 0).await.unwrap();
+            }
+            cluster.client(0).put("a", "new", 0).await.unwrap();
+            refuse(cluster, |access| is_applying(access) || access.kind == Kind::Call);
+            assert_eq!(cluster.client(1).get("a").await, Ok(Some("new".into())));
+        });
+    }
+}
+
+#[test]
+fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
+    run(async |cluster| {
+        let client = cluster.client(1);
+        client.put("a", "old", 0).await.unwrap();
+        applied(cluster).await;
+        client.get("a").await.unwrap();
+        let mut stream = watch(&client, "a", 0).await;
+        // A tool has emptied the keyspace, and left its revision.
+        let head = cluster.head();
+        let head = Head { generation: 9, sequencer: 0, node: 0, commits: head.commits + 9, ..head };
+        let changes = [(layout().head(), Some(head.encode_to_vec().into())), (layout().current(b"a"), None)];
+        cluster.tamper(|stored| stored.write(changes));
+        assert_eq!(client.get("a").await, Ok(None));
+        assert!(stream.next::<WatchResponse>().await.unwrap().canceled);
+    });
+}
