@@ -93,6 +93,13 @@ impl ClusterVersion {
     /// Stores raise their data to format 14, which has an index of the rows with locks and TTLs.
     pub const INDEX: ClusterVersion = ClusterVersion(16);
 
+    /// An applier of the etcd layer writes several shards at once, each under a fence row of its own.
+    pub const ETCD_LANES: ClusterVersion = ClusterVersion(16);
+    /// The row of a lease may have the time that it has left, and the head the clock for that.
+    pub const ETCD_CHECKPOINTS: ClusterVersion = ClusterVersion(16);
+    /// A candidate for a lock writes its key again before it leads, if a later call with its lease has written that.
+    pub const ETCD_CLAIMS: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }

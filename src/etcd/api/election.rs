@@ -3,11 +3,18 @@
 //! Each candidate has the key `NAME/LEASE`, with the lease in hexadecimal digits, and the oldest key leads. Those are the
 //! keys of the recipes in etcd's Go client, so both exclude each other. All state is in the keyspace, so a candidate whose
 //! call fails keeps its place if it calls any node again with the same lease.
+//!
+//! Invariant: a call that gives up removes its key only if no call has been told, or will be told, that this key leads
+//! (test `a_second_call_that_gives_up_does_not_take_the_lock_from_the_first`).
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use matrixkv_base::{probe::probe, types::KeyRange};
+use futures_util::future::select;
+use matrixkv_base::{
+    probe::probe,
+    types::{ClusterVersion, KeyRange},
+};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -29,15 +36,25 @@ use crate::{
 
 /// Seconds of the lease that a candidate gets if it names none, as in etcd.
 const DEFAULT_TTL: i64 = 60;
-/// The pause after a failed read.
+/// The pause after a failed read or withdrawal.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The targets of a compare, the orders, and the target of a sort.
+/// The targets and a result of a compare, the orders, and the target of a sort.
 const CREATE: i32 = 1;
 const MOD: i32 = 2;
+const GREATER: i32 = 1;
 const ASCEND: i32 = 1;
 const DESCEND: i32 = 2;
 const BY_CREATE: i32 = 2;
+
+/// One call of `Lock` or `Campaign`.
+struct Candidate {
+    own: LeaderKey,
+    /// The revision at which this call has written the key. A later call with the same lease takes the key over.
+    written: i64,
+    /// Whether no earlier call can have been told that the key leads: this call has created the key, or has seen it wait.
+    is_first_to_lead: bool,
+}
 
 /// Serves `Lock` or `Campaign`. It waits in a task of its own, which leaves the queue if the caller gives up.
 pub(crate) async fn campaign(
@@ -50,7 +67,7 @@ pub(crate) async fn campaign(
     let (place, (mut sender, outcome)) = (shared.stream_place()?, oneshot::channel());
     let run = async move {
         let _place = place;
-        let (own, written) = match session.enqueue(request).await {
+        let mut candidate = match session.enqueue(request).await {
             Ok(enqueued) => enqueued,
             Err(status) => return drop(sender.send(Err(status))),
         };
@@ -61,17 +78,18 @@ pub(crate) async fn campaign(
             () = session.mirror().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
             // The caller keeps the deadline, as for any other call.
             ended = guard(&session, Wishes { deadline: None, ..wishes }) => ended.map(|()| 0),
-            revision = session.wait_for_turn(&own) => revision,
+            revision = session.wait_for_turn(&mut candidate) => revision,
         };
-        let must_withdraw = led.is_err();
+        let has_failed = led.is_err();
         let response = |header| match method {
-            Method::Lock => frame(&LockResponse { header, key: own.key.clone() }),
-            _ => frame(&CampaignResponse { header, leader: Some(own.clone()) }),
+            Method::Lock => frame(&LockResponse { header, key: candidate.own.key.clone() }),
+            _ => frame(&CampaignResponse { header, leader: Some(candidate.own.clone()) }),
         };
-        // The caller may have gone.
-        let _ = sender.send(led.map(|revision| response(session.header(revision))));
-        // After a failure the key goes with its lease.
-        while must_withdraw && session.withdraw(&own, written).await == Ok(false) {}
+        let is_gone = sender.send(led.map(|revision| response(session.header(revision)))).is_err();
+        if has_failed || is_gone {
+            let stopped = session.mirror().host().stopped();
+            select(pin!(session.withdraw(&candidate)), stopped).await;
+        }
     };
     shared.host.spawn("etcd candidate", Box::pin(run));
     outcome.await.unwrap_or(Err(Status::TIMED_OUT))
@@ -79,6 +97,10 @@ pub(crate) async fn campaign(
 
 fn is_created_at(key: &Bytes, revision: i64) -> Compare {
     Compare { target: CREATE, key: key.clone(), create_revision: Some(revision), ..Compare::default() }
+}
+
+fn is_written_at(key: &Bytes, revision: i64) -> Compare {
+    Compare { target: MOD, key: key.clone(), mod_revision: Some(revision), ..Compare::default() }
 }
 
 fn get(key: &Bytes) -> RequestOp {
@@ -122,7 +144,11 @@ impl TxnResponse {
 
     /// The key that its first operation has read.
     fn found(&self) -> Option<&KeyValue> {
-        self.responses.first()?.response_range.as_ref()?.kvs.first()
+        self.found_by(0)
+    }
+
+    fn found_by(&self, operation: usize) -> Option<&KeyValue> {
+        self.responses.get(operation)?.response_range.as_ref()?.kvs.first()
     }
 }
 
@@ -176,8 +202,8 @@ impl Session {
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
 
-    /// Writes the key of a candidate, and gives it with the revision of that write. A key that exists keeps its place.
-    async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<(LeaderKey, i64), Status> {
+    /// Writes the key of a candidate. A key that exists keeps its place.
+    async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<Candidate, Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
             let granted = self.change(Command::Grant(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
@@ -189,27 +215,30 @@ impl Session {
         let response = self.run(write).await?;
         probe!(Etcd, response.found().is_some(), "a candidate for an etcd lock keeps its place after a failed call");
         own.rev = response.found().map_or(response.revision(), |kv| kv.create_revision);
-        Ok((own, response.revision()))
+        Ok(Candidate { own, written: response.revision(), is_first_to_lead: response.found().is_none() })
     }
 
-    /// Reads the candidate just before `own`. It fails its condition if `own` is gone.
-    fn predecessor(own: &LeaderKey) -> TxnRequest {
-        only_if(vec![is_created_at(&own.key, own.rev)], candidate(&own.name, DESCEND, own.rev - 1))
-    }
-
-    /// Gives a revision at which `own` leads. A waiter watches only its predecessor, so a release wakes one of them.
-    async fn wait_for_turn(&self, own: &LeaderKey) -> Result<i64, Status> {
+    /// Gives a revision at which the candidate leads. A waiter watches only its predecessor, so a release wakes one of them.
+    async fn wait_for_turn(&self, waiter: &mut Candidate) -> Result<i64, Status> {
+        let own = waiter.own.clone();
+        let has_claims = self.mirror().host().knows(ClusterVersion::ETCD_CLAIMS);
         let listener = self.mirror().subscriptions().listen();
-        let (of_own, mut of_predecessor) = (listener.subscribe(KeyRange::of_key(&own.key), 0), None::<Subscription>);
+        let of_own = listener.subscribe(KeyRange::of_key(&own.key), 0);
+        let mut of_predecessor = None::<Subscription>;
+        let mut look = only_if(vec![is_created_at(&own.key, own.rev)], candidate(&own.name, DESCEND, own.rev - 1));
+        look.success.push(get(&own.key));
         loop {
             let subscriptions = Vec::from_iter(of_predecessor.iter().chain([&of_own]));
-            let read = self.read_and_rest(&subscriptions, Session::predecessor(own)).await?;
+            let read = self.read_and_rest(&subscriptions, look.clone()).await?;
             if !read.succeeded {
                 return Err(Status::SESSION_EXPIRED);
             }
             let Some(predecessor) = read.found().map(|kv| KeyRange::of_key(&kv.key)) else {
-                return Ok(read.revision());
+                let is_taken_over = read.found_by(1).is_some_and(|kv| kv.mod_revision != waiter.written);
+                return if is_taken_over { self.claim(waiter).await } else { Ok(read.revision()) };
             };
+            // An earlier call may still wait too. A node of an older build would answer it without a claim.
+            waiter.is_first_to_lead |= has_claims;
             if of_predecessor.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
                 listener.woken().await;
@@ -218,6 +247,15 @@ impl Session {
                 of_predecessor = Some(listener.subscribe(predecessor, 1));
             }
         }
+    }
+
+    /// Writes a key again that has come to lead. A later call has written it, and may still give up and remove it.
+    async fn claim(&self, candidate: &Candidate) -> Result<i64, Status> {
+        let LeaderKey { key, rev, lease, .. } = &candidate.own;
+        let put = PutRequest { key: key.clone(), lease: *lease, ignore_value: true, ..PutRequest::default() };
+        let put = RequestOp { request_put: Some(put), ..RequestOp::default() };
+        let response = self.run(only_if(vec![is_created_at(key, *rev)], put)).await?;
+        if response.succeeded { Ok(response.revision()) } else { Err(Status::SESSION_EXPIRED) }
     }
 
     /// Runs a read, after which any change in `subscriptions` rings their alarm. It waits a failover out.
@@ -234,15 +272,23 @@ impl Session {
         }
     }
 
-    /// Removes a candidate that still waits, unless a later call has `written` its key again. One that leads stays, since
-    /// an earlier call with its lease may have said so. False if its predecessor has changed meanwhile.
-    async fn withdraw(&self, own: &LeaderKey, written: i64) -> Result<bool, Status> {
-        let is_last_call =
-            Compare { target: MOD, key: own.key.clone(), mod_revision: Some(written), ..Compare::default() };
-        let read = self.run(TxnRequest { compare: vec![is_last_call.clone()], ..Session::predecessor(own) }).await?;
-        let Some(before) = read.found() else { return Ok(true) };
+    /// Removes the key of a call that has given up, unless a later call has written it. It waits an outage out.
+    async fn withdraw(&self, Candidate { own, written, is_first_to_lead }: &Candidate) {
+        let mut remove = delete(&own.key);
+        if !is_first_to_lead {
+            // A holder may have repeated its call, so the key goes only while an older one exists.
+            let KeyRange { start, end } = queue(&own.name);
+            let is_oldest =
+                Compare { result: GREATER, range_end: end.into(), ..is_created_at(&start.into(), own.rev - 1) };
+            let unless_oldest = TxnRequest { compare: vec![is_oldest], success: Vec::new(), failure: vec![remove] };
+            remove = RequestOp { request_txn: Some(unless_oldest), ..RequestOp::default() };
+        }
+        let withdrawal = only_if(vec![is_written_at(&own.key, *written)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
-        let waits = vec![is_last_call, is_created_at(&before.key, before.create_revision)];
-        Ok(self.run(only_if(waits, delete(&own.key))).await?.succeeded)
+        // The condition makes a second try harmless. A full disk and a lack of memory pass too.
+        let may_pass = |why: Status| matches!(why.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
+        while self.run(withdrawal.clone()).await.is_err_and(may_pass) {
+            self.mirror().host().sleep(PAUSE).await;
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The rules of `src/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
 
 mod leases;
+mod locks;
 mod reads;
 mod restores;
 mod search;

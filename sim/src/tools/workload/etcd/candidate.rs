@@ -102,7 +102,10 @@ async fn observe(caller: &mut Caller) {
 /// The request of a candidate, and its key.
 fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockRequest, Bytes) {
     let key = Bytes::from(format!("{name}/{lease:x}"));
-    may_put(caller, &key, lease, value.clone());
+    // The second write is its claim, if another call with this lease has written the key meanwhile.
+    for _ in 0..2 {
+ may_put(caller, &key, lease, value.clone());
+}
     (LockRequest { name: name.to_owned().into(), lease, value }, key)
 }
 
