@@ -100,11 +100,14 @@ impl Cluster {
 
     /// Makes `leader` lead all shards. The nodes in `unaware` do not hear of it.
     pub fn elect(&self, leader: usize, unaware: &[usize]) {
-        for (place, node) in self.world.state().nodes.iter_mut().enumerate() {
+        let mut state = self.world.state();
+for (place, node) in state.nodes.iter_mut().enumerate() {
             if !unaware.contains(&place) {
                 node.leader = leader;
             }
         }
+        state.leader = leader;
+        state.term += 1;
     }
 
     /// Cuts a node off from the others and from the rows, or ends that. Its clients still reach it.
@@ -145,9 +148,7 @@ impl Cluster {
         let process = Handle::current().create_node().build();
         self.world.state().nodes[place].process = Some((process.clone(), layer.clone()));
         process.spawn(async move {
-            while layer.resume().await.is_err() {
-                sleep(Duration::from_secs(1)).await;
-            }
+layer.supervise().await
         });
     }
 

@@ -128,6 +128,15 @@ impl Host for Node {
         Some(guess as u64 + 1)
     }
 
+    fn has_led_since(&self, _: &[u8], _: Instant) -> bool {
+        self.world.state().leader == self.place
+    }
+
+    fn leaderships(&self) -> u64 {
+        let state = self.world.state();
+        if state.nodes[self.place].leader == self.place { state.term } else { 0 }
+    }
+
     fn patience(&self, usual: Duration) -> Duration {
         usual + self.world.setup.round_trip
     }

@@ -159,8 +159,9 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
                 cluster.fill_disks(false);
             }
             _ => {
-                cluster.elect(successor, &[]);
+                cluster.elect(successor, &[victim]);
                 join(cluster.suspend(victim, time), renew_at(cluster, victim, time)).await;
+                cluster.elect(successor, &[]);
             }
         }
     }

@@ -110,6 +110,9 @@ pub(crate) struct State {
     pub locks: BTreeSet<Bytes>,
     pub oracle: Oracle,
     pub nodes: Vec<NodeState>,
+    /// The node that really leads all shards, and the number of its election.
+    pub leader: usize,
+    pub term: u64,
     pub fates: Fates,
     pub rng: Rng,
     pub is_disk_full: bool,
@@ -135,6 +138,8 @@ impl World {
             locks: BTreeSet::new(),
             oracle: Oracle::default(),
             nodes: Vec::new(),
+            leader: 0,
+ term: 1,
             fates: Box::new(|_| Fate::Pass),
             rng: Rng::new(setup.seed),
             is_disk_full: false,

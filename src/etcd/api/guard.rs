@@ -38,19 +38,20 @@ pub(crate) async fn guard(session: &Session, wishes: Wishes) -> Result<(), Statu
         }
         host.sleep(left.unwrap_or(CHECK_EVERY).min(CHECK_EVERY)).await;
         session.demand_current()?;
-        if wishes.needs_leader && (host.is_cut_off() || !has_leader(session.mirror()).await) {
-            return Err(Status::NO_LEADER);
+        if wishes.needs_leader {
+            let mirror = session.mirror();
+            if host.now().since(mirror.confirmed()) > HEAD_AGE_MAX {
+                host.within(host.patience(LEADER_WITHIN).saturating_sub(mirror.unanswered_for()), mirror.sync()).await;
+            }
+            demand_leader(mirror)?;
         }
     }
 }
 
-async fn has_leader(mirror: &Mirror) -> bool {
+/// Fails on a node that is out of touch. The one fact ends streams and refuses new calls, so that a client whose stream
+/// has ended does not wait at the same node again. A quick refusal, such as one for overload, counts only if it lasts.
+pub(crate) fn demand_leader(mirror: &Mirror) -> Result<(), Status> {
     let host = mirror.host();
-    let head_age = || host.now().since(mirror.confirmed());
-    if head_age() <= HEAD_AGE_MAX {
-        return true;
-    }
-    let timeout = host.patience(LEADER_WITHIN);
-    // A quick refusal, such as one for overload, counts only if it lasts.
-    host.within(timeout, mirror.sync()).await.is_some() && head_age() <= HEAD_AGE_MAX + timeout
+    let is_out_of_touch = host.is_cut_off() || mirror.unanswered_for() >= host.patience(LEADER_WITHIN);
+    if is_out_of_touch { Err(Status::NO_LEADER) } else { Ok(()) }
 }

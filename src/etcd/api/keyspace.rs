@@ -6,12 +6,12 @@ use futures_util::future::select;
 
 use crate::{
     mvcc::{Mirror, Shared},
-    write::{Writer, routing},
+    write::{Writer, follower},
 };
 
 pub(crate) struct Keyspace {
     writer: Arc<Writer>,
-    /// Done when this node has begun to [follow](routing::follow) it.
+    /// Done when this node has begun to [follow](follower::follow) it.
     following: Once,
 }
 
@@ -37,7 +37,7 @@ impl Keyspace {
         self.following.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {
-                select(Box::pin(routing::follow(writer.clone())), writer.host().stopped()).await;
+                select(Box::pin(follower::follow(writer.clone())), writer.host().stopped()).await;
             };
             self.writer.host().spawn("follow an etcd keyspace", Box::pin(follow));
         });

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -22,6 +23,11 @@ use crate::{
     mvcc::{Shared, restore},
     write::{handover, routing},
 };
+
+/// The interval at which a node looks at its leaderships, which asks no other node.
+const SUPERVISE_EVERY: Duration = Duration::from_millis(500);
+/// Leases can also come without a client of etcd, by a restore or an import.
+const LIST_LEASES_EVERY: Duration = Duration::from_secs(20);
 
 /// The etcd layer of a node. Each node has one, also without the port, since any may come to lead the shard of a head.
 pub struct Layer {
@@ -120,8 +126,24 @@ impl Layer {
         Ok(Session { caller, keyspace })
     }
 
-    /// Starts the timers of all leases, which must expire although no client comes after a restart of all nodes.
-    pub async fn resume(&self) -> Result<(), Error> {
+    /// Keeps the leases of all keyspaces running, which must expire although no client comes. A node looks for leases while
+    /// it leads a shard of the layer: at once when it has got such a leadership, and else now and then.
+    pub async fn supervise(&self) -> Infallible {
+        let host = &self.shared.host;
+        let mut seen = 0;
+        let mut due = host.now();
+        loop {
+            let leaderships = host.leaderships();
+            if leaderships != 0 && (leaderships != seen || host.now() >= due) && self.follow_leases().await.is_ok() {
+                seen = leaderships;
+                due = host.now() + LIST_LEASES_EVERY;
+            }
+            host.sleep(SUPERVISE_EVERY).await;
+        }
+    }
+
+    /// Follows each keyspace that has a lease.
+    pub async fn follow_leases(&self) -> Result<(), Error> {
         let names = self.shared.names().await?;
         if !names.is_empty() {
             self.wait_for_repair().await?;

@@ -10,17 +10,14 @@ use super::{
     pages,
     peer::{Caller, Peer},
 };
-use crate::{
-    format::{
-        Code, Status,
-        grpc::{decode, frame},
-        proto::{
-            AlarmMember, AlarmRequest, AlarmResponse, AuthStatusResponse, Empty, HeaderResponse, HealthCheckRequest,
-            HealthCheckResponse, MemberListRequest, MemberListResponse, StatusResponse,
-        },
-        rows::{Head, Rows},
+use crate::format::{
+    Code, Status,
+    grpc::{decode, frame},
+    proto::{
+        AlarmMember, AlarmRequest, AlarmResponse, AuthStatusResponse, Empty, HeaderResponse, HealthCheckRequest,
+        HealthCheckResponse, MemberListRequest, MemberListResponse, StatusResponse,
     },
-    write::routing::Search,
+    rows::{Head, Rows},
 };
 
 /// `Status` waits so long for a majority, and then says that there is no leader. etcdctl waits for five seconds.
@@ -126,17 +123,19 @@ async fn with_majority(
     caller: Box<dyn Caller>,
     route: &Route,
 ) -> Result<(StatusResponse, Option<String>), Status> {
+    let head_key = Rows::of(caller.keyspace()).head();
+    let leader = || layer.shared.host.leader_of(&head_key, 0).unwrap_or_default();
     // A session would reserve the range, and start a sequencer in it.
     if !layer.shared.is_in_use().await? {
         let _in_flight = caller.admit(route.kind)?;
-        let leader = layer.shared.host.leader_of(&Rows::of(caller.keyspace()).head(), 0).unwrap_or_default();
-        return Ok((StatusResponse { leader, ..status_of_node(layer, Head::empty().revision) }, None));
+
+        return Ok((StatusResponse { leader: leader(), ..status_of_node(layer, Head::empty().revision) }, None));
     }
     let session = layer.session(caller).await?;
     let _in_flight = session.caller.admit(route.kind)?;
     let head = session.measured_sync(route.kind, &Bytes::new()).await?;
     let status = StatusResponse {
-        leader: Search::default().target(session.mirror()).unwrap_or_default(),
+        leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,
         raft_applied_index: head.commits,
         ..status_of_node(layer, head.revision)

@@ -13,7 +13,7 @@ use matrixkv_base::log;
 use super::{
     backlog::Backlog,
     election,
-    guard::{LEADER_WITHIN, Wishes},
+    guard::{LEADER_WITHIN, Wishes, demand_leader},
     inbound::Inbound,
     json,
     layer::Layer,
@@ -126,6 +126,9 @@ impl Connection {
                 true => host.within(host.patience(LEADER_WITHIN), session).await.ok_or(Status::NO_LEADER)??,
                 false => session.await?,
             };
+            if wishes.needs_leader {
+                demand_leader(session.mirror())?;
+            }
             // hyper asks such a client for its body at the first read, but only before the answer has begun.
             if headers.contains_key(header::EXPECT) {
                 requests.fill().await?;
@@ -189,6 +192,9 @@ impl Connection {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
         }
         let session = layer.session(caller).await?;
+        if wishes.needs_leader {
+            demand_leader(session.mirror())?;
+        }
         match route.method {
             Method::Lock | Method::Campaign => {
                 return Box::pin(election::campaign(session, route.method, request, wishes)).await.map(Single::Whole);

@@ -73,6 +73,11 @@ pub trait Host: Send + Sync + 'static {
     /// The id of the node that leads the shard of `key`, as far as this node knows. After `failures` wrong guesses it
     /// may name another replica.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
+    /// Whether this node leads the shard of `key`, and its own replica has served a linearizable read that began at `time`
+    /// or later.
+    fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
+    /// A number that changes when this node gets the leadership of a shard of the layer. It is zero while it has none.
+    fn leaderships(&self) -> u64;
     /// The time to wait for an answer that takes up to `usual` between near nodes.
     fn patience(&self, usual: Duration) -> Duration;
     /// Passes `message` to [`crate::Layer::answer`] on another node, at most once. Only a node whose

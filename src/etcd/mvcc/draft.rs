@@ -172,7 +172,7 @@ impl<'a> Draft<'a> {
     }
 
     async fn push(&mut self, event: Event) -> Result<(), Error> {
-        assert!(self.view.is_of_sequencer, "only a sequencer writes");
+        assert!(self.view.is_of_sequencer(), "only a sequencer writes");
         let bytes = prost::encoding::message::encoded_len(3, &event);
         if !self.events.is_empty() && self.event_bytes + bytes > self.view.mirror.limits().part_bytes {
             Box::pin(self.stage()).await?;
@@ -190,7 +190,9 @@ impl<'a> Draft<'a> {
         self.parts.push(PartBounds::of(&self.events));
         self.event_bytes = 0;
         let part = LogRow { events: mem::take(&mut self.events), ..LogRow::default() };
-        mirror.write_as(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await
+        mirror.write_as(head.sequencer, vec![(key, Edit::Put(part.encode_to_vec().into()))]).await?;
+        self.view.note_progress();
+        Ok(())
     }
 
     /// The keys that it has put or read ahead.

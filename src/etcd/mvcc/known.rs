@@ -24,6 +24,8 @@ pub(super) struct Known {
     pub overlays: Overlays,
     /// When a head was last read or committed.
     confirmed: Instant,
+    /// When the first read of the head after that began.
+    asked: Option<Instant>,
 }
 
 /// How a head relates to the one that was known.
@@ -50,6 +52,21 @@ impl Known {
         self.confirmed
     }
 
+    fn confirm(&mut self, now: Instant) {
+        self.confirmed = now;
+        self.asked = None;
+    }
+
+    /// A read of the head begins.
+    pub fn ask(&mut self, now: Instant) {
+        self.asked.get_or_insert(now);
+    }
+
+    /// The time for which this node has asked for the head in vain.
+    pub fn unanswered_for(&self, now: Instant) -> Duration {
+        self.asked.map_or(Duration::ZERO, |asked| now.since(asked))
+    }
+
     /// Whether the rows in memory are of the generation of `head`.
     pub fn is_of(&self, head: &Head) -> bool {
         self.head().is_some_and(|known| known.generation == head.generation)
@@ -73,7 +90,7 @@ impl Known {
         self.head = Some(head.clone());
         self.tail = Tail::after(head.applied);
         self.forget_history();
-        self.confirmed = now;
+        self.confirm(now);
     }
 
     /// Takes a head of the same lineage, and rows of the log that were read with it.
@@ -88,7 +105,7 @@ impl Known {
         if self.tail.end < head.applied {
             self.tail = Tail::after(head.applied);
         }
-        self.confirmed = now;
+        self.confirm(now);
     }
 
     /// Frees the history if no reader has used it lately.

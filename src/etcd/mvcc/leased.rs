@@ -92,6 +92,7 @@ impl LeasedKeys {
                 return Ok(None);
             }
             self.read_attachments(draft.view.mirror, PAGE_ROWS.get()).await?;
+            draft.view.note_progress();
         }
         let found = try_join_all(keys.iter().map(|key| draft.get(key))).await?;
         Ok(Some(found.into_iter().flatten().filter(|kv| kv.lease == self.lease).collect()))

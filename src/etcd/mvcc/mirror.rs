@@ -133,6 +133,12 @@ impl Mirror {
         self.lock().confirmed()
     }
 
+    /// The time for which this node has asked for the head in vain.
+    pub fn unanswered_for(&self) -> Duration {
+        let now = self.host().now();
+        self.lock().unanswered_for(now)
+    }
+
     /// Takes a head that was committed, with the rows of the log that were read before it. `before` is the head that
     /// was known before both were read.
     pub fn learn(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<Batch>>) {
@@ -186,7 +192,9 @@ impl Mirror {
         let mut is_repaired = false;
         loop {
             let (before, end) = {
-                let known = self.lock();
+                let now = self.host().now();
+                let mut known = self.lock();
+                known.ask(now);
                 (known.head().cloned(), known.tail.end)
             };
             let (mut rows, mut has_all) = (Vec::new(), false);

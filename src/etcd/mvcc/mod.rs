@@ -23,5 +23,5 @@ pub(crate) use self::{
     mirror::Mirror,
     shared::Shared,
     subscriptions::{Listener, Subscription},
-    view::View,
+    view::{Observer, View},
 };

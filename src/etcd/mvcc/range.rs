@@ -171,7 +171,7 @@ fn keep_first(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, bud
 
 /// The number of keys in `range`, with the help of an earlier page of the same list.
 async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
-    if draft.view.is_of_sequencer {
+    if draft.view.is_of_sequencer() {
         return count(draft, range, revision).await;
     }
     let (counts, head) = (draft.view.mirror.counts(), draft.view.head().await?);

@@ -93,7 +93,7 @@ pub(crate) async fn run(
         }
     }
     let limits = mirror.limits();
-    let bytes_max = if draft.view.is_of_sequencer { limits.write_answer_bytes } else { limits.answer_bytes };
+    let bytes_max = if draft.view.is_of_sequencer() { limits.write_answer_bytes } else { limits.answer_bytes };
     let mut budget = Budget::new(mirror.host(), Pool::Answers, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;

@@ -40,23 +40,37 @@ pub(crate) enum Want {
     Keys(usize),
 }
 
+/// Hears of each step of a sequencer's work, so that a long round is not taken for one that hangs.
+pub(crate) trait Observer: Sync {
+    fn note_progress(&self);
+}
+
 pub(crate) struct View<'a> {
     pub mirror: &'a Mirror,
     /// The first read sets it, so that it needs only one sync.
     head: OnceLock<Head>,
     /// A sequencer needs no sync, since its commit shows that the head has not changed.
-    pub is_of_sequencer: bool,
+    sequencer: Option<&'a dyn Observer>,
 }
 
 impl<'a> View<'a> {
     /// The keyspace at a moment after now.
     pub fn new(mirror: &'a Mirror) -> View<'a> {
-        View { mirror, head: OnceLock::new(), is_of_sequencer: false }
+        View { mirror, head: OnceLock::new(), sequencer: None }
     }
 
     /// The keyspace at `head`. No result counts until the head is found unchanged.
-    pub fn of_sequencer(mirror: &'a Mirror, head: Head) -> View<'a> {
-        View { mirror, head: head.into(), is_of_sequencer: true }
+    pub fn of_sequencer(mirror: &'a Mirror, head: Head, observer: &'a dyn Observer) -> View<'a> {
+        View { mirror, head: head.into(), sequencer: Some(observer) }
+    }
+
+    pub fn is_of_sequencer(&self) -> bool {
+        self.sequencer.is_some()
+    }
+
+    /// A read or a staged part is done.
+    pub(super) fn note_progress(&self) {
+        self.sequencer.iter().for_each(|sequencer| sequencer.note_progress());
     }
 
     pub async fn head(&self) -> Result<&Head, Error> {
@@ -73,12 +87,12 @@ impl<'a> View<'a> {
         if self.mirror.has_cached(key)
             && let Some(kv) = self.mirror.cached(key, self.head().await?)
         {
-            probe!(Etcd, !self.is_of_sequencer, "a get of an etcd key is answered from its node's cache");
+            probe!(Etcd, !self.is_of_sequencer(), "a get of an etcd key is answered from its node's cache");
             return Ok(Some(kv));
         }
         let kv = Box::pin(self.page(&KeyRange::of_key(key), Want::Key, None)).await?.kvs.pop();
         // A sequencer's read may be wrong, since nothing has shown yet that its head is current.
-        if let Some(kv) = kv.as_ref().filter(|_| !self.is_of_sequencer) {
+        if let Some(kv) = kv.as_ref().filter(|_| !self.is_of_sequencer()) {
             self.mirror.cache(kv, self.head().await?);
         }
         Ok(kv)
@@ -88,17 +102,18 @@ impl<'a> View<'a> {
     pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
         for _ in 0..TRIES {
             let before = match self.mirror.known() {
-                _ if self.is_of_sequencer => self.head().await?.clone(),
+                _ if self.is_of_sequencer() => self.head().await?.clone(),
                 Some(known) => known,
                 None => self.mirror.sync().await?,
             };
             let mut page = self.rows(range, want, &before).await?;
+            self.note_progress();
             // The sync may take long, and meanwhile further reads get their pages.
             let mut budget = Budget::new(self.mirror.host(), Pool::Answers, usize::MAX);
-            if !self.is_of_sequencer {
+            if !self.is_of_sequencer() {
                 budget.take(page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())?;
             }
-            let after = if self.is_of_sequencer { before.clone() } else { self.mirror.sync().await? };
+            let after = if self.is_of_sequencer() { before.clone() } else { self.mirror.sync().await? };
             let own = self.head.get_or_init(|| after.clone());
             if own.generation != after.generation {
                 return Err(Cause::Compacted.into());

@@ -17,7 +17,7 @@ use matrixkv_base::{
 };
 use prost::Message;
 
-use super::progress::Progress;
+use super::{progress::Progress, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
@@ -31,6 +31,7 @@ use crate::{
 const COMMIT_TRIES: usize = 3;
 
 pub(super) struct Committer<'a> {
+    writer: &'a Writer,
     mirror: &'a Mirror,
     head: Head,
     /// The value of the head's row, if there is one.
@@ -43,7 +44,8 @@ pub(super) struct Committer<'a> {
 
 impl<'a> Committer<'a> {
     /// Writes a new name into the head, unless that has lost the name of the `predecessor`.
-    pub async fn take_over(mirror: &'a Mirror, predecessor: u64) -> Result<Committer<'a>, Error> {
+    pub async fn take_over(writer: &'a Writer, predecessor: u64) -> Result<Committer<'a>, Error> {
+        let mirror = &*writer.mirror;
         let host = mirror.host();
         let head_row = mirror.storage().get(mirror.rows.head()).await?;
         let head = Head::read(head_row.as_ref())?.if_open()?;
@@ -55,7 +57,7 @@ impl<'a> Committer<'a> {
         let name = host.random();
         let progress = Arc::new(Progress::inherit(mirror, &head).await);
         let retention = mirror.shared.retention();
-        let mut committer = Committer { mirror, head, head_row, committed_at: host.now(), retention, progress };
+        let mut committer = Committer { writer, mirror, head, head_row, committed_at: host.now(), retention, progress };
         let next = Head { sequencer: name, node: host.identity().1, ..committer.next_head() };
         let fence = [(mirror.rows.applier(), name), (mirror.rows.step(), 0)];
         let fence = fence.map(|(key, number)| (key, Edit::Put(number_value(number))));
@@ -126,7 +128,8 @@ impl<'a> Committer<'a> {
         assert!(next.revision >= self.head.revision, "the revision never falls");
         assert!((self.head.applied..=next.revision).contains(&next.applied), "the mark rises, up to the revision");
         let (rows, next_row) = (&self.mirror.rows, Bytes::from(next.encode_to_vec()));
-        let passed = self.mirror.host().now().since(self.committed_at);
+        let began = self.mirror.host().now();
+        let passed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
         writes.push((rows.head(), Edit::Put(next_row.clone())));
         let unchanged = self.head_row.clone().map_or(Test::When(When::Absent), Test::Value);
@@ -147,6 +150,8 @@ impl<'a> Committer<'a> {
         };
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
         self.swap_head(program, &next_row, space).await?;
+        let now = self.mirror.host().now();
+        self.writer.life().note_commit(now.since(began), now);
         // The tail decodes the row again, so that it keeps no buffer of a request.
         let batch = row.map(|row| Batch::decode(row).expect("it was just encoded"));
         self.mirror.learn(Some(&self.head), &next, Vec::from_iter(batch.clone()));

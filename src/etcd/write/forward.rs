@@ -4,9 +4,10 @@
 //! Invariant: each write has an outcome of its own. Only a failure of the call itself is shared by all
 //! (workload `etcd`).
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
     probe::probe,
@@ -28,6 +29,9 @@ use crate::{
 
 /// A longer write gains nothing from company, and goes alone.
 const WRITE_BYTES_MAX: usize = 16 << 10;
+
+/// A call that waits looks at this interval whether the sequencer has moved.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// A write as it travels.
 #[derive(Clone, PartialEq, Message)]
@@ -70,13 +74,32 @@ pub(crate) async fn send(
     let mirror = &writer.mirror;
     // A late try has little time left, and would cut the wait of the others short.
     let Some(write) = shareable(mirror, command).filter(|_| timeout > mirror.limits().deadline * 9 / 10) else {
-        return Box::pin(mirror.call(node, command.clone(), timeout)).await;
+        return Box::pin(call(mirror, node, command.clone(), timeout)).await;
     };
     let (reply, replied) = oneshot::channel();
     if writer.outbox.push(node, timeout, write, reply, mirror.limits().part_bytes) {
         mirror.host().spawn("forward etcd writes", Box::pin(post(writer.clone())));
     }
     replied.await.unwrap_or(Err(Error::UNKNOWN))
+}
+
+/// A frozen node neither answers nor breaks its connections. So the call ends soon after another node has taken over.
+async fn call(mirror: &Mirror, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
+    let host = mirror.host();
+    let sequencer = mirror.known().map(|head| head.sequencer);
+    let replaced = async {
+        loop {
+            host.sleep(LOOK_EVERY).await;
+            if mirror.known().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
+                // A sequencer that has resigned in order has its answer on the way.
+                return host.sleep(host.patience(LOOK_EVERY)).await;
+            }
+        }
+    };
+    match select(pin!(mirror.call(node, command, timeout)), pin!(replaced)).await {
+        Either::Left((outcome, _)) => outcome,
+        Either::Right(_) => Err(Error::UNKNOWN),
+    }
 }
 
 /// Sends the oldest parcel, and hands out its outcomes.
@@ -86,7 +109,7 @@ async fn post(writer: Arc<Writer>) {
     buggify!(AnyEnv, Etcd, "etcd-forwarding-late");
     let Parcel { node, timeout, writes, replies, .. } = writer.outbox.take_oldest();
     probe!(Etcd, writes.len() > 1, "several etcd writes go to the sequencer in one call");
-    let mut outcomes = mirror.call(node, Command::Writes(Writes { writes }), timeout).await;
+    let mut outcomes = call(mirror, node, Command::Writes(Writes { writes }), timeout).await;
     for (place, reply) in replies.into_iter().enumerate() {
         let outcome = match &mut outcomes {
             Ok(all) => all.outcomes.get_mut(place).map(mem::take).map_or(Err(Error::UNKNOWN), Reply::decode_outcome),

@@ -1,17 +1,18 @@
 //! Moves a sequencer to the node that leads the shard of its head.
 //!
-//! The old sequencer *invites* that node. Each new sequencer first asks its predecessor to *resign*, which that does
-//! between two rounds: it stops confirming keep-alives, and answers with the time that each lease has left. A predecessor
-//! in a long round answers that it is busy, and stays. Only one that does not answer is replaced by a failover.
+//! Each new sequencer first asks its predecessor to *resign*, which that does between two rounds: it stops confirming
+//! keep-alives, and answers with the time that each lease has left. A predecessor in a long round answers that it is
+//! busy, and stays for as long as it makes progress. One that is stalled, as on a hung disk, gives its round up. One that
+//! does not answer is replaced by a failover.
 //!
 //! None of this is needed for safety. After any failure the successor takes over from the rows alone.
 
-use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
     probe::probe,
-    types::ClusterVersion,
+    types::{ClusterVersion, Instant},
 };
 
 use super::writer::Writer;
@@ -26,19 +27,31 @@ use crate::{
 
 /// The time for a predecessor's node to answer. Each failover from a silent node takes that much longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// That node waits so long for the end of its sequencer's round, and then says that it is busy.
-pub(crate) const ROUND_WAIT: Duration = Duration::from_millis(300);
-/// The interval at which a sequencer looks where the head is led. It moves if it finds the same other node twice.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// That node waits so long for the end of its sequencer's round.
+pub(super) const ROUND_WAIT: Duration = Duration::from_millis(300);
+/// The least time without progress after which a sequencer between near nodes is stalled.
+const STALLED_AFTER: Duration = Duration::from_millis(800);
 /// A stopping node tries for so long to hand a sequencer over, and beyond that only while it is in a round.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 /// The pause between two of those tries.
 const LEAVE_POLL: Duration = Duration::from_millis(20);
 
 /// Asks the sequencer of `head` to resign, and gives the remaining time of its leases. That is empty for a failover.
-pub(crate) async fn depose(mirror: &Mirror, head: &Head) -> Result<BTreeMap<i64, Duration>, Error> {
+/// `head` was read after `began`.
+pub(super) async fn depose(writer: &Writer, head: &Head, began: Instant) -> Result<BTreeMap<i64, Duration>, Error> {
+    let mirror = &writer.mirror;
     let host = mirror.host();
-    if head.node == 0 || head.node == host.identity().1 || !host.knows(ClusterVersion::ETCD_MOVES) {
+    if head.node == host.identity().1 {
+        return Ok(writer.resign(head.sequencer));
+    }
+    if head.node == 0 {
+        return Ok(BTreeMap::new());
+    }
+    // A node with a hung disk still takes itself for the leader, and would take the sequencer back again and again.
+    if !host.has_led_since(&mirror.rows.head(), began) {
+        return Err(Cause::NoLeader.into());
+    }
+    if !host.knows(ClusterVersion::ETCD_MOVES) {
         return Ok(BTreeMap::new());
     }
     buggify!(AnyEnv, Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
@@ -59,11 +72,24 @@ pub(crate) async fn depose(mirror: &Mirror, head: &Head) -> Result<BTreeMap<i64,
 }
 
 /// Stops the keep-alives on this node, and gives the answer to [`Command::Resign`].
-pub(super) fn resign(writer: &Writer) -> Reply {
-    let now = writer.host().now();
-    let remaining = writer.life().resign(now);
+pub(super) fn resign(writer: &Writer, name: u64) -> Reply {
+    let remaining = writer.resign(name);
     let (leases, millis_left) = remaining.into_iter().map(|(id, left)| (id, left.as_millis() as u64 + 1)).unzip();
     Reply { leases, millis_left, ..Reply::default() }
+}
+
+/// The answer to [`Command::Resign`] that the sequencer has not given within [`ROUND_WAIT`].
+pub(super) fn resign_if_stalled(writer: &Writer, name: u64) -> Result<Reply, Error> {
+    let host = writer.host();
+    let patience = host.patience(STALLED_AFTER);
+    let now = host.now();
+    let life = writer.life();
+    if life.is_in_office(name) && !life.is_stalled(patience, now) {
+        return Err(Cause::Busy.into());
+    }
+    probe!(Etcd, life.is_in_office(name), "a stalled etcd sequencer gives its round up for a successor");
+    drop(life);
+    Ok(resign(writer, name))
 }
 
 /// The node that should have the sequencer, if that is another one.
@@ -95,20 +121,5 @@ pub(crate) async fn leave(writer: &Writer) {
             return;
         }
         host.sleep(LEAVE_POLL).await;
-    }
-}
-
-/// Runs beside a sequencer, and lets it follow the leader of the head's shard.
-pub(crate) async fn follow_leader(mirror: &Mirror) -> Infallible {
-    let (host, mut before) = (mirror.host(), None);
-    loop {
-        host.sleep(LOOK_EVERY).await;
-        // In an older cluster each move would renew all leases, so that none might ever expire.
-        let found = successor(mirror).filter(|_| host.knows(ClusterVersion::ETCD_MOVES));
-        if let Some(node) = found.filter(|_| found == before) {
-            probe!(Etcd, "an etcd sequencer follows the leader of its shard");
-            invite(mirror, node).await;
-        }
-        before = found;
     }
 }

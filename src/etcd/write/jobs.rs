@@ -28,6 +28,33 @@ impl Job {
     }
 }
 
+/// The jobs that a sequencer has taken. They outlast its task, which a resignation ends at any moment.
+#[derive(Default)]
+pub(super) struct Jobs {
+    /// Those for later rounds.
+    pub queue: VecDeque<Job>,
+    /// Those of the present round.
+    pub batch: VecDeque<Job>,
+    /// Whether the commit of the present round has been sent.
+    pub is_sent: bool,
+}
+
+impl Jobs {
+    /// Returns the jobs of the batch from the place `first` on to the front of the queue.
+    pub fn put_back(&mut self, first: usize) {
+        self.batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
+    }
+
+    /// Answers all, since their sequencer has ended for this reason.
+    pub fn fail(self, why: Error) {
+        // A job that was in no commit may be tried again.
+        let not_done = if why.may_have_happened() { Cause::Deposed.into() } else { why };
+        let of_batch = if self.is_sent { Error::UNKNOWN } else { not_done.clone() };
+        self.batch.into_iter().for_each(|job| job.answer(Err(of_batch.clone())));
+        self.queue.into_iter().for_each(|job| job.answer(Err(not_done.clone())));
+    }
+}
+
 /// The request of a successor that still waits for the sequencer with this `name`. Other such requests are dropped.
 pub(crate) fn take_successor(jobs: &mut VecDeque<Job>, name: u64) -> Option<Job> {
     while let Some(place) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {

@@ -120,11 +120,12 @@ impl Leases {
         !mem::take(&mut self.changing).is_empty()
     }
 
-    /// The time that each lease has left.
-    pub fn hand_over(mut self, now: Instant) -> BTreeMap<i64, Duration> {
+    /// The time that each lease has left. Those of an unfinished round are missing, since it may have replaced them.
+    pub fn hand_over(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
         // An outage that has not ended yet must not run the timers down.
         self.confirm(now);
-        self.by_id.iter().map(|(id, lease)| (*id, lease.deadline.since(now))).collect()
+        let settled = self.by_id.iter().filter(|(id, _)| !self.changing.contains(id));
+        settled.map(|(id, lease)| (*id, lease.deadline.since(now))).collect()
     }
 }
 

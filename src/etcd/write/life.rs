@@ -12,6 +12,10 @@ use matrixkv_base::types::Instant;
 
 use super::leases::Leases;
 
+/// A sequencer is stalled when it has finished nothing for so many of its usual commits, beyond a fixed time.
+const STALLED_COMMITS: u32 = 4;
+/// The usual time of a commit moves by this part of the way to each new one.
+const COMMIT_TIME_STEPS: u32 = 8;
 /// After a full disk has refused a commit, writes are refused for so long without a try. The others get their turn then.
 const FULL_PAUSE: Duration = Duration::from_millis(300);
 
@@ -26,6 +30,8 @@ enum Phase {
     Idle,
     /// It evaluates and commits jobs.
     InRound,
+    /// It has handed its timers over, and its task is about to end.
+    Resigned,
 }
 
 /// Whether a keyspace takes writes.
@@ -54,9 +60,12 @@ pub(super) enum Renewal {
 #[derive(Default)]
 pub(super) struct Life {
     phase: Phase,
-    /// The sequencer whose timers are in `leases`.
+    /// The sequencer whose timers are in `leases`. They outlast it, for its successor.
     name: u64,
     pub leases: Leases,
+    /// When the sequencer has last finished a read, a staged part or a commit, or has looked for jobs.
+    progressed: Instant,
+    commit_time: Duration,
     /// Until then the disks count as full.
     full_until: Instant,
     /// Whether a full disk has refused the applier's last try.
@@ -67,8 +76,11 @@ pub(super) struct Life {
 
 impl Life {
     fn enter(&mut self, from: Phase, to: Phase) {
-        assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
-        self.phase = to;
+        // A successor's call can come at any moment of the sequencer's task.
+        if self.phase != Phase::Resigned {
+            assert_eq!(self.phase, from, "a sequencer enters the phase {to:?}");
+            self.phase = to;
+        }
     }
 
     pub fn has_sequencer(&self) -> bool {
@@ -77,6 +89,15 @@ impl Life {
 
     pub fn is_in_round(&self) -> bool {
         self.phase == Phase::InRound
+    }
+
+    pub fn has_resigned(&self) -> bool {
+        self.phase == Phase::Resigned
+    }
+
+    /// Whether the sequencer with this `name` runs on this node, and has loaded its leases.
+    pub fn is_in_office(&self, name: u64) -> bool {
+        matches!(self.phase, Phase::Idle | Phase::InRound) && self.name == name
     }
 
     /// Whether the caller must start a sequencer, since none runs.
@@ -89,8 +110,9 @@ impl Life {
     }
 
     /// The head has the sequencer's `name`, and the `leases` were read after that commit.
-    pub fn take_office(&mut self, name: u64, leases: Leases) {
+    pub fn take_office(&mut self, name: u64, leases: Leases, now: Instant) {
         self.enter(Phase::TakingOver, Phase::Idle);
+        self.progressed = now;
         self.name = name;
         self.leases = leases;
     }
@@ -105,23 +127,48 @@ impl Life {
         self.leases.settle()
     }
 
-    /// The sequencer has ended. The next job starts another one.
-    pub fn end(&mut self) {
-        assert!(self.has_sequencer(), "only a sequencer that runs can end");
-        *self = Life::default();
+    pub fn note_progress(&mut self, now: Instant) {
+        self.progressed = now;
     }
 
-    /// Stops the keep-alives, and gives the time that each lease has left.
-    pub fn resign(&mut self, now: Instant) -> BTreeMap<i64, Duration> {
-        self.enter(Phase::Idle, Phase::TakingOver);
-        mem::take(&mut self.leases).hand_over(now)
+    /// A commit has succeeded, and has taken so long.
+    pub fn note_commit(&mut self, took: Duration, now: Instant) {
+        self.commit_time = (self.commit_time * (COMMIT_TIME_STEPS - 1) + took) / COMMIT_TIME_STEPS;
+        self.progressed = now;
+    }
+
+    /// Whether the sequencer has finished nothing for `patience`, and for a time that grows with its commits.
+    pub fn is_stalled(&self, patience: Duration, now: Instant) -> bool {
+        now.since(self.progressed) > patience + self.commit_time * STALLED_COMMITS
+    }
+
+    /// The sequencer has ended. The next job starts another one. The timers stay, unless it `is_replaced`.
+    pub fn end(&mut self, is_replaced: bool) {
+        assert!(self.has_sequencer(), "only a sequencer that runs can end");
+        let Life { name, leases, phase, .. } = mem::take(self);
+        if !is_replaced && phase != Phase::Resigned {
+            self.name = name;
+            self.leases = leases;
+        }
+    }
+
+    /// Stops the keep-alives of the sequencer with this `name`, and gives the time that each of its leases has left. That
+    /// is empty if this node lacks its timers.
+    pub fn resign(&mut self, name: u64, now: Instant) -> BTreeMap<i64, Duration> {
+        if self.name != name {
+            return BTreeMap::new();
+        }
+        if self.is_in_office(name) {
+            self.phase = Phase::Resigned;
+        }
+        self.leases.hand_over(now)
     }
 
     /// Restarts the timer of a lease.
     pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         match self.phase {
             Phase::Vacant => Renewal::NoSequencer,
-            Phase::TakingOver => Renewal::Undecided,
+            Phase::TakingOver | Phase::Resigned => Renewal::Undecided,
             Phase::Idle | Phase::InRound => match self.leases.renew(id, now) {
                 Some(ttl) => Renewal::Decided { sequencer: self.name, ttl },
                 None => Renewal::Undecided,
@@ -179,7 +226,7 @@ mod tests {
         assert_eq!(life.renew(7, at(0)), Renewal::Undecided);
         let mut leases = Leases::new(at(0));
         leases.start(7, 10, at(10_000));
-        life.take_office(5, leases);
+        life.take_office(5, leases, at(0));
         life
     }
 
@@ -187,8 +234,18 @@ mod tests {
     fn a_sequencer_that_has_resigned_renews_no_lease() {
         let mut life = in_office();
         assert_eq!(life.renew(7, at(500)), Renewal::Decided { sequencer: 5, ttl: 10 });
-        assert_eq!(life.resign(at(1000)), [(7, Duration::from_millis(9500))].into());
+        assert_eq!(life.resign(5, at(1000)), [(7, Duration::from_millis(9500))].into());
         assert!(!matches!(life.renew(7, at(1001)), Renewal::Decided { .. }));
+    }
+
+    #[test]
+    fn slow_commits_give_a_sequencer_more_time() {
+        let mut life = in_office();
+        let is_stalled =
+            |life: &Life| [900, 2500].map(|millis| life.is_stalled(Duration::from_millis(800), at(millis)));
+        assert_eq!(is_stalled(&life), [true, true]);
+        (0..20).for_each(|_| life.note_commit(Duration::from_millis(300), at(0)));
+        assert_eq!(is_stalled(&life), [false, true]);
     }
 
     #[test]

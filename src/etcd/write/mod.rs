@@ -3,6 +3,7 @@
 
 mod applier;
 mod commit;
+pub mod follower;
 pub mod forward;
 pub mod handover;
 mod jobs;

@@ -47,31 +47,31 @@ fn ttl_of(id: i64, writer: &Writer, changes: &BTreeMap<i64, Option<i64>>) -> Opt
 impl<'a> Proposal<'a> {
     /// An empty one, for a commit after `head`.
     pub fn new(writer: &'a Writer, head: &Head) -> Proposal<'a> {
-        let draft = Draft::new(View::of_sequencer(&writer.mirror, head.clone()));
+        let draft = Draft::new(View::of_sequencer(&writer.mirror, head.clone(), writer));
         Proposal { writer, draft, lease_changes: BTreeMap::new(), compacted: head.compacted }
     }
 
-    /// Executes the first jobs of `batch`. It ends after one that fails and leaves its revision open.
-    pub async fn evaluate(&mut self, batch: &mut VecDeque<Job>) -> Vec<(Job, Result<Reply, Error>)> {
-        let (mut keys, mut done) = (BTreeSet::new(), Vec::new());
-        for job in batch.iter() {
+    /// The results of the first jobs of `batch`. It ends after one that fails and leaves its revision open.
+    pub async fn evaluate(&mut self, batch: &VecDeque<Job>) -> Vec<Result<Reply, Error>> {
+        let mut keys = BTreeSet::new();
+        let mut done = Vec::new();
+        for job in batch {
             if let Command::Txn(txn) | Command::Put(txn) = &job.command {
                 txn.add_keys(&mut keys);
             }
         }
         // A job that needs a key which could not be read fails by itself.
         let _ = self.draft.read_ahead(keys).await;
-        while let Some(job) = batch.pop_front() {
+        for job in batch {
             // Reads at a named revision see only what is committed.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.names_revision());
             if self.draft.is_full() || must_be_first && (!done.is_empty() || self.draft.has_revisions()) {
-                batch.push_front(job);
                 break;
             }
             let outcome = self.execute(&job.command).await;
             // After a wait for a shard the time of the other jobs may be over, which the next batch sees.
             let has_waited = outcome.as_ref().is_err_and(|why| why.is_transient());
-            done.push((job, outcome));
+            done.push(outcome);
             if has_waited || self.draft.is_revision_open() {
                 break;
             }

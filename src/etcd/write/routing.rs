@@ -1,15 +1,13 @@
 //! Brings commands to the sequencer. One starts on the node that leads the shard of the head, so that a commit costs no
-//! further hop, and [follows](super::handover) that leadership.
+//! further hop. When that leadership moves, commands go to the new leader, which then [takes over](super::handover).
 //!
 //! All this is for speed and for progress. A sequencer on any other node would be as safe.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{Either, select};
-use matrixkv_base::probe::probe;
-use tokio::sync::oneshot;
+use matrixkv_base::{probe::probe, types::ClusterVersion};
 
-use super::{forward, handover, jobs::Job, lessor, sequencer, writer::Writer};
+use super::{forward, handover, lessor, sequencer, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
@@ -22,7 +20,7 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
 /// [`Command::Follow`] waits so long for a revision.
-const FOLLOW: Duration = Duration::from_secs(1);
+pub(super) const FOLLOW: Duration = Duration::from_secs(1);
 /// One try of a command that may be repeated takes at most the deadline divided by this.
 const TRIES_MIN: u32 = 3;
 /// No try begins in this last part of the deadline.
@@ -30,36 +28,64 @@ const LAST_TRY_PART: u32 = 10;
 
 /// The wrong guesses of one caller about the node of the sequencer.
 #[derive(Default)]
-pub(crate) struct Search {
+pub(super) struct Search {
     failures: usize,
     /// The name of a sequencer that has failed this caller.
     failed: Option<u64>,
+    /// Whether the leader of the head's shard has not taken over, so that the known sequencer is asked next.
+    skips_leader: bool,
 }
 
 impl Search {
-    /// The node of the known sequencer, or else one on which a successor can start.
-    pub fn target(&self, mirror: &Mirror) -> Option<u64> {
-        let known = mirror.known().filter(|head| head.node != 0 && Some(head.sequencer) != self.failed);
-        known.map(|head| head.node).or_else(|| mirror.host().leader_of(&mirror.rows.head(), self.failures))
+    /// The node of the known sequencer, unless that has failed this caller.
+    fn known_node(&self, mirror: &Mirror) -> Option<u64> {
+        mirror.known().filter(|head| head.node != 0 && Some(head.sequencer) != self.failed).map(|head| head.node)
     }
 
-    async fn send(&mut self, writer: &Arc<Writer>, command: &Command, timeout: Duration) -> Result<Reply, Error> {
-        let mirror = &writer.mirror;
+    /// The node to ask. A sequencer whose shard has got another leader may be frozen, and would keep a write waiting.
+    pub fn target(&self, writer: &Writer) -> Option<u64> {
         let host = writer.host();
+        let leader = |failures| host.leader_of(&writer.mirror.rows.head(), failures);
+        let Some(node) = self.known_node(&writer.mirror) else { return leader(self.failures) };
+        // In an older cluster each move would renew all leases, so that none might ever expire.
+        if self.skips_leader || !host.knows(ClusterVersion::ETCD_MOVES) {
+            return Some(node);
+        }
+        leader(0).or(Some(node))
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.failed.is_some()
+    }
+
+    /// Sends `command` to `target`, once.
+    pub async fn send(
+        &mut self,
+        writer: &Arc<Writer>,
+        target: Option<u64>,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Reply, Error> {
+        let mirror = &writer.mirror;
         let sequencer = mirror.known().map(|head| head.sequencer);
-        let outcome = match self.target(mirror) {
+        let is_successor = self.known_node(mirror).is_some_and(|node| Some(node) != target);
+        let outcome = match target {
             None => Err(Cause::NoLeader.into()),
-            Some(node) if node == host.identity().1 => execute(writer, command.clone(), timeout).await,
+            Some(node) if node == writer.host().identity().1 => execute(writer, command.clone(), timeout).await,
             Some(node) => {
                 probe!(Etcd, !command.may_repeat(), "an etcd write goes to the sequencer on another node");
                 forward::send(writer, node, command, timeout).await
             }
         };
+        probe!(Etcd, is_successor && outcome.is_ok(), "an etcd sequencer follows the leader of its shard");
         *self = match &outcome {
-            // A would-be successor has heard from the known sequencer, so that is the one to ask.
-            Err(why) if why.is(Cause::Busy) => Search::default(),
+            // A would-be successor has heard from the known sequencer, or cannot replace it.
+            Err(why) if why.is(Cause::Busy) || why.is_transient() && is_successor => {
+                Search { skips_leader: true, ..Search::default() }
+            }
             Err(why) if why.is_transient() => {
-                Search { failures: if self.failed == sequencer { self.failures + 1 } else { 0 }, failed: sequencer }
+                let failures = if self.failed == sequencer { self.failures + 1 } else { 0 };
+                Search { failures, failed: sequencer, skips_leader: false }
             }
             _ => Search::default(),
         };
@@ -78,7 +104,7 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
     loop {
         let left = deadline.since(host.now());
         let patience = if command.may_repeat() { left.min(timeout / TRIES_MIN) } else { left };
-        let why = match search.send(writer, &command, patience).await {
+        let why = match search.send(writer, search.target(writer), &command, patience).await {
             Err(why) if why.may_have_happened() && command.may_repeat() => why,
             Err(why) if !why.may_have_happened() && why.is_transient() => why,
             outcome => return outcome,
@@ -98,11 +124,14 @@ pub(crate) async fn send(writer: &Arc<Writer>, command: Command) -> Result<Reply
 pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let mirror = &writer.mirror;
     let host = mirror.host();
-    if !writer.has_sequencer() {
-        let leads = host.leader_of(&mirror.rows.head(), 0) == Some(host.identity().1);
-        if !leads || matches!(command, Command::Resign(_)) {
-            return Err(Cause::NoLeader.into());
-        }
+    if let Command::Resign(name) = command {
+        let is_in_office = writer.life().is_in_office(name);
+        let answer = if is_in_office { sequencer::ask(writer, command, handover::ROUND_WAIT).await } else { None };
+        // A sequencer that has ended meanwhile has left its timers.
+        return answer.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, name));
+    }
+    if !writer.has_sequencer() && host.leader_of(&mirror.rows.head(), 0) != Some(host.identity().1) {
+        return Err(Cause::NoLeader.into());
     }
     if let Command::Writes(all) = command {
         return Box::pin(forward::execute(writer, all.writes, timeout)).await;
@@ -116,55 +145,5 @@ pub(crate) async fn execute(writer: &Arc<Writer>, command: Command, timeout: Dur
         mirror.wait_beyond(revision, FOLLOW).await;
         return Ok(Reply { head: mirror.known().map(Box::new), ..Reply::default() });
     }
-    let (timeout, late) = match command {
-        Command::Resign(_) => (handover::ROUND_WAIT, Cause::Busy.into()),
-        _ => (timeout, Error::UNKNOWN),
-    };
-    let (reply, replied) = oneshot::channel();
-    sequencer::submit(writer, Some(Job { command, deadline: host.now() + timeout, reply }));
-    host.within(timeout, replied).await.and_then(Result::ok).unwrap_or(Err(late))
-}
-
-/// Runs on each node whose clients have used `keyspace`. It keeps a sequencer running, so that leases expire although
-/// no client writes. It keeps the known mark recent, and for watch streams the tail too.
-pub(crate) async fn follow(writer: Arc<Writer>) {
-    let mirror = &writer.mirror;
-    let (host, mut search) = (mirror.host(), Search::default());
-    loop {
-        mirror.forget_history();
-        if mirror.may_be_replaced() {
-            // Its streams end by this. The next round tries again.
-            let _ = mirror.shared.read_default_owner().await;
-        }
-        let first_stream = mirror.subscriptions().first_listener();
-        let (before, is_watched) = (mirror.known(), mirror.subscriptions().has_listeners());
-        let revision = before.as_ref().map_or(0, |head| head.revision);
-        let is_idle = !is_watched && search.failed.is_none();
-        let ask = async {
-            if is_idle {
-                host.sleep(FOLLOW).await;
-            }
-            search.send(&writer, &Command::Follow(if is_watched { revision } else { 0 }), FOLLOW * 2).await
-        };
-        let reply = match select(pin!(ask), pin!(first_stream)).await {
-            Either::Left((reply, _)) => reply,
-            Either::Right(_) => continue,
-        };
-        let has_failed = reply.is_err();
-        let head = reply.ok().and_then(|reply| reply.head);
-        let is_current = match (head, before, mirror.known()) {
-            // The sequencer of this node has filled the tail.
-            (Some(head), _, Some(known)) if known == *head && head.revision > revision => true,
-            (Some(head), Some(before), _) if !is_watched && head.generation == before.generation => {
-                if head.commits > before.commits {
-                    mirror.learn(Some(&before), &head, Vec::new());
-                }
-                true
-            }
-            _ => false,
-        };
-        if !is_current && mirror.sync().await.is_err() || has_failed {
-            host.sleep(PAUSE_MAX).await;
-        }
-    }
+    sequencer::ask(writer, command, timeout).await.unwrap_or(Err(Error::UNKNOWN))
 }

@@ -9,11 +9,7 @@
 //! - a commit that adds no row may use the reserve of a full disk, so a compaction always works. Deletions may use a
 //!   small part of it between two compactions, so that keys can go too (test `a_compaction_cures_a_full_disk`).
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
@@ -23,12 +19,13 @@ use matrixkv_base::{
     wire::Edit,
 };
 use prost::Message;
+use tokio::sync::oneshot;
 
 use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Job, take_batch, take_successor},
+    jobs::{Job, Jobs, take_batch, take_successor},
     leases::seconds,
     lessor,
     life::Room,
@@ -38,6 +35,7 @@ use super::{
 use crate::{
     format::{
         Cause, Error,
+        call::{Command, Reply},
         rows::{LogRow, lease_value},
     },
     host::Space,
@@ -53,9 +51,16 @@ pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
     }
 }
 
+/// Executes a command in a round. `None` if it has no answer within `timeout`.
+pub(super) async fn ask(writer: &Arc<Writer>, command: Command, timeout: Duration) -> Option<Result<Reply, Error>> {
+    let (reply, replied) = oneshot::channel();
+    submit(writer, Some(Job { command, deadline: writer.host().now() + timeout, reply }));
+    writer.host().within(timeout, replied).await?.ok()
+}
+
 async fn run(writer: Arc<Writer>) {
     let keyspace = &writer.mirror.name;
-    let mut jobs = VecDeque::new();
+    let mut jobs = Jobs::default();
     let why = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
             log::debug!(keyspace, "this node sequences an etcd keyspace");
@@ -64,19 +69,18 @@ async fn run(writer: Arc<Writer>) {
             let name = sequencer.committer.head().sequencer;
             tokio::select! {
                 biased;
+                // First, so that no round goes on after the hand-over.
+                () = writer.resigned() => Cause::Deposed.into(),
                 why = sequencer.serve(&mut jobs) => why,
                 never = lessor::watch_for_outages(&writer, name) => match never {},
-                never = handover::follow_leader(&writer.mirror) => match never {},
                 never = applier.run() => match never {},
             }
         }
         Err(why) => why,
     };
     log::debug!(keyspace, %why, "this node no longer sequences an etcd keyspace");
-    // These jobs were in no commit, so their callers may try again.
-    let why = if why.may_have_happened() { Cause::Deposed.into() } else { why };
-    writer.vacate(&mut jobs);
-    jobs.into_iter().for_each(|job| job.answer(Err(why.clone())));
+    writer.vacate(&mut jobs.queue, why.is(Cause::Deposed));
+    jobs.fail(why);
 }
 
 struct Sequencer<'a> {
@@ -87,10 +91,11 @@ struct Sequencer<'a> {
 impl<'a> Sequencer<'a> {
     async fn take_over(writer: &'a Writer) -> Result<Sequencer<'a>, Error> {
         let mirror = &*writer.mirror;
+        let began = writer.host().now();
         let before = mirror.sync().await?;
-        let remaining = handover::depose(mirror, &before).await?;
+        let remaining = handover::depose(writer, &before, began).await?;
         buggify!(AnyEnv, Etcd, "etcd-takeover-late");
-        let committer = Committer::take_over(mirror, before.sequencer).await?;
+        let committer = Committer::take_over(writer, before.sequencer).await?;
         // The timers start after the name is written. Until then the predecessor could confirm a later keep-alive.
         let leases = lessor::load(mirror, remaining).await?;
         writer.take_office(committer.head().sequencer, leases);
@@ -98,26 +103,28 @@ impl<'a> Sequencer<'a> {
     }
 
     /// Works until it must end, and says why.
-    async fn serve(&mut self, jobs: &mut VecDeque<Job>) -> Error {
+    async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
         let mut next_tick = host.now() + TICK;
         loop {
             host.let_others_run().await;
             buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
-            self.writer.take_jobs(jobs);
-            if let Some(successor) = take_successor(jobs, self.committer.head().sequencer) {
-                successor.answer(Ok(handover::resign(self.writer)));
+            self.writer.take_jobs(&mut jobs.queue);
+            let name = self.committer.head().sequencer;
+            if let Some(successor) = take_successor(&mut jobs.queue, name) {
+                successor.answer(Ok(handover::resign(self.writer, name)));
                 return Cause::Deposed.into();
             }
             let now = host.now();
+            self.writer.life().note_progress(now);
             let room = self.writer.life().room(self.committer.progress().is_behind(), now);
-            let batch = take_batch(jobs, room, now);
+            jobs.batch = take_batch(&mut jobs.queue, room, now);
             let expiry = self.writer.life().leases.next_expiry(now).filter(|_| room == Room::Enough);
             let compacted = self.committer.head().compacted;
-            let outcome = if !batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
+            let outcome = if !jobs.batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.life().begin_round();
                 // After a failure the commit may still happen, so keep-alives wait until this sequencer has ended.
-                self.round(batch, jobs, room, now).await.map(|()| self.writer.end_round())
+                self.round(jobs, room, now).await.map(|()| self.writer.end_round())
             } else if now >= next_tick {
                 next_tick = now + TICK;
                 self.committer.tick().await
@@ -135,19 +142,13 @@ impl<'a> Sequencer<'a> {
         }
     }
 
-    /// Evaluates and commits `batch`, and the expiries up to `now`. Jobs that must wait return to the front of `queue`.
-    async fn round(
-        &mut self,
-        mut batch: VecDeque<Job>,
-        queue: &mut VecDeque<Job>,
-        room: Room,
-        now: Instant,
-    ) -> Result<(), Error> {
+    /// Evaluates and commits the batch of `jobs`, and the expiries up to `now`. Jobs that must wait return to the queue.
+    async fn round(&mut self, jobs: &mut Jobs, room: Room, now: Instant) -> Result<(), Error> {
         let is_full = room == Room::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
         let expired = if room == Room::Enough { proposal.expire(now).await } else { Ok(()) };
-        let mut done = if expired.is_ok() { proposal.evaluate(&mut batch).await } else { Vec::new() };
-        batch.into_iter().rev().for_each(|job| queue.push_front(job));
+        let mut done = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
+        jobs.put_back(done.len());
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
         probe!(
             Etcd,
@@ -162,11 +163,11 @@ impl<'a> Sequencer<'a> {
         expired?;
         if draft.is_revision_open() {
             drop(draft);
-            let (job, failure) = done.pop().expect("it has opened the revision");
-            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
-            let outcome = self.committer.abandon(has_parts).await;
-            job.answer(if outcome.is_ok() { failure } else { Err(Cause::Deposed.into()) });
-            return outcome;
+            self.committer.abandon(has_parts).await?;
+            let (job, failure) = jobs.batch.pop_back().zip(done.pop()).expect("it has opened the revision");
+            job.answer(failure);
+            jobs.put_back(0);
+            return Ok(());
         }
         let adds_rows = draft.has_revisions() || lease_changes.values().any(Option::is_some);
         let outcome = match draft.into_row().await? {
@@ -176,20 +177,22 @@ impl<'a> Sequencer<'a> {
             Some(row) if is_full && !self.take_reserve(&row) => Err(Cause::NoSpace.into()),
             row => {
                 let space = if adds_rows && !is_full { Space::Free } else { Space::Reserve };
+                jobs.is_sent = true;
                 self.commit(row, lease_changes, compacted, space).await
             }
         };
+        jobs.is_sent = false;
         if is_full && adds_rows && lacks_space(&outcome) {
             // This deletion was alone in its batch.
-            done.into_iter().for_each(|(job, _)| job.answer(Err(Cause::NoSpace.into())));
+            jobs.batch.drain(..).for_each(|job| job.answer(Err(Cause::NoSpace.into())));
             return self.committer.abandon(has_parts).await;
         }
         if adds_rows && lacks_space(&outcome) {
             // Their results stem from a draft that is lost. The next round refuses the writes, and runs the others again.
-            done.into_iter().rev().for_each(|(job, _)| queue.push_front(job));
+            jobs.put_back(0);
             return self.abandon_for_space(has_parts).await;
         }
-        for (job, result) in done {
+        for (job, result) in jobs.batch.drain(..).zip(done) {
             job.answer(outcome.clone().and(result));
         }
         outcome

@@ -2,14 +2,18 @@
 //! for a change of it.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
 };
 
 use tokio::sync::Notify;
 
 use super::{jobs::Job, leases::Leases, life::Life, outbox::Outbox};
-use crate::{host::Host, mvcc::Mirror};
+use crate::{
+    host::Host,
+    mvcc::{Mirror, Observer},
+};
 
 pub(crate) struct Writer {
     pub mirror: Arc<Mirror>,
@@ -19,7 +23,7 @@ pub(crate) struct Writer {
     inbox: Mutex<VecDeque<Job>>,
     /// Notified when a job comes, and when the applier has advanced.
     work: Notify,
-    /// Notified when a sequencer begins or ends, and after a round that has changed leases.
+    /// Notified when a sequencer begins, resigns or ends, and after a round that has changed leases.
     changed: Notify,
     pub(super) outbox: Outbox,
 }
@@ -76,7 +80,8 @@ impl Writer {
     }
 
     pub(super) fn take_office(&self, name: u64, leases: Leases) {
-        self.life().take_office(name, leases);
+        let now = self.host().now();
+        self.life().take_office(name, leases, now);
         self.changed.notify_waiters();
     }
 
@@ -86,10 +91,29 @@ impl Writer {
         }
     }
 
+    /// See [`Life::resign`].
+    pub(super) fn resign(&self, name: u64) -> BTreeMap<i64, Duration> {
+        let now = self.host().now();
+        let remaining = self.life().resign(name, now);
+        self.changed.notify_waiters();
+        remaining
+    }
+
+    /// Resolves when the sequencer has resigned.
+    pub(super) async fn resigned(&self) {
+        loop {
+            let changed = self.changed();
+            if self.life().has_resigned() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// The sequencer has ended. Its last jobs go into `jobs`.
-    pub(super) fn vacate(&self, jobs: &mut VecDeque<Job>) {
+    pub(super) fn vacate(&self, jobs: &mut VecDeque<Job>, is_replaced: bool) {
         let mut life = self.life();
-        life.end();
+        life.end(is_replaced);
         self.take_jobs(jobs);
         drop(life);
         self.changed.notify_waiters();
@@ -98,5 +122,12 @@ impl Writer {
     /// Resolves at the next change that may decide a keep-alive. Call it before the look at [`Self::life`].
     pub(super) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
+    }
+}
+
+impl Observer for Writer {
+    fn note_progress(&self) {
+        let now = self.host().now();
+        self.life().note_progress(now);
     }
 }

@@ -145,6 +145,14 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.guess_leader(key, failures).map(|store| store.0)
     }
 
+    fn has_led_since(&self, key: &[u8], time: Instant) -> bool {
+        self.router.has_led_since(key, time)
+    }
+
+    fn leaderships(&self) -> u64 {
+        self.router.etcd_leaderships()
+    }
+
     fn patience(&self, usual: Duration) -> Duration {
         self.router.rpc().patience(usual)
     }

@@ -7,10 +7,10 @@ mod host;
 mod peer;
 mod storage;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use axum::{extract::Request, response::Response};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use http::Method;
 use matrixkv_etcd::{Connection, Layer};
 
@@ -58,6 +58,21 @@ fn client_url(config: &Config) -> Option<String> {
     Some(format!("{scheme}://{host}:{port}"))
 }
 
+/// Keeps the leases running until the node stops. It begins when some node of the cluster serves etcd's clients, since
+/// this one may come to lead the shards of their keyspaces.
+pub(crate) async fn supervise<E: Env>(front: &Front<E>, layer: &Layer) {
+    let supervise = async {
+        front.status.until_etcd_is_served().await;
+        layer.supervise().await
+    };
+    select(Box::pin(supervise), pin!(front.stop.raised())).await;
+}
+
+/// Whether this store has told the cluster of a port for etcd's clients.
+pub(crate) fn is_served_by(store: &StoreInfo) -> bool {
+    store.label(StoreInfo::ETCD_URL).is_some_and(|url| !url.is_empty())
+}
+
 /// Serves etcd's clients until the node stops.
 pub(crate) async fn serve<E: Env>(front: Front<E>, port: Port<E>, owner: &PortOwner, layer: Arc<Layer>) {
     front.env.spawn("prepare the etcd layer", prepare(front.clone(), layer.clone()));
@@ -89,7 +104,7 @@ impl AnyHandler for Connection {
 
 /// Resumes the leases as soon as the cluster serves. An open port alone reserves no keys.
 async fn prepare<E: Env>(front: Front<E>, layer: Arc<Layer>) {
-    while layer.resume().await.is_err() {
+    while layer.follow_leases().await.is_err() {
         front.env.sleep(PAUSE).await;
     }
 }

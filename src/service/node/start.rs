@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{join, join3};
+use futures_util::future::{join, join4};
 use matrixkv_etcd::Layer;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
@@ -303,10 +303,11 @@ impl<E: Env> Node<E> {
             };
             let etcd = async {
                 if let Some(port) = etcd_port {
-                    etcd::serve(front.clone(), port, &owner, served_layer).await;
+                    etcd::serve(front.clone(), port, &owner, served_layer.clone()).await;
                 }
             };
-            join3(http::serve(front.clone(), api_port, &owner), redis, etcd).await;
+            let leases = etcd::supervise(&front, &served_layer);
+join4(http::serve(front.clone(), api_port, &owner), redis, etcd, leases).await;
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });

@@ -167,7 +167,10 @@ impl<E: Env> Router<E> {
         quarantined: Option<BTreeMap<ShardId, String>>,
     ) {
         let mut state = lock(&self.state);
-        gone.iter().for_each(|shard| drop(state.local.remove(shard)));
+        for shard in gone.iter() {
+state.local.remove(shard);
+state.confirmations.forget(*shard);
+}
         for route in changed {
             state.cache.learn(&route);
             state.local.insert(route.shard.id, route);

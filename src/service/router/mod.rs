@@ -11,6 +11,7 @@ mod address_book;
 mod admission;
 mod calls;
 mod cluster;
+mod confirmed;
 mod detours;
 mod discovery;
 mod faults;
@@ -61,6 +62,7 @@ use admission::Admission;
 pub(crate) use admission::Origin;
 pub(crate) use calls::{exported, found, written};
 pub use cluster::ClusterStatus;
+use confirmed::Confirmations;
 use detours::Detours;
 pub use discovery::{Discovery, Standing};
 pub(crate) use discovery::{fetch_members, fetch_standing};
@@ -127,6 +129,7 @@ struct State {
     followers_behind: BTreeMap<ShardId, Instant>,
     rotation: Rotation,
     answers: Answers,
+    confirmations: Confirmations,
     searches: Searches,
     pings: Pings,
     /// The time of the last request for routes.
@@ -425,6 +428,9 @@ impl<E: Env> Router<E> {
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
             lock(&self.state).answers.note(peer.store, now);
         }
+        if matches!(next, Next::Done(_)) {
+ self.note_answer(op, &route, peer.store, now);
+}
         let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
@@ -487,7 +493,7 @@ impl<E: Env> Router<E> {
         // A retried write would queue behind the original, so a try gets all the time while its store leads.
         let patience = self.read_timeout(left);
         let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
-        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
+        let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op.clone());
         let (mut beside, tries) = (None, &*tries);
         let end = async {
             let early = SEARCH_AFTER.min(patience);

@@ -79,7 +79,7 @@ impl<E: Env> Router<E> {
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
         let op = Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into());
         let timeout = self.rpc.patience(TIMEOUT);
-        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op };
+        let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op);
         let answer = self.detours.call(&address, Forwarded::Data(request), timeout).await.ok()?;
         let mut state = lock(&self.state);
         match answer {

@@ -76,6 +76,8 @@ pub(crate) struct NodeStatus {
     is_cut_off: AtomicBool,
     /// Wakes the ports when `is_cut_off` changes.
     contact_changed: Notify,
+    /// Notified when a node of the cluster is heard to serve the API of etcd.
+    etcd_is_served: Notify,
     /// Ports that have closed for an outage, and are not open again.
     closed_ports: AtomicUsize,
     /// Whether a shard has answered this node, and whether a request has failed, since the last look for an outage.
@@ -170,6 +172,15 @@ impl NodeStatus {
             }
             changed.await;
         }
+    }
+
+    pub fn note_etcd_is_served(&self) {
+        self.etcd_is_served.notify_one();
+    }
+
+    /// Resolves after that note, for one caller.
+    pub async fn until_etcd_is_served(&self) {
+        self.etcd_is_served.notified().await;
     }
 
     /// Counts a port as closed, until the result is dropped.

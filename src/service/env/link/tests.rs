@@ -27,7 +27,7 @@ const fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
 fn body(call: u64, value: &[u8]) -> Body {
     let op = Op::set(BytesMut::from("key").freeze(), value.to_vec().into());
     let (epoch, timeout) = (Epoch { conf_ver: 1, version: 2 }, Duration::from_millis(5));
-    let request = Request::Data(DataRequest { shard: ShardId(3), epoch, timeout, op });
+    let request = Request::Data(DataRequest::new(ShardId(3), epoch, timeout, op));
     Body::Request { call: CallId(call), request }
 }
 
