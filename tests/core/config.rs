@@ -32,6 +32,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("etcd.addr", r#""127.0.0.1:2479""#),
     ("etcd.advertise-addr", "\"node0:7000\"\netcd.addr = \"127.0.0.1:2479\""),
     ("etcd.auto-compaction-retention", r#""5m""#),
+    ("etcd.lease-checkpoints", "true"),
     ("etcd.reported-version", r#""3.6.0""#),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),

@@ -152,6 +152,14 @@ layer.supervise().await
         });
     }
 
+    /// As [`Self::restore`], for a recovery from a lost majority.
+    pub fn recover(&self, work: impl FnOnce(&mut Rows)) {
+        self.restore(work);
+        let mut state = self.world.state();
+        state.restored -= 1;
+        state.recoveries += 1;
+    }
+
     /// Restarts all nodes as after a restore from snapshots, on the rows that `work` leaves.
     pub fn restore(&self, work: impl FnOnce(&mut Rows)) {
         (0..NODES).for_each(|node| self.kill(node));

@@ -95,6 +95,10 @@ impl Host for Node {
         self.world.state().restored
     }
 
+    fn recoveries(&self, _: &[u8]) -> Option<u64> {
+        Some(self.world.state().recoveries)
+    }
+
     fn is_reserved(&self) -> Pending<'_, bool> {
         async { Ok(true) }.boxed()
     }

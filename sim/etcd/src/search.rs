@@ -24,8 +24,8 @@ const KEYS: u64 = 12;
 /// In seconds.
 const TTLS: [i64; 4] = [2, 3, 6, 15];
 /// Each threshold with a value at which few keys reach it.
-const SMALL: [(&str, u64); 4] =
-    [("etcd-apply-keys", 2), ("etcd-page-rows", 2), ("etcd-part-bytes", 150), ("etcd-tail-bytes", 4000)];
+const SMALL: [(&str, u64); 5] =
+    [("etcd-apply-keys", 2), ("etcd-long-lease-seconds", 2), ("etcd-page-rows", 2), ("etcd-part-bytes", 150), ("etcd-tail-bytes", 4000)];
 
 /// Runs one seed. The error says what must not be.
 pub fn search(seed: u64) -> Result<(), String> {
@@ -34,7 +34,7 @@ pub fn search(seed: u64) -> Result<(), String> {
         seed,
         round_trip: rng.duration(millis(2), millis(60)),
         version: if rng.chance(0.8) { ClusterVersion::BUILD } else { ClusterVersion::ETCD_MOVES },
-        config: "",
+        config: if rng.chance(0.5) { "etcd.lease-checkpoints = true" } else { "" },
         thresholds: SMALL.into_iter().filter(|_| rng.chance(0.3)).collect(),
     };
     simulate(setup, async |cluster| {

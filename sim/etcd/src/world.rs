@@ -118,6 +118,8 @@ pub(crate) struct State {
     pub is_disk_full: bool,
     /// The number of the last restore from snapshots.
     pub restored: u64,
+    /// The number of recoveries from a lost majority.
+    pub recoveries: u64,
 }
 
 pub(crate) struct World {
@@ -144,6 +146,7 @@ impl World {
             rng: Rng::new(setup.seed),
             is_disk_full: false,
             restored: 0,
+recoveries: 0,
         };
         World { setup, config, began: Instant::now(), network, state: Mutex::new(state) }
     }

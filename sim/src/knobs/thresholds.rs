@@ -38,6 +38,7 @@ const TINY: &[(&str, u64)] = &[
     ("entry-row-reads", 1),
     ("escaped-piece-bytes", 24),
     ("etcd-apply-keys", 1),
+    ("etcd-long-lease-seconds", 1),
     ("etcd-page-rows", 1),
     ("etcd-part-bytes", 1),
     ("etcd-tail-bytes", 1),

@@ -38,6 +38,11 @@ impl Epoch {
         self.conf_ver >> LOSS_BITS
     }
 
+    /// As [`Self::losses`], but it also counts those of the shards that were merged into this one.
+    pub fn losses_of_keys(self) -> u64 {
+        self.version >> LOSS_BITS
+    }
+
     /// Whether some of the shard's keys have been through a recovery. A merge passes only `version` on.
     pub fn follows_loss(self) -> bool {
         self.conf_ver.max(self.version) >> LOSS_BITS > 0

@@ -8,7 +8,7 @@
 //! | `k` key | current | a [`KeyValue`] without its key; it may lag behind the log |
 //! | `l` revision | log | a [`LogRow`] that ends at this revision |
 //! | `m` | head | the [`Head`]. It follows the log, so a commit usually has one shard, and one scan reads both |
-//! | `n` lease | lease | its TTL, as a [`LeaseGrantRequest`] |
+//! | `n` lease | lease | its TTL and perhaps a checkpoint, as a [`LeaseRow`] |
 //! | `o` | applier | the name of the sequencer that may write or remove any row but head and lease |
 //! | `p` revision commits number | part | events of a large revision, as a [`LogRow`] |
 //! | `q` | step | the number of transactions in which that applier has written current rows |
@@ -19,7 +19,7 @@ use prost::Message;
 
 use super::{
     error::{Cause, Error},
-    proto::{Event, KeyValue, LeaseGrantRequest},
+    proto::{Event, KeyValue},
 };
 
 /// The first key of the reserved range, which reaches to the end of all keys. So the other protocols only have to end
@@ -64,7 +64,7 @@ pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
         (b'k', 1..) => KeyValue::decode(value).is_ok_and(|kv| (2..=kv.mod_revision).contains(&kv.create_revision)),
         (b'l', 8) => LogRow::decode(value).is_ok_and(|row| rest == row.last.to_be_bytes()),
         (b'm', 0) => Head::read(Some(&Bytes::copy_from_slice(value))).is_ok(),
-        (b'n', 8) => LeaseGrantRequest::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
+        (b'n', 8) => LeaseRow::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
         (b'o' | b'q', 0) => value.len() == size_of::<u64>(),
         (b'p', 24) => LogRow::decode(value).is_ok_and(|part| !part.events.is_empty()),
         _ => false,
@@ -108,6 +108,13 @@ pub struct Head {
     /// The highest revision of earlier generations, which clients may have seen.
     #[prost(int64, tag = 11)]
     pub former_revision: i64,
+    /// The random name of the clock for checkpoints; zero if there is none. A tool, a repair and a sequencer that keeps no
+    /// checkpoints all write a head without it, and so void those that are stored.
+    #[prost(uint64, tag = 12)]
+    pub lease_clock: u64,
+    /// The milliseconds in which leases have run under that clock.
+    #[prost(uint64, tag = 13)]
+    pub lease_time: u64,
 }
 
 impl Head {
@@ -152,6 +159,34 @@ impl Head {
         let head = Head { revision, compacted: revision, applied, commits, ..Head::default() };
         (head, LogRow { after: self.revision, last: revision, ..LogRow::default() })
     }
+}
+
+/// The row of a lease.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct LeaseRow {
+    /// Seconds.
+    #[prost(int64, tag = 1)]
+    pub ttl: i64,
+    /// Its id.
+    #[prost(int64, tag = 2)]
+    pub id: i64,
+    /// A keep-alive removes it before it is confirmed.
+    #[prost(message, optional, tag = 3)]
+    pub checkpoint: Option<Checkpoint>,
+}
+
+/// The end of a lease that is not renewed.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Checkpoint {
+    /// It counts only under this [`Head::lease_clock`].
+    #[prost(uint64, tag = 1)]
+    pub clock: u64,
+    /// By [`Head::lease_time`].
+    #[prost(uint64, tag = 2)]
+    pub deadline: u64,
+    /// It counts only while its rows have been taken back so often, since a restore or a recovery may have lost its removal.
+    #[prost(uint64, tag = 3)]
+    pub rollbacks: u64,
 }
 
 /// The revisions that one commit has added.
@@ -286,7 +321,7 @@ pub fn current_value(kv: &KeyValue) -> Bytes {
 
 /// The value of the row of a lease.
 pub fn lease_value(id: i64, ttl: i64) -> Bytes {
-    LeaseGrantRequest { id, ttl }.encode_to_vec().into()
+    LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
 }
 
 /// The value of a row that has one number, such as the applier row.

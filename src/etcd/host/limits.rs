@@ -27,6 +27,8 @@ pub(crate) struct Limits {
     pub version: String,
     /// Of this node; zero if only clients compact.
     pub retention: Duration,
+    /// Whether a sequencer on this node stores the time that long leases have left.
+    pub has_checkpoints: bool,
     /// Of a row.
     pub key_bytes: usize,
     /// Of a write. Its event, with the value before it, fits one row.
@@ -57,6 +59,7 @@ impl Limits {
             deadline: limits.request_deadline,
             version: config.etcd_version.clone(),
             retention: config.etcd_retention,
+            has_checkpoints: config.etcd_lease_checkpoints,
             key_bytes: limits.key_bytes_max,
             request_bytes: REQUEST_BYTES.min((row_bytes / 2).saturating_sub(EVENT_OVERHEAD)),
             part_bytes: PART_BYTES.get().min(row_bytes / 2).min(memory / 64),

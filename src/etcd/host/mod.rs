@@ -59,6 +59,8 @@ pub trait Host: Send + Sync + 'static {
     /// A number that is higher after each restore of the cluster from snapshots, or zero. It is final once this node has
     /// read a row.
     fn restored(&self) -> u64;
+    /// How often a recovery from a lost majority has taken the row `key` back, as of this node's last access to its shard.
+    fn recoveries(&self, key: &[u8]) -> Option<u64>;
     /// Whether the range of the layer is reserved. Until it is, its keys are those of other clients.
     fn is_reserved(&self) -> Pending<'_, bool>;
     /// Reserves that range for good, if the cluster has the version and no key lies in the range.

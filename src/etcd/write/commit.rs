@@ -17,7 +17,7 @@ use matrixkv_base::{
 };
 use prost::Message;
 
-use super::{progress::Progress, writer::Writer};
+use super::{lessor, progress::Progress, writer::Writer};
 use crate::{
     format::{
         Cause, Error,
@@ -29,6 +29,8 @@ use crate::{
 
 /// A commit whose outcome is unknown is sent so often. Its condition makes that exact.
 const COMMIT_TRIES: usize = 3;
+/// An idle sequencer stores the time of its checkpoints at this interval. A failover adds so much to their leases at most.
+const CLOCK_MILLIS: u64 = 1500;
 
 pub(super) struct Committer<'a> {
     writer: &'a Writer,
@@ -58,7 +60,8 @@ impl<'a> Committer<'a> {
         let progress = Arc::new(Progress::inherit(mirror, &head).await);
         let retention = mirror.shared.retention();
         let mut committer = Committer { writer, mirror, head, head_row, committed_at: host.now(), retention, progress };
-        let next = Head { sequencer: name, node: host.identity().1, ..committer.next_head() };
+        let (lease_clock, lease_time) = lessor::clock_after(mirror, &committer.head);
+        let next = Head { sequencer: name, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
         let fence = [(mirror.rows.applier(), name), (mirror.rows.step(), 0)];
         let fence = fence.map(|(key, number)| (key, Edit::Put(number_value(number))));
         committer.commit(next, None, fence.into(), Space::Reserve).await?;
@@ -84,7 +87,9 @@ impl<'a> Committer<'a> {
         self.retention = self.mirror.shared.retention();
         let next = self.next_head();
         let essence = |head: &Head| (head.applied, head.compacted, head.checkpoint);
-        if essence(&next) == essence(&self.head) {
+        let is_clock_due =
+            next.lease_time >= self.head.lease_time + CLOCK_MILLIS && self.writer.life().leases.has_checkpoints();
+        if essence(&next) == essence(&self.head) && !is_clock_due {
             self.confirm().await
         } else {
             self.commit(next, None, Vec::new(), Space::Reserve).await
@@ -106,6 +111,8 @@ impl<'a> Committer<'a> {
         let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
         let (commits, checkpoint_age) = (self.head.commits + 1, self.head.checkpoint_age + passed);
         let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
+        let now = self.mirror.host().now();
+        next.lease_time = self.writer.life().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due = |retention: Duration| !retention.is_zero() && Duration::from_millis(checkpoint_age) >= retention;
         // The copy may be old, since a busy sequencer has no ticks.
         if is_due(self.retention) && is_due(self.mirror.shared.retention()) {

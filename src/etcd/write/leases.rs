@@ -1,5 +1,11 @@
 //! The timers of a keyspace's leases. Only the node of the sequencer has them. A failover gives each lease its full TTL,
 //! and so does an outage, in which no keep-alive could be confirmed.
+//!
+//! With `etcd.lease-checkpoints` a long lease gains only the time that these took. Its row gets a *checkpoint*: its end by
+//! a clock that the head carries on, and that stands still in an outage. So a row is written once, however long it waits.
+//!
+//! Invariant: the timer of a lease with a checkpoint does not restart, since a successor would not know of that
+//! (test `a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +13,14 @@ use std::{
     time::Duration,
 };
 
-use matrixkv_base::{probe::probe, types::Instant};
+use matrixkv_base::{
+    invariant::invariant,
+    probe::probe,
+    threshold::{Threshold, threshold},
+    types::Instant,
+};
+
+use crate::format::rows::{Checkpoint, LeaseRow};
 
 /// Seconds of the shortest and of the longest lease, as with etcd's defaults.
 pub(crate) const TTL_MIN: i64 = 2;
@@ -17,6 +30,9 @@ pub(crate) const TTL_MAX: i64 = 9_000_000_000;
 /// of the shortest TTL that clients leave between keep-alives.
 const OUTAGE: Duration = Duration::from_millis(1200);
 
+/// A lease with more seconds is long. It gets a checkpoint when it has not been renewed for so long, or for half its TTL.
+const LONG_SECONDS: Threshold<i64> = threshold!("etcd-long-lease-seconds", 10);
+
 #[derive(Clone, Copy)]
 pub(crate) struct Lease {
     /// Seconds.
@@ -24,6 +40,39 @@ pub(crate) struct Lease {
     pub deadline: Instant,
     /// Whether an outage has renewed it since its holder did.
     was_spared: bool,
+    stored: Stored,
+}
+
+/// The state of a lease's row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    /// It gets no checkpoint.
+    Never,
+    /// It gets one at this time.
+    Due(Instant),
+    /// It may have this one.
+    Checkpoint(Checkpoint),
+}
+
+/// The clock of the checkpoints.
+#[derive(Clone, Copy)]
+pub(super) struct LeaseClock {
+    /// See [`Head::lease_clock`].
+    pub name: u64,
+    /// Its milliseconds at the moment `since`, which each outage moves on.
+    pub time: u64,
+    pub since: Instant,
+}
+
+/// The first step of a keep-alive.
+#[derive(Clone, Copy)]
+pub(super) enum Restart {
+    /// The timer has restarted with this TTL, which is zero if the lease is gone.
+    Done(i64),
+    /// The present round may grant, end or store the lease.
+    Unsettled,
+    /// This row must lose its checkpoint first.
+    Blocked(LeaseRow),
 }
 
 /// The leases that are committed.
@@ -31,10 +80,16 @@ pub(crate) struct Lease {
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
-    /// The leases that the present round may grant or end. Their keep-alives wait for its outcome.
+    /// Those that are [`Stored::Due`].
+    by_due: BTreeSet<(Instant, i64)>,
+    /// The number of those with a checkpoint.
+    checkpoints: usize,
+    /// The leases that the present round may grant, end or store. Their keep-alives wait for its outcome.
     changing: BTreeSet<i64>,
     /// When a keep-alive could last be confirmed.
     confirmed: Instant,
+    /// `None` without checkpoints.
+    clock: Option<LeaseClock>,
 }
 
 /// A TTL as a time.
@@ -42,9 +97,20 @@ pub(crate) fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(ttl.max(0) as u64)
 }
 
+/// The least time that a long lease has after a failover or an outage, in which its holder can connect again.
+fn grace() -> Duration {
+    seconds(LONG_SECONDS.get()) / 2
+}
+
+impl LeaseClock {
+    fn at(self, moment: Instant) -> u64 {
+        self.time + moment.since(self.since).as_millis() as u64
+    }
+}
+
 impl Leases {
-    pub fn new(now: Instant) -> Leases {
-        Leases { confirmed: now, ..Leases::default() }
+    pub(super) fn new(clock: Option<LeaseClock>, now: Instant) -> Leases {
+        Leases { confirmed: now, clock, ..Leases::default() }
     }
 
     pub fn get(&self, id: i64) -> Option<Lease> {
@@ -56,30 +122,63 @@ impl Leases {
         self.by_deadline.iter().map(|(_, id)| *id)
     }
 
-    /// Sets the timer of a new or a renewed lease.
-    pub fn start(&mut self, id: i64, ttl: i64, deadline: Instant) {
+    /// Sets the timer of a lease that is new, or whose row a new sequencer has read. The checkpoint of `row` must be valid.
+    /// `left` is the time that a predecessor has handed over.
+    pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
+        let by_checkpoint = row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| {
+            Duration::from_millis(checkpoint.deadline.saturating_sub(clock.at(now))).max(grace())
+        });
+        let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
+        // It is due at once, or failovers that come often enough would renew it for ever.
+        let stored = row.checkpoint.map_or(self.due_at(row.ttl, now), Stored::Checkpoint);
+        self.insert(row.id, Lease { ttl: row.ttl, deadline, was_spared: false, stored });
+    }
+
+    fn due_at(&self, ttl: i64, time: Instant) -> Stored {
+        if self.clock.is_some() && ttl > LONG_SECONDS.get() { Stored::Due(time) } else { Stored::Never }
+    }
+
+    fn insert(&mut self, id: i64, lease: Lease) {
         self.remove(id);
-        self.by_id.insert(id, Lease { ttl, deadline, was_spared: false });
-        self.by_deadline.insert((deadline, id));
+        self.by_id.insert(id, lease);
+        self.by_deadline.insert((lease.deadline, id));
+        match lease.stored {
+            Stored::Never => {}
+            Stored::Due(time) => drop(self.by_due.insert((time, id))),
+            Stored::Checkpoint(_) => self.checkpoints += 1,
+        }
+        invariant!(self.by_deadline.len() == self.by_id.len(), "a lease has two timers");
     }
 
     pub fn remove(&mut self, id: i64) {
-        if let Some(lease) = self.by_id.remove(&id) {
-            self.by_deadline.remove(&(lease.deadline, id));
+        let Some(lease) = self.by_id.remove(&id) else { return };
+        self.by_deadline.remove(&(lease.deadline, id));
+        match lease.stored {
+            Stored::Never => {}
+            Stored::Due(time) => drop(self.by_due.remove(&(time, id))),
+            Stored::Checkpoint(_) => self.checkpoints -= 1,
         }
     }
 
-    /// Restarts the timer of a lease. Gives its TTL, which is zero if it is gone, or `None` if that is not decided yet.
-    pub fn renew(&mut self, id: i64, now: Instant) -> Option<i64> {
-        let ttl = self.get(id).map(|lease| lease.ttl);
-        if let Some(ttl) = ttl {
-            self.start(id, ttl, now + seconds(ttl));
-        }
-        (!self.changing.contains(&id)).then(|| ttl.unwrap_or(0))
+    /// Restarts the timer of a lease, unless it has a checkpoint.
+    pub(super) fn renew(&mut self, id: i64, now: Instant) -> Restart {
+        let restart = match self.get(id) {
+            None => Restart::Done(0),
+            Some(Lease { ttl, stored: Stored::Checkpoint(checkpoint), .. }) => {
+                Restart::Blocked(LeaseRow { id, ttl, checkpoint: Some(checkpoint) })
+            }
+            Some(Lease { ttl, .. }) => {
+                let stored = self.due_at(ttl, now + (seconds(ttl) / 2).min(seconds(LONG_SECONDS.get())));
+                self.insert(id, Lease { ttl, deadline: now + seconds(ttl), was_spared: false, stored });
+                Restart::Done(ttl)
+            }
+        };
+        if self.changing.contains(&id) { Restart::Unsettled } else { restart }
     }
 
-    /// A keep-alive could be confirmed at `now`. After an outage each lease gets its full TTL. Until its next keep-alive,
-    /// further outages only add the time that they took. Otherwise no lease would expire in a cluster that is always slow.
+    /// A keep-alive could be confirmed at `now`. After an outage each short lease gets its full TTL. Until its next
+    /// keep-alive, further outages only add the time that they took. Otherwise no lease would expire in a cluster that is
+    /// always slow.
     pub fn confirm(&mut self, now: Instant) {
         let lost = now.since(self.confirmed).saturating_sub(OUTAGE);
         self.confirmed = now;
@@ -87,11 +186,64 @@ impl Leases {
             return;
         }
         probe!(Etcd, !self.by_id.is_empty(), "an outage gives the etcd leases their TTL again");
+        if let Some(clock) = &mut self.clock {
+            clock.since = clock.since + lost;
+        }
         for lease in self.by_id.values_mut() {
-            lease.deadline = if lease.was_spared { lease.deadline + lost } else { now + seconds(lease.ttl) };
+            lease.deadline = match lease.stored {
+                _ if lease.was_spared => lease.deadline + lost,
+                Stored::Never => now + seconds(lease.ttl),
+                Stored::Due(_) | Stored::Checkpoint(_) => (lease.deadline + lost).max(now + grace()),
+            };
             lease.was_spared = true;
         }
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+    }
+
+    /// The next [`Head::lease_time`]. It leaves out an outage that has not ended yet.
+    pub fn time(&self, now: Instant) -> Option<u64> {
+        self.clock.map(|clock| clock.at(now.min(self.confirmed + OUTAGE)))
+    }
+
+    /// Whether a successor would need that time.
+    pub fn has_checkpoints(&self) -> bool {
+        self.checkpoints > 0
+    }
+
+    pub fn is_checkpoint_due(&self, now: Instant) -> bool {
+        self.by_due.first().is_some_and(|(due, _)| *due <= now)
+    }
+
+    /// The rows of the leases whose checkpoints are due, which are [changing](Self::changing) from now on. `rollbacks`
+    /// gives [`Checkpoint::rollbacks`] for a lease.
+    pub fn take_checkpoints(
+        &mut self,
+        now: Instant,
+        count_max: usize,
+        rollbacks: impl Fn(i64) -> u64,
+    ) -> Vec<LeaseRow> {
+        let Some(clock) = self.clock else { return Vec::new() };
+        let due = self.by_due.iter().take_while(|(due, _)| *due <= now).take(count_max);
+        let mut rows = Vec::new();
+        for id in Vec::from_iter(due.map(|(_, id)| *id)) {
+            let lease = self.by_id[&id];
+            // The clock rounds down, and a lease must not end early.
+            let checkpoint =
+                Checkpoint { clock: clock.name, deadline: clock.at(lease.deadline) + 1, rollbacks: rollbacks(id) };
+            self.insert(id, Lease { stored: Stored::Checkpoint(checkpoint), ..lease });
+            self.changing.insert(id);
+            rows.push(LeaseRow { id, ttl: lease.ttl, checkpoint: Some(checkpoint) });
+        }
+        rows
+    }
+
+    /// It is certain that the lease does not have this `row`, and never will. Its next checkpoint is due at `time`.
+    pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
+        if let Some(lease) =
+            self.get(row.id).filter(|lease| Some(lease.stored) == row.checkpoint.map(Stored::Checkpoint))
+        {
+            self.insert(row.id, Lease { stored: Stored::Due(time), ..lease });
+        }
     }
 
     /// The first deadline. There is none during an outage, since [`Self::confirm`] will move them all.
@@ -137,10 +289,14 @@ mod tests {
         Instant::default() + Duration::from_millis(millis)
     }
 
+    fn short(id: i64) -> LeaseRow {
+        LeaseRow { id, ttl: 2, checkpoint: None }
+    }
+
     #[test]
     fn no_lease_expires_in_an_outage_and_only_the_first_outage_renews() {
-        let mut leases = Leases::new(at(0));
-        leases.start(7, 2, at(2000));
+        let mut leases = Leases::new(None, at(0));
+        leases.start(short(7), None, at(0));
         assert!(leases.take_expired(at(5000), 9).is_empty());
         leases.confirm(at(5000));
         assert_eq!(leases.next_expiry(at(5000)), Some(at(7000)));
@@ -151,10 +307,11 @@ mod tests {
 
     #[test]
     fn a_keep_alive_gets_no_answer_while_its_lease_may_end() {
-        let mut leases = Leases::new(at(0));
-        leases.start(7, 2, at(100));
-        leases.start(8, 2, at(2000));
+        let mut leases = Leases::new(None, at(0));
+        leases.start(short(7), Some(Duration::from_millis(100)), at(0));
+        leases.start(short(8), None, at(0));
         assert_eq!(leases.take_expired(at(100), 9), [7]);
-        assert_eq!([7, 8, 9].map(|id| leases.renew(id, at(200))), [None, Some(2), Some(0)]);
+        let restarts = [7, 8, 9].map(|id| leases.renew(id, at(200)));
+        assert!(matches!(restarts, [Restart::Unsettled, Restart::Done(2), Restart::Done(0)]));
     }
 }

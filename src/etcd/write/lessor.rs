@@ -6,43 +6,72 @@
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use matrixkv_base::{planted, probe::probe, wire::ScanDetail};
+use matrixkv_base::{
+    planted,
+    probe::probe,
+    types::ClusterVersion,
+    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+};
 use prost::Message;
 
 use super::{
-    leases::{Leases, seconds},
+    leases::{LeaseClock, Leases},
     life::Renewal,
     writer::Writer,
 };
 use crate::{
-    format::{Cause, Error, call::Reply, proto::LeaseGrantRequest},
-    host::PAGE_ROWS,
+    format::{
+        Cause, Error,
+        call::Reply,
+        rows::{Head, LeaseRow, lease_value},
+    },
+    host::{PAGE_ROWS, Space},
     mvcc::Mirror,
 };
 
 /// The pause between two reads of the head that look for an outage.
 const PULSE: Duration = Duration::from_millis(300);
 
-/// Reads the leases for a new sequencer, whose name must be in the head already. Each gets its full TTL, unless the
+/// The name and the time of the clock with which a new sequencer goes on after `head`; zeros if it keeps no checkpoints.
+pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
+    if !mirror.limits().has_checkpoints || !mirror.host().knows(ClusterVersion::ETCD_CHECKPOINTS) {
+        return (0, 0);
+    }
+    if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
+}
+
+/// See [`Checkpoint::rollbacks`]. If a route is missing, no stored number equals it.
+pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> u64 {
+    let host = mirror.host();
+    let recoveries = host.recoveries(&mirror.rows.head()).zip(host.recoveries(&mirror.rows.lease(id)));
+    recoveries.map_or_else(|| host.random(), |(of_head, of_lease)| host.restored().wrapping_add(of_head + of_lease))
+}
+
+/// Reads the leases for the new sequencer that `head` names. Each gets its full TTL, unless it has a checkpoint or the
 /// predecessor has handed over the time that is `remaining`.
-pub(crate) async fn load(mirror: &Mirror, remaining: BTreeMap<i64, Duration>) -> Result<Leases, Error> {
+pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, Duration>) -> Result<Leases, Error> {
     let (mut range, mut granted) = (mirror.rows.leases(), Vec::new());
     loop {
         let page =
             mirror.storage().scan(range.clone(), ScanDetail::Values, PAGE_ROWS.get(), mirror.limits().part_bytes);
         let (rows, next) = page.await?;
         for (_, row) in rows {
-            granted.push(LeaseGrantRequest::decode(row).map_err(|_| Error::torn("the row of a lease is malformed"))?);
+            granted.push(LeaseRow::decode(row).map_err(|_| Error::torn("the row of a lease is malformed"))?);
         }
         let Some(next) = next else { break };
         range.start = next.into();
     }
     let now = mirror.host().now();
-    let mut leases = Leases::new(now);
-    for LeaseGrantRequest { id, ttl } in granted {
-        let left = remaining.get(&id).copied().unwrap_or(seconds(ttl));
-        planted!(EtcdExpireAtTakeover, let left = Duration::ZERO);
-        leases.start(id, ttl, now + left);
+    let clock =
+        (head.lease_clock != 0).then_some(LeaseClock { name: head.lease_clock, time: head.lease_time, since: now });
+    let mut leases = Leases::new(clock, now);
+    for mut row in granted {
+        let id = row.id;
+        row.checkpoint.take_if(|stored| stored.clock != head.lease_clock || stored.rollbacks != rollbacks(mirror, id));
+        let left = remaining.get(&id).copied();
+        probe!(Etcd, left.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
+        planted!(EtcdExpireAtTakeover, let left = Some(Duration::ZERO));
+        leases.start(row, left, now);
     }
     Ok(leases)
 }
@@ -63,6 +92,7 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
                 );
                 changed.await;
             }
+            Renewal::Blocked(row) => clear_checkpoint(writer, row).await?,
             Renewal::Decided { sequencer, ttl } => {
                 let head = writer.mirror.sync().await?;
                 planted!(EtcdConfirmAfterTakeover, let sequencer = head.sequencer);
@@ -73,6 +103,24 @@ pub(super) async fn keep_alive(writer: &Writer, id: i64) -> Result<Reply, Error>
             }
         }
     }
+}
+
+/// A row without a checkpoint is always safe, so this write needs no round, and may come late.
+async fn clear_checkpoint(writer: &Writer, row: LeaseRow) -> Result<(), Error> {
+    probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
+    let key = writer.mirror.rows.lease(row.id);
+    let program = Program {
+        conditions: vec![(key.clone(), Test::Value(row.encode_to_vec().into()))],
+        then: vec![Step::Write(key, Edit::Put(lease_value(row.id, row.ttl)), Lifetime::Forever)],
+        otherwise: Vec::new(),
+    };
+    writer.mirror.storage().transact(program, Space::Reserve).await?;
+    let now = writer.host().now();
+    let mut life = writer.life();
+    life.leases.forget_checkpoint(row, now);
+    // Under the same lock, or a round could store the same checkpoint again, which another keep-alive takes for cleared.
+    life.renew(row.id, now);
+    Ok(())
 }
 
 /// Tells the leases again and again that a keep-alive could be confirmed. A gap between two times is an outage.

@@ -10,7 +10,8 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use matrixkv_base::types::Instant;
 
-use super::leases::Leases;
+use super::leases::{Leases, Restart};
+use crate::format::rows::LeaseRow;
 
 /// A sequencer is stalled when it has finished nothing for so many of its usual commits, beyond a fixed time.
 const STALLED_COMMITS: u32 = 4;
@@ -45,11 +46,13 @@ pub(super) enum Room {
 }
 
 /// The fate of a keep-alive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Renewal {
     NoSequencer,
     /// The leases are not loaded yet, or the present round may grant or end this one.
     Undecided,
+    /// This row must lose its checkpoint first.
+    Blocked(LeaseRow),
     /// It counts if the head still names this sequencer. The TTL is zero if the lease is gone.
     Decided {
         sequencer: u64,
@@ -164,14 +167,20 @@ impl Life {
         self.leases.hand_over(now)
     }
 
+    /// The next [`Head::lease_time`], if the sequencer with this `name` is in office and keeps checkpoints.
+    pub fn lease_time(&self, name: u64, now: Instant) -> Option<u64> {
+        self.leases.time(now).filter(|_| self.is_in_office(name))
+    }
+
     /// Restarts the timer of a lease.
     pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         match self.phase {
             Phase::Vacant => Renewal::NoSequencer,
             Phase::TakingOver | Phase::Resigned => Renewal::Undecided,
             Phase::Idle | Phase::InRound => match self.leases.renew(id, now) {
-                Some(ttl) => Renewal::Decided { sequencer: self.name, ttl },
-                None => Renewal::Undecided,
+                Restart::Done(ttl) => Renewal::Decided { sequencer: self.name, ttl },
+                Restart::Unsettled => Renewal::Undecided,
+                Restart::Blocked(row) => Renewal::Blocked(row),
             },
         }
     }
@@ -224,8 +233,8 @@ mod tests {
         let mut life = Life::default();
         assert!(life.start() && !life.start());
         assert_eq!(life.renew(7, at(0)), Renewal::Undecided);
-        let mut leases = Leases::new(at(0));
-        leases.start(7, 10, at(10_000));
+        let mut leases = Leases::new(None, at(0));
+        leases.start(LeaseRow { id: 7, ttl: 10, checkpoint: None }, None, at(0));
         life.take_office(5, leases, at(0));
         life
     }

@@ -26,7 +26,6 @@ use super::{
     commit::Committer,
     handover,
     jobs::{Job, Jobs, take_batch, take_successor},
-    leases::seconds,
     lessor,
     life::Room,
     proposal::Proposal,
@@ -36,13 +35,15 @@ use crate::{
     format::{
         Cause, Error,
         call::{Command, Reply},
-        rows::{LogRow, lease_value},
+        rows::{LeaseRow, LogRow, lease_value},
     },
     host::Space,
 };
 
 /// An idle sequencer looks at the head at this interval.
 const TICK: Duration = Duration::from_secs(1);
+/// Checkpoints of one commit, which may have 1,024 keys.
+const CHECKPOINTS_MAX: usize = 1000;
 
 /// Passes `job` to the sequencer on this node, which starts if none runs.
 pub(super) fn submit(writer: &Arc<Writer>, job: Option<Job>) {
@@ -97,7 +98,7 @@ impl<'a> Sequencer<'a> {
         buggify!(AnyEnv, Etcd, "etcd-takeover-late");
         let committer = Committer::take_over(writer, before.sequencer).await?;
         // The timers start after the name is written. Until then the predecessor could confirm a later keep-alive.
-        let leases = lessor::load(mirror, remaining).await?;
+        let leases = lessor::load(mirror, committer.head(), remaining).await?;
         writer.take_office(committer.head().sequencer, leases);
         Ok(Sequencer { writer, committer })
     }
@@ -106,6 +107,7 @@ impl<'a> Sequencer<'a> {
     async fn serve(&mut self, jobs: &mut Jobs) -> Error {
         let host = self.writer.host();
         let mut next_tick = host.now() + TICK;
+        let mut next_checkpoints = host.now();
         loop {
             host.let_others_run().await;
             buggify!(AnyEnv, Etcd, "etcd-sequencer-late");
@@ -118,6 +120,14 @@ impl<'a> Sequencer<'a> {
             let now = host.now();
             self.writer.life().note_progress(now);
             let room = self.writer.life().room(self.committer.progress().is_behind(), now);
+            if room != Room::DiskFull && now >= next_checkpoints && self.writer.life().leases.is_checkpoint_due(now) {
+                if let Err(why) = self.store_checkpoints(now).await {
+                    return why;
+                }
+                // They take a tenth of the time at most, and gather meanwhile.
+                next_checkpoints = host.now() + host.now().since(now) * 9;
+                continue;
+            }
             jobs.batch = take_batch(&mut jobs.queue, room, now);
             let expiry = self.writer.life().leases.next_expiry(now).filter(|_| room == Room::Enough);
             let compacted = self.committer.head().compacted;
@@ -198,6 +208,24 @@ impl<'a> Sequencer<'a> {
         outcome
     }
 
+    /// Commits the checkpoints that are due, in a round of their own.
+    async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
+        let mirror = &self.writer.mirror;
+        self.writer.life().begin_round();
+        let rows = self.writer.life().leases.take_checkpoints(now, CHECKPOINTS_MAX, |id| lessor::rollbacks(mirror, id));
+        let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
+        let outcome = self.committer.commit(self.committer.next_head(), None, writes.collect(), Space::Free).await;
+        if lacks_space(&outcome) {
+            let mut life = self.writer.life();
+            life.note_full_disk(now);
+            rows.into_iter().for_each(|row| life.leases.forget_checkpoint(row, now + TICK));
+        } else {
+            outcome?;
+        }
+        self.writer.end_round();
+        Ok(())
+    }
+
     /// Whether the reserve of a full disk has room for this row of a deletion.
     fn take_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.mirror.shared;
@@ -238,7 +266,7 @@ impl<'a> Sequencer<'a> {
         }
         for (id, ttl) in leases {
             match ttl {
-                Some(ttl) => life.leases.start(id, ttl, now + seconds(ttl)),
+                Some(ttl) => life.leases.start(LeaseRow { id, ttl, checkpoint: None }, None, now),
                 None => life.leases.remove(id),
             }
         }

@@ -94,6 +94,10 @@ impl<E: Env> Host for NodeHost<E> {
         self.router.address_book().restored()
     }
 
+    fn recoveries(&self, key: &[u8]) -> Option<u64> {
+        self.router.routes().find(key).map(|route| route.shard.epoch.losses_of_keys())
+    }
+
     fn is_reserved(&self) -> Pending<'_, bool> {
         self.router.is_reserved().map(|is_reserved| is_reserved.map_err(layer_error)).boxed()
     }

@@ -45,3 +45,103 @@ fn a_move_keeps_the_time_that_a_lease_has_left_and_each_renewal() {
         until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(8))).await;
     });
 }
+
+#[test]
+fn a_lease_ends_although_its_only_client_has_died_with_the_sequencer() {
+    run(async |cluster| {
+        sleep(secs(3)).await;
+        cluster.client(0).grant(7, 8).await.unwrap();
+        cluster.kill(0);
+        cluster.elect(1, &[]);
+        assert!(until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(7))).await < secs(11));
+    });
+}
+
+#[test]
+fn a_sequencer_that_starts_again_on_its_node_keeps_the_timers() {
+    run(async |cluster| {
+        cluster.client(0).grant(7, 60).await.unwrap();
+        sleep(secs(30)).await;
+        let name = cluster.head().sequencer;
+        cluster.once(Fate::Refuse, is_commit);
+        cluster.client(0).put("a", "", 0).await.unwrap();
+        assert_ne!(cluster.head().sequencer, name);
+        assert!(cluster.client(0).time_to_live(7).await.unwrap() <= 30);
+    });
+}
+
+fn with_checkpoints() -> Setup {
+    Setup { config: "etcd.lease-checkpoints = true", ..Setup::default() }
+}
+
+/// Kills the sequencer, and waits for its successor.
+async fn fail_over(cluster: &Cluster) {
+    let old = cluster.sequencer().unwrap();
+    cluster.kill(old);
+    cluster.elect((old + 1) % NODES, &[]);
+    while cluster.client((old + 1) % NODES).put("successor", "", 0).await.is_err() {}
+    cluster.start(old);
+}
+
+#[test]
+fn with_checkpoints_a_lease_ends_through_repeated_failovers_and_stalls() {
+    for stalls in [false, true] {
+        run_with(with_checkpoints(), async |cluster| {
+            cluster.client(0).grant(7, 60).await.unwrap();
+            for _ in 0..4 {
+                sleep(secs(12)).await;
+                if stalls {
+                    refuse(cluster, |_| true);
+                    sleep(secs(2)).await;
+                    heal(cluster);
+                } else {
+                    fail_over(cluster).await;
+                }
+            }
+            until(cluster, "the lease ends", || !has_row(cluster, &layout().lease(7))).await;
+            assert!(cluster.now() < secs(80), "{:?}", cluster.now());
+        });
+    }
+}
+
+#[test]
+fn a_keep_alive_clears_the_checkpoint_before_it_is_confirmed_also_on_a_full_disk() {
+    run_with(with_checkpoints(), async |cluster| {
+        cluster.client(0).grant(7, 60).await.unwrap();
+        let granted = cluster.rows(|stored| stored.get(&layout().lease(7)));
+        sleep(secs(40)).await;
+        assert_ne!(cluster.rows(|stored| stored.get(&layout().lease(7))), granted);
+        cluster.fill_disks(true);
+        assert_eq!(cluster.client(1).keep_alive(7).await, Ok(60));
+        cluster.fill_disks(false);
+        fail_over(cluster).await;
+        assert_eq!(cluster.client(1).time_to_live(7).await, Ok(59));
+    });
+}
+
+#[test]
+fn with_checkpoints_a_holder_has_time_to_reconnect() {
+    run_with(with_checkpoints(), async |cluster| {
+        cluster.client(0).grant(7, 60).await.unwrap();
+        sleep(millis(59_500)).await;
+        fail_over(cluster).await;
+        assert_eq!(cluster.client(1).time_to_live(7).await, Ok(4));
+    });
+}
+
+/// The snapshot has a checkpoint that a later keep-alive has cleared.
+#[test]
+fn a_restore_and_a_recovery_ignore_checkpoints() {
+for is_recovery in [false, true] {
+    run_with(with_checkpoints(), async |cluster| {
+        cluster.client(0).grant(7, 60).await.unwrap();
+        sleep(secs(40)).await;
+        let snapshot = cluster.rows(|stored| stored.now());
+        cluster.client(0).keep_alive(7).await.unwrap();
+        let take_back = |stored: &mut Rows| stored.take_back(&layout().head(), snapshot);
+if is_recovery { cluster.recover(take_back) } else { cluster.restore(take_back) }
+        while cluster.client(0).get("any").await.is_err() {}
+        assert_eq!(cluster.client(0).time_to_live(7).await, Ok(59));
+    });
+}
+}

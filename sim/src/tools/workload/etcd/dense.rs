@@ -36,8 +36,9 @@ const AT_SEQUENCER: [&str; 5] = [
 ];
 
 /// Each threshold of the layer with values below its usual one. The least has one event or row at a time.
-const SMALL: [(&str, [u64; 3]); 4] = [
+const SMALL: [(&str, [u64; 3]); 5] = [
     ("etcd-apply-keys", [1, 3, 60]),
+    ("etcd-long-lease-seconds", [1, 2, 4]),
     ("etcd-page-rows", [1, 2, 4]),
     ("etcd-part-bytes", [1, 150, 600]),
     ("etcd-tail-bytes", [1, 4000, 30_000]),
