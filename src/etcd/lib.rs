@@ -23,7 +23,7 @@ mod write;
 
 pub use api::{Caller, Connection, Layer, Peer, Report, Sizes, client};
 pub use format::{
-    Cause, Code, Error, Status,
+    Cause, Code, Error, Status, fence_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };

@@ -92,7 +92,7 @@ impl Rows {
     }
 
     /// Runs a transaction, and also gives the keys that it has changed.
-    pub(crate) fn run(&mut self, program: &Program) -> (Ran, Vec<Bytes>) {
+    pub fn run(&mut self, program: &Program) -> (Ran, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
             let found = self.get(&key).map(|value| Found { value, version: 0, millis_left: None });
             Slot { key, found, next_version: 0, change: None }

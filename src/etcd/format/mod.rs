@@ -7,8 +7,10 @@ pub mod proto;
 pub mod rows;
 pub mod schema;
 mod status;
+mod tools;
 
 pub use self::{
     error::{Cause, Error},
     status::{Code, Status},
+    tools::fence_appliers,
 };

@@ -11,7 +11,8 @@
 //! | `n` lease | lease | its TTL and perhaps a checkpoint, as a [`LeaseRow`] |
 //! | `o` | applier | the name of the sequencer that may write or remove any row but head and lease |
 //! | `p` revision commits number | part | events of a large revision, as a [`LogRow`] |
-//! | `q` | step | the number of transactions in which that applier has written current rows |
+//! | `q` | step | a number that the applier's writes of current rows demand, together with its name |
+//! | `q` lane | lane | the same without the name, so that many such writes can run at once |
 
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
@@ -28,6 +29,9 @@ pub const RESERVED: &[u8] = &[0xff; 17];
 
 /// The value of the row [`RESERVED`] itself, once the range is reserved.
 pub const RESERVATION: &[u8] = b"reserved for the etcd layer, format 1";
+
+/// The shards that an applier writes at once.
+const LANES: u8 = 32;
 
 /// A restore raises the revision by so much, so that no client takes its cache for current.
 pub const RESTORE_RAISE: i64 = 1_000_000_000;
@@ -65,7 +69,7 @@ pub fn is_of_keyspace(key: &[u8], value: &[u8]) -> bool {
         (b'l', 8) => LogRow::decode(value).is_ok_and(|row| rest == row.last.to_be_bytes()),
         (b'm', 0) => Head::read(Some(&Bytes::copy_from_slice(value))).is_ok(),
         (b'n', 8) => LeaseRow::decode(value).is_ok_and(|lease| rest == lease.id.to_be_bytes()),
-        (b'o' | b'q', 0) => value.len() == size_of::<u64>(),
+        (b'o' | b'q', 0) | (b'q', 1) => value.len() == size_of::<u64>(),
         (b'p', 24) => LogRow::decode(value).is_ok_and(|part| !part.events.is_empty()),
         _ => false,
     }
@@ -303,9 +307,14 @@ impl Rows {
         self.key(b'o', &[], &[])
     }
 
-    /// The row that counts the applier's transactions.
+    /// The row that the applier's transactions demand in a cluster without lanes.
     pub fn step(&self) -> Bytes {
         self.key(b'q', &[], &[])
+    }
+
+    /// The rows of the lanes.
+    pub fn lanes(&self) -> impl Iterator<Item = Bytes> {
+        (0..LANES).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
     /// A part of the attempt to commit on the head with this revision and count of commits.

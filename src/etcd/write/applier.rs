@@ -1,26 +1,26 @@
-//! Writes the log into the current rows and attachments, and removes the history that is compacted.
+//! Pass the log into the current rows and attachments, and removes the history that is compacted.
 //!
 //! Invariants:
-//! - each write demands that the applier row has this sequencer's name. A mark alone would not keep a
-//!   predecessor's late write from overwriting a newer row (test `a_late_write_of_an_applier_changes_no_row`);
+//! - each write passes a [`Fence`]. A mark alone would not keep a predecessor's late write from overwriting a newer row
+//!   (test `a_late_write_of_an_applier_changes_no_row`);
 //! - the mark rises only after all its rows are written, and a successor begins at the mark of the head. It may write
 //!   older contents into a row then, which readers correct by the log (asserted in `progress.rs`);
 //! - a log row goes only below both the mark and the compacted revision, whose own events stay
 //!   (test `a_compaction_spares_the_log_that_is_not_applied`).
 
-use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+use std::{convert::Infallible, mem, time::Duration};
 
 use bytes::Bytes;
 use matrixkv_base::{
     buggify::{AnyEnv, buggify},
     log,
     probe::probe,
-    threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, ScanDetail, Step, StepResult, Test},
+    wire::{Edit, ScanDetail},
 };
 
 use super::{
+    fence::{Fence, KEYS, Pass},
     progress::{Abandoned, Progress},
     writer::Writer,
 };
@@ -28,16 +28,12 @@ use crate::{
     format::{
         Cause, Error,
         proto::Event,
-        rows::{Head, current_value, number_value},
+        rows::{Head, current_value},
     },
     host::Space,
     mvcc::Mirror,
 };
 
-/// Rows of one transaction, which may have 1,024 keys.
-const KEYS: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
-/// Shards that get a transaction of their own from that many rows. Those run one after the other.
-const SHARDS_MAX: usize = 20;
 /// Rows of the first removal. A scan for keys does not show that a row has megabytes, which a transaction may have to read.
 const FIRST_REMOVAL_ROWS: usize = 8;
 /// Commits are gathered for so long, so that a transaction has many rows and a busy key is written once.
@@ -52,8 +48,7 @@ pub(crate) struct Applier<'a> {
     mirror: &'a Mirror,
     progress: &'a Progress,
     name: u64,
-    /// The value of the step row, unless a transaction has timed out.
-    step: u64,
+    fence: Fence<'a>,
     /// The history before this revision is gone.
     trimmed: i64,
     /// The history before this revision may go from this time on.
@@ -75,7 +70,7 @@ impl<'a> Applier<'a> {
             progress,
             name,
             lacks_space: false,
-            step: 0,
+            fence: Fence::new(&writer.mirror, name),
             trimmed: 1,
             trim_next: None,
             space,
@@ -105,9 +100,10 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Applies the log, and removes one page of old rows. Whether there may be more of those.
+    /// Applies a part of the log, and removes one page of old rows. Whether there may be more of either.
     async fn work(&mut self) -> Result<bool, Error> {
         let head = self.progress.head();
+        let mut has_more = false;
         if self.progress.applied() < head.revision {
             // The backlog could take more than half of the reserve, below which even a compaction is refused. So it waits
             // until all other history is gone that may go, and then takes the reserve only if more of it may go.
@@ -117,20 +113,26 @@ impl<'a> Applier<'a> {
             self.lacks_space = applied.as_ref().is_err_and(|why| why.is(Cause::NoSpace));
             self.writer.life().note_applier(self.lacks_space);
             match applied {
-                Ok(()) => self.progress.advance(head.revision),
+                Ok(revision) => {
+                    self.progress.advance(revision);
+                    has_more = revision < head.revision;
+                }
                 Err(why) if why.is(Cause::NoSpace) => {}
                 Err(why) => return Err(why),
             }
             self.writer.wake_sequencer();
         }
-        Ok(self.remove_abandoned().await? || self.trim(&head).await?)
+        Ok(self.remove_abandoned().await? || self.trim(&head).await? || has_more)
     }
 
-    async fn apply(&mut self, head: &Head) -> Result<(), Error> {
-        let (mut writes, mut done) = (Writes::default(), self.progress.applied());
-        while done < head.revision {
+    /// One pass, whose last revision it gives. It takes half of the lag at most, so that writes go on meanwhile.
+    async fn apply(&mut self, head: &Head) -> Result<i64, Error> {
+        let mut writes = Pass::default();
+        let mut done = self.progress.applied();
+        let last = self.progress.end_of_pass().min(head.revision);
+        while done < last {
             let batches = self.mirror.log(done, head).await?;
-            for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
+            for batch in batches.iter().take_while(|batch| batch.row.after < last) {
                 for number in 0..batch.row.parts.len() {
                     let part = self.mirror.part(batch, number).await?;
                     self.add(&mut writes, &part.row.events).await?;
@@ -139,63 +141,31 @@ impl<'a> Applier<'a> {
                 done = batch.row.last;
             }
         }
-        self.flush(&mut writes).await
+        self.fence.write(writes, self.space).await?;
+        Ok(done)
     }
 
-    async fn add(&mut self, writes: &mut Writes, events: &[Event]) -> Result<(), Error> {
-        let Mirror { rows, .. } = self.mirror;
+    async fn add(&mut self, writes: &mut Pass, events: &[Event]) -> Result<(), Error> {
+        let rows = &self.mirror.rows;
+        let bytes_max = self.progress.pass_bytes().max(self.mirror.limits().part_bytes);
         for event in events {
-            let (key, after) = (&event.subject().key, event.after());
-            let (old_lease, lease) = (event.prev_kv.as_ref().map_or(0, |kv| kv.lease), after.map_or(0, |kv| kv.lease));
+            let key = &event.subject().key;
+            let old_lease = event.prev_kv.as_ref().map_or(0, |kv| kv.lease);
+            let lease = event.after().map_or(0, |kv| kv.lease);
             // A predecessor may have written any attachment of these events, so none is left out as short-lived.
             if old_lease != lease && old_lease != 0 {
-                writes.insert(rows.attachment(old_lease, key), Edit::Remove);
+                writes.insert(rows.attachment(old_lease, key), Edit::Remove, 0);
             }
             if old_lease != lease && lease != 0 {
-                writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()));
+                writes.insert(rows.attachment(lease, key), Edit::Put(Bytes::new()), 0);
             }
-            let (row, old_bytes) = (rows.current(key), event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
-            if !writes.rows.contains_key(&row) {
-                writes.old_bytes += old_bytes;
-            }
-            writes.insert(row, after.map_or(Edit::Remove, |kv| Edit::Put(current_value(kv))));
-            if writes.rows.len() >= KEYS.get() || writes.bytes.max(writes.old_bytes) >= self.mirror.limits().part_bytes
-            {
-                self.flush(writes).await?;
+            let edit = event.after().map_or(Edit::Remove, |kv| Edit::Put(current_value(kv)));
+            writes.insert(rows.current(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
+            if writes.bytes() >= bytes_max {
+                self.fence.write(mem::take(writes), self.space).await?;
             }
         }
         Ok(())
-    }
-
-    /// The first shard of a transaction writes its rows without locks, and the others read each old row twice to lock it.
-    /// So a shard with many rows gets a transaction of its own, in which only the fence is locked.
-    async fn flush(&mut self, writes: &mut Writes) -> Result<(), Error> {
-        let rows = Vec::from_iter(std::mem::take(writes).rows);
-        let mut scattered = Vec::new();
-        for of_shard in self.mirror.storage().by_shard(&rows).into_iter().map(|places| &rows[places]) {
-            if of_shard.len() >= KEYS.get() / SHARDS_MAX {
-                self.write(of_shard.to_vec()).await?;
-            } else {
-                scattered.extend_from_slice(of_shard);
-            }
-        }
-        if scattered.is_empty() { Ok(()) } else { self.write(scattered).await }
-    }
-
-    async fn write(&mut self, rows: Vec<(Bytes, Edit)>) -> Result<(), Error> {
-        // A transaction that has timed out may still happen. Its step keeps it from overwriting those that follow.
-        let (step_key, step) = (self.mirror.rows.step(), self.step);
-        let mut program = self.mirror.fenced(self.name, rows);
-        program.conditions.push((step_key.clone(), Test::Value(number_value(step))));
-        program.then.push(Step::Write(step_key.clone(), Edit::Put(number_value(step + 1)), Lifetime::Forever));
-        program.otherwise.push(Step::Get(step_key));
-        probe!(Etcd, "an etcd applier sends a transaction");
-        let ran = self.mirror.storage().transact(program, self.space).await?;
-        let next_row = number_value(step + 1);
-        let was_late = matches!(ran.results.as_deref(), Some([StepResult::Found(Some(row))]) if row.value == next_row);
-        probe!(Etcd, was_late, "a transaction of an etcd applier has happened after its timeout");
-        self.step += u64::from(ran.is_then || was_late);
-        if ran.is_then { Ok(()) } else { Err(Cause::Deposed.into()) }
     }
 
     async fn remove_abandoned(&mut self) -> Result<bool, Error> {
@@ -249,24 +219,5 @@ impl<'a> Applier<'a> {
         let is_quick = removed.is_ok() && host.now().since(began) < self.mirror.limits().deadline / 4;
         self.removal_rows = if is_quick { self.removal_rows.max(2 * rows).min(KEYS.get()) } else { rows.div_ceil(4) };
         removed.map(|()| has_more)
-    }
-}
-
-/// The rows of one transaction, each with its last change.
-#[derive(Default)]
-struct Writes {
-    rows: BTreeMap<Bytes, Edit>,
-    bytes: usize,
-    /// Of the values that they replace or remove, which a shard reads to lock a row.
-    old_bytes: usize,
-}
-
-impl Writes {
-    fn insert(&mut self, key: Bytes, edit: Edit) {
-        let key_bytes = key.len();
-        self.bytes += key_bytes + edit.bytes();
-        if let Some(replaced) = self.rows.insert(key, edit) {
-            self.bytes -= key_bytes + replaced.bytes();
-        }
     }
 }

@@ -62,9 +62,8 @@ impl<'a> Committer<'a> {
         let mut committer = Committer { writer, mirror, head, head_row, committed_at: host.now(), retention, progress };
         let (lease_clock, lease_time) = lessor::clock_after(mirror, &committer.head);
         let next = Head { sequencer: name, node: host.identity().1, lease_clock, lease_time, ..committer.next_head() };
-        let fence = [(mirror.rows.applier(), name), (mirror.rows.step(), 0)];
-        let fence = fence.map(|(key, number)| (key, Edit::Put(number_value(number))));
-        committer.commit(next, None, fence.into(), Space::Reserve).await?;
+        let applier = (mirror.rows.applier(), Edit::Put(number_value(name)));
+        committer.commit(next, None, vec![applier], Space::Reserve).await?;
         committer.progress.abandon_parts(&committer.head);
         Ok(committer)
     }

@@ -3,6 +3,7 @@
 
 mod applier;
 mod commit;
+mod fence;
 pub mod follower;
 pub mod forward;
 pub mod handover;

@@ -97,6 +97,22 @@ impl Progress {
         self.lock().applied
     }
 
+    /// The bytes of the log that the applier takes at once.
+    pub fn pass_bytes(&self) -> usize {
+        self.lag_max / 2
+    }
+
+    /// The last revision of its next pass, which has at least one commit.
+    pub fn end_of_pass(&self) -> i64 {
+        let state = self.lock();
+        let mut bytes = 0;
+        let last = state.unapplied.iter().find(|(_, more)| {
+            bytes += more;
+            bytes >= self.pass_bytes()
+        });
+        last.map_or(state.head.revision, |(revision, _)| *revision)
+    }
+
     /// Whether writes must wait.
     pub fn is_behind(&self) -> bool {
         self.lock().lag >= self.lag_max

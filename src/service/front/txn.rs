@@ -11,7 +11,7 @@ use super::{Front, subject::Subject};
 use crate::{
     env::Env,
     error::Error,
-    etcd_layer::rows::is_reserved_key,
+    etcd_layer::{fence_appliers, rows::is_reserved_key},
     txn::Length,
     txn::Locks,
     types::ClusterVersion,
@@ -31,20 +31,38 @@ impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
         let id = id.map(|id| self.own_id(id));
+        if self.has_etcd_rows && program.uses().any(|(key, _)| is_reserved_key(key)) {
+            return Box::pin(self.transact_for_tool(program, id)).await;
+        }
         let run =
             self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
         let may_write = || run.program().uses().any(|(_, key_use)| key_use.may_write);
-        // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.
-        if self.has_etcd_rows && run.program().bytes() <= HEAD_BYTES_MAX && run.keys().any(|key| is_reserved_key(key)) {
-            let send = || self.measured_on("txn", subject, encoded_bytes, self.transactions.run_with_reserve(&run));
-            return self.guarded(may_write(), send).await;
-        }
         let send = || self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.transactions.run(&run));
         if run.keys().any(|key| is_reserved_key(key)) {
             return self.guarded(may_write(), send).await;
         }
         send().await
+    }
+
+    /// Runs a tool's program on the rows of the etcd layer.
+    async fn transact_for_tool(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
+        // A tool must write the head of a keyspace before it can delete the keyspace, and so cure a full disk.
+        let may_use_reserve = program.bytes() <= HEAD_BYTES_MAX;
+        let steps = program.then.len();
+        let program = fence_appliers(program);
+        let run = self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
+        let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
+        let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
+        let request = async {
+            if may_use_reserve { self.transactions.run_with_reserve(&run).await } else { self.transactions.run(&run).await }
+        };
+        let mut ran = self.guarded(may_write, || self.measured_on("txn", subject, encoded_bytes, request)).await?;
+        // The tool expects no results of the steps that were added.
+        if let Some(results) = ran.results.as_mut().filter(|_| ran.is_then) {
+            results.truncate(steps);
+        }
+        Ok(ran)
     }
 
     fn check_program(&self, program: &Program, uses: &[(&Bytes, KeyUse)]) -> Result<(), Error> {

@@ -1,5 +1,9 @@
 //! Commits, the applier, and a full disk.
 
+use bytes::Bytes;
+use matrixkv_base::{types::ClusterVersion, wire::{Edit, Lifetime, Program, Step}};
+use matrixkv_etcd::fence_appliers;
+
 use crate::support::*;
 
 #[test]
@@ -55,8 +59,9 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
 
 #[test]
 fn a_late_write_of_an_applier_changes_no_row() {
-    for has_successor in [false, true] {
-        run(async |cluster| {
+    let versions = [ClusterVersion::ETCD_MOVES, ClusterVersion::BUILD];
+    for (version, has_successor) in versions.into_iter().flat_map(|version| [(version, false), (version, true)]) {
+        run_with(Setup { version, ..Setup::default() }, async |cluster| {
             cluster.once(Fate::Postpone(secs(9)), is_applying);
             cluster.client(0).put("a", "old", 0).await.unwrap();
             sleep(millis(150)).await;
@@ -70,6 +75,49 @@ fn a_late_write_of_an_applier_changes_no_row() {
             assert_eq!(cluster.client(2).get("a").await, Ok(Some("new".into())));
         });
     }
+}
+
+#[test]
+fn a_replaced_applier_gets_no_new_token() {
+    run(async |cluster| {
+        // The old sequencer hears nothing, and its applier tries again and again.
+        let fate = |applies: bool| {
+            move |access: &Access| match access.kind {
+                Kind::Call if access.node == 1 => Fate::Refuse,
+                Kind::Read if access.node == 0 => Fate::Hold(secs(60)),
+                _ if access.node == 0 && is_applying(access) && !applies => Fate::Postpone(secs(600)),
+                _ => Fate::Pass,
+            }
+        };
+        cluster.client(0).put("a", "old", 0).await.unwrap();
+        cluster.decide(fate(false));
+        depose_unnoticed(cluster).await;
+        cluster.client(1).put("a", "new", 0).await.unwrap();
+        applied(cluster).await;
+        cluster.decide(fate(true));
+        sleep(secs(2)).await;
+        assert_eq!(cluster.client(2).get("a").await, Ok(Some("new".into())));
+    });
+}
+
+/// A tool of an older release knows no lanes. It removes the applier row, and copies all other rows of its backup.
+#[test]
+fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
+    run(async |cluster| {
+        cluster.once(Fate::Hold(secs(3)), is_applying);
+        cluster.client(0).put("a", "", 0).await.unwrap();
+        sleep(secs(1)).await;
+        cluster.kill(0);
+        let write = |key, edit| Step::Write(key, edit, Lifetime::Forever);
+        cluster.tamper(|stored| {
+            let copy = |lane: Bytes| write(lane.clone(), Edit::Put(stored.get(&lane).unwrap()));
+            for then in [vec![write(layout().applier(), Edit::Remove)], layout().lanes().map(copy).collect()] {
+                stored.run(&fence_appliers(Program { then, ..Program::default() }));
+            }
+        });
+        sleep(secs(3)).await;
+        assert!(!has_row(cluster, &layout().current(b"a")));
+    });
 }
 
 #[test]
