@@ -27,5 +27,7 @@ pub use format::{
     grpc::{Socket, Spawner},
     proto, rows,
 };
-pub use host::{Host, Node, Pending, Permit, Pool, REQUEST_BYTES, RowPage, Space, Storage};
+pub use host::{
+    Host, Node, Pending, Permit, Pool, Queue, REQUEST_BYTES, Recency, Recent, RowPage, Scan, Space, Storage,
+};
 pub use prost::Message;

@@ -102,6 +102,11 @@ impl Pool {
         self.free.available_permits() >= count + self.size / 2
     }
 
+    /// Whether a quarter of the pool stays free without `count`, or nothing is taken.
+    pub fn leaves_a_quarter(&self, count: usize) -> bool {
+        self.free.available_permits() >= self.size.min(count + self.size / 4)
+    }
+
     pub fn take(&self, count: usize) -> Result<Share, Full> {
         let count = u32::try_from(count).map_err(|_| Full)?;
         self.free.clone().try_acquire_many_owned(count).map(|permit| Share(Some(permit))).map_err(|_| Full)

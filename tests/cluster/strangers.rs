@@ -96,7 +96,7 @@ fn a_stranger_ends_neither_store_nor_prophet() {
     let shard = ShardId(asked(&node, "/shards")["shards"][0]["shard-id"].as_u64().unwrap());
     let range = KeyRange { start: b"z".to_vec(), end: b"a".to_vec() };
     let op = Op::scan(range, 10, 1000);
-    let reversed = Request::Data(DataRequest { shard, epoch: Epoch::FIRST, timeout: Duration::from_secs(1), op });
+    let reversed = Request::Data(DataRequest::new(shard, Epoch::FIRST, Duration::from_secs(1), op));
     let mut client = Stranger::knock(&node.plan.address_at(20002), Channel::Client, ClusterId::NONE);
     let answer = client.ask(1, reversed);
     assert!(matches!(answer, Response::Data(DataReply::Refused(Refusal::Unavailable(_)))), "{answer:?}");

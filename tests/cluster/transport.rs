@@ -390,12 +390,12 @@ async fn a_body_too_large_for_a_frame_is_dropped() {
     let small = NetworkLimits { frame_bytes_max: 100, ..limits() };
     let mut a = Node::start_at(identity(1, 9, 1), free_address(), small).await;
     let key = Bytes::from(vec![0; 100]);
-    let request = Request::Data(matrixkv::wire::DataRequest {
-        shard: ShardId(1),
-        epoch: Default::default(),
-        timeout: Default::default(),
-        op: matrixkv::wire::Op::get(key),
-    });
+    let request = Request::Data(matrixkv::wire::DataRequest::new(
+        ShardId(1),
+        Default::default(),
+        Default::default(),
+        matrixkv::wire::Op::get(key),
+    ));
     let body = Body::Request { call: CallId(1), request };
     a.network.send(Channel::Client, &free_address(), body.clone());
     assert_eq!(a.dropped().await, body);
@@ -496,7 +496,7 @@ async fn a_node_that_leaves_answers_pings_until_its_last_write_is_answered() {
     let (mut caller, mut leaver) = (Node::start(identity(1, 7, 1)).await, Node::start(identity(2, 7, 1)).await);
     let ask = |call, request| Body::Request { call: CallId(call), request };
     let (op, timeout) = (Op::set("k".into(), "v".into()), PATIENCE);
-    let write = ask(1, Request::Data(DataRequest { shard: ShardId(1), epoch: Epoch::FIRST, timeout, op }));
+    let write = ask(1, Request::Data(DataRequest::new(ShardId(1), Epoch::FIRST, timeout, op)));
     caller.network.send(Channel::Client, &leaver.address, write);
     let (_, via, _) = leaver.message().await;
     let network = leaver.network.clone();

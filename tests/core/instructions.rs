@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     fn request(&mut self, ticket: Ticket, op: Op) {
-        let request = DataRequest { shard: SHARD, epoch: Epoch::FIRST, timeout: Duration::from_secs(5), op };
+        let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), op);
         self.0[0].inbox.push(Input::Request { ticket, arrived: NOW, request });
     }
 

@@ -101,7 +101,7 @@ impl Cluster {
     /// Makes `leader` lead all shards. The nodes in `unaware` do not hear of it.
     pub fn elect(&self, leader: usize, unaware: &[usize]) {
         let mut state = self.world.state();
-for (place, node) in state.nodes.iter_mut().enumerate() {
+        for (place, node) in state.nodes.iter_mut().enumerate() {
             if !unaware.contains(&place) {
                 node.leader = leader;
             }
@@ -146,10 +146,9 @@ for (place, node) in state.nodes.iter_mut().enumerate() {
         let node = Box::new(Node { world: self.world.clone(), place });
         let layer = Arc::new(Layer::new(node.clone(), node, &self.world.config, None));
         let process = Handle::current().create_node().build();
+        self.world.state().nodes[place].replicas.clear();
         self.world.state().nodes[place].process = Some((process.clone(), layer.clone()));
-        process.spawn(async move {
-layer.supervise().await
-        });
+        process.spawn(async move { layer.supervise().await });
     }
 
     /// As [`Self::restore`], for a recovery from a lost majority.

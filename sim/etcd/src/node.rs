@@ -9,7 +9,7 @@ use matrixkv_base::{
     types::{ClusterVersion, Instant, KeyRange},
     wire::{Edit, Program, Ran, ScanDetail},
 };
-use matrixkv_etcd::{Cause, Error, Host, Pending, Permit, Pool, RowPage, Space, Storage};
+use matrixkv_etcd::{Cause, Error, Host, Pending, Permit, Pool, Queue, Recency, Recent, RowPage, Scan, Space, Storage};
 
 use crate::world::{Access, Kind, World};
 
@@ -71,10 +71,15 @@ impl Host for Node {
 
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let size = self.world.config.limits.bodies_bytes_max();
-        let pool = pool as usize;
+        let spare = if matches!(pool, Pool::Lists) { size / 4 } else { 0 };
+        let pool = match pool {
+            Pool::Requests => 0,
+            Pool::Answers | Pool::Lists => 1,
+            Pool::Events => 2,
+        };
         let bytes = bytes.min(size);
         let node = &mut self.world.state().nodes[self.place];
-        if node.memory[pool] + bytes > size {
+        if node.memory[pool] > 0 && node.memory[pool] + bytes + spare > size {
             return None;
         }
         node.memory[pool] += bytes;
@@ -164,7 +169,7 @@ impl Host for Node {
 }
 
 impl Node {
-    /// The first rows of `range` in one shard.
+    /// The first rows of `range` in one shard, which this node's replica then has too.
     async fn page(
         &self,
         range: KeyRange,
@@ -173,47 +178,105 @@ impl Node {
         bytes_max: usize,
     ) -> Result<RowPage, Error> {
         let access = Access { node: self.place, kind: Kind::Read, keys: vec![range.start.clone().into()] };
+        let began = self.now();
         let world = self.world.clone();
         let read = async move {
             let rows = &world.state().rows;
-            Ok(rows.page(&range, detail, rows_max, bytes_max, rows.now()))
+            Ok((rows.page(&range, detail, rows_max, bytes_max, rows.now()), rows.shard_of(&range.start), rows.now()))
         };
-        self.world.carry(access, self.world.config.limits.request_deadline, read).await
+        let (page, shard, moment) = self.world.carry(access, self.world.config.limits.request_deadline, read).await?;
+        let replicas = &mut self.world.state().nodes[self.place].replicas;
+        let replica = replicas.entry((shard.start, shard.end)).or_default();
+        replica.confirmed = replica.confirmed.max(began);
+        replica.moment = replica.moment.max(moment);
+        Ok(page)
     }
 
-    async fn all(&self, range: KeyRange) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        Ok(self.scan(range, ScanDetail::Values, usize::MAX, usize::MAX).await?.0)
+    /// As [`Self::page`], from this node's replica if that is recent enough. A replica mostly lags as far as it may.
+    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: Recency) -> Result<Recent<RowPage>, Error> {
+        let local = {
+            let state = &mut *self.world.state();
+            let shard = state.rows.shard_of(&range.start);
+            let replica = state.nodes[self.place].replicas.get_mut(&(shard.start, shard.end));
+            replica.filter(|replica| replica.confirmed > recency.required).map(|replica| {
+                if state.rng.chance(0.2) {
+                    replica.moment = state.rng.between(replica.moment, state.rows.now());
+                }
+                (state.rows.page(&range, scan.detail, scan.rows_max, scan.bytes_max, replica.moment), replica.confirmed)
+            })
+        };
+        let Some((rows, as_of)) = local else {
+            return Ok(Recent {
+                rows: self.page(range, scan.detail, scan.rows_max, scan.bytes_max).await?,
+                as_of: None,
+            });
+        };
+        if as_of <= recency.wanted {
+            let node = self.clone();
+            madsim::task::spawn(async move { node.page(range, ScanDetail::Keys, 1, 1).await });
+        }
+        Ok(Recent { rows, as_of: Some(as_of) })
+    }
+
+    /// The rows of as many shards as it takes.
+    async fn pages(&self, mut rest: Scan, recency: Option<Recency>) -> Result<Recent<RowPage>, Error> {
+        let mut rows = Vec::new();
+        let mut as_of = None;
+        loop {
+            let range = rest.range.clone();
+            let page = match recency {
+                Some(recency) => self.recent_page(range, &rest, recency).await?,
+                None => {
+                    Recent { rows: self.page(range, rest.detail, rest.rows_max, rest.bytes_max).await?, as_of: None }
+                }
+            };
+            as_of = as_of.into_iter().chain(page.as_of).min();
+            let (more, next) = page.rows;
+            rest.rows_max -= more.len();
+            rest.bytes_max = rest.bytes_max.saturating_sub(bytes_of(&more));
+            rows.extend(more);
+            match next {
+                Some(next) if rest.rows_max > 0 && rest.bytes_max > 0 => rest.range.start = next.into(),
+                next => return Ok(Recent { rows: (rows, next), as_of }),
+            }
+        }
+    }
+
+    async fn all(&self, range: KeyRange, recency: Option<Recency>) -> Result<Recent<Vec<(Bytes, Bytes)>>, Error> {
+        let scan =
+            Scan { range, detail: ScanDetail::Values, rows_max: usize::MAX, bytes_max: usize::MAX, queue: Queue::Node };
+        let Recent { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
+        Ok(Recent { rows, as_of })
     }
 }
 
 impl Storage for Node {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
-        async move { Ok(self.all(KeyRange::of_key(&key)).await?.pop().map(|(_, value)| value)) }.boxed()
+        async move { Ok(self.all(KeyRange::of_key(&key), None).await?.rows.pop().map(|(_, value)| value)) }.boxed()
     }
 
-    fn scan(&self, mut range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
+    fn scan(&self, scan: Scan) -> Pending<'_, RowPage> {
+        async move { Ok(self.pages(scan, None).await?.rows) }.boxed()
+    }
+
+    fn get_recent(&self, key: Bytes, recency: Recency) -> Pending<'_, Recent<Option<Bytes>>> {
         async move {
-            let mut rows = Vec::new();
-            loop {
-                let bytes = bytes_of(&rows);
-                if rows.len() >= rows_max || bytes >= bytes_max {
-                    return Ok((rows, Some(range.start.into())));
-                }
-                let (more, next) = self.page(range.clone(), detail, rows_max - rows.len(), bytes_max - bytes).await?;
-                rows.extend(more);
-                let Some(next) = next else { return Ok((rows, None)) };
-                range.start = next.into();
-            }
+            let Recent { mut rows, as_of } = self.all(KeyRange::of_key(&key), Some(recency)).await?;
+            Ok(Recent { rows: rows.pop().map(|(_, value)| value), as_of })
         }
         .boxed()
     }
 
+    fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>> {
+        self.pages(scan, Some(recency)).boxed()
+    }
+
     fn size(&self, range: KeyRange) -> Pending<'_, u64> {
-        async move { Ok(bytes_of(&self.all(range).await?) as u64) }.boxed()
+        async move { Ok(bytes_of(&self.all(range, None).await?.rows) as u64) }.boxed()
     }
 
     fn count(&self, range: KeyRange) -> Pending<'_, u64> {
-        async move { Ok(self.all(range).await?.len() as u64) }.boxed()
+        async move { Ok(self.all(range, None).await?.rows.len() as u64) }.boxed()
     }
 
     fn transact(&self, program: Program, space: Space) -> Pending<'_, Ran> {

@@ -24,8 +24,13 @@ const KEYS: u64 = 12;
 /// In seconds.
 const TTLS: [i64; 4] = [2, 3, 6, 15];
 /// Each threshold with a value at which few keys reach it.
-const SMALL: [(&str, u64); 5] =
-    [("etcd-apply-keys", 2), ("etcd-long-lease-seconds", 2), ("etcd-page-rows", 2), ("etcd-part-bytes", 150), ("etcd-tail-bytes", 4000)];
+const SMALL: [(&str, u64); 5] = [
+    ("etcd-apply-keys", 2),
+    ("etcd-long-lease-seconds", 2),
+    ("etcd-page-rows", 2),
+    ("etcd-part-bytes", 150),
+    ("etcd-tail-bytes", 4000),
+];
 
 /// Runs one seed. The error says what must not be.
 pub fn search(seed: u64) -> Result<(), String> {

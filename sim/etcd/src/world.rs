@@ -1,7 +1,7 @@
 //! The state that the nodes of a cluster and their test share, and the fate of each access to it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -14,7 +14,7 @@ use madsim::{
 };
 use matrixkv_base::{
     config::Config,
-    types::{ClusterVersion, Rng},
+    types::{self, ClusterVersion, Rng},
 };
 use matrixkv_etcd::{Cause, Error, Layer};
 
@@ -91,6 +91,15 @@ pub enum Fate {
 
 pub(crate) type Fates = Box<dyn FnMut(&Access) -> Fate + Send>;
 
+/// A node's copy of a shard.
+#[derive(Default)]
+pub(crate) struct Replica {
+    /// When its last linearizable read began, by the clock of its node.
+    pub confirmed: types::Instant,
+    /// It has the rows of this moment.
+    pub moment: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct NodeState {
     /// `None` while the node is dead.
@@ -100,6 +109,8 @@ pub(crate) struct NodeState {
     /// The node that it takes for the leader of all shards.
     pub leader: usize,
     pub is_isolated: bool,
+    /// By the start and the end of their shards.
+    pub replicas: BTreeMap<(Vec<u8>, Vec<u8>), Replica>,
     /// The bytes that it has taken of each pool.
     pub memory: [usize; 3],
 }
@@ -141,12 +152,12 @@ impl World {
             oracle: Oracle::default(),
             nodes: Vec::new(),
             leader: 0,
- term: 1,
+            term: 1,
             fates: Box::new(|_| Fate::Pass),
             rng: Rng::new(setup.seed),
             is_disk_full: false,
             restored: 0,
-recoveries: 0,
+            recoveries: 0,
         };
         World { setup, config, began: Instant::now(), network, state: Mutex::new(state) }
     }

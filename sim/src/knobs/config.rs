@@ -26,8 +26,8 @@ impl Knobs {
             return String::new();
         }
         let retention = self.etcd_retention.as_millis();
-// By the usual threshold no lease of the workload would get a checkpoint.
-let has_checkpoints = self.thresholds.contains_key("etcd-long-lease-seconds");
+        // By the usual threshold no lease of the workload would get a checkpoint.
+        let has_checkpoints = self.thresholds.contains_key("etcd-long-lease-seconds");
         format!(
             "[etcd]\naddr = \"{bind}:{port}\"\nadvertise-addr = \"{host}:{port}\"\nlease-checkpoints = {has_checkpoints}\n\
              auto-compaction-retention = \"{retention}ms\"\n",

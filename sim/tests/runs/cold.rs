@@ -101,7 +101,7 @@ impl Node {
     fn ask(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Answer> {
         let arrived = self.now;
         let request = |(ticket, op)| {
-            let request = DataRequest { shard: SHARD, epoch: Epoch::FIRST, timeout: Duration::from_secs(5), op };
+            let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), op);
             Input::Request { ticket: Ticket(ticket), arrived, request }
         };
         let requests: Vec<_> = (0..).zip(ops).map(request).collect();

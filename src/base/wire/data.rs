@@ -202,6 +202,17 @@ pub struct DataRequest {
     pub timeout: Duration,
     /// The operation.
     pub op: Op,
+    /// Whether a get or a scan takes the rows that the replica has applied, without a read index. Such a read is not
+    /// linearizable. Only a node's own store gets one, so no message has this field.
+    #[serde(skip)]
+    pub is_local: bool,
+}
+
+impl DataRequest {
+    /// A request that is not [local](Self::is_local).
+    pub fn new(shard: ShardId, epoch: Epoch, timeout: Duration, op: Op) -> DataRequest {
+        DataRequest { shard, epoch, timeout, op, is_local: false }
+    }
 }
 
 /// The reply to a [`DataRequest`]: it is done, it did not happen, or it may have.

@@ -123,7 +123,7 @@ impl Layer {
             keyspace = Box::pin(self.own_or_inherited(keyspace)).await?;
         }
         keyspace.follow();
-        Ok(Session { caller, keyspace })
+        Ok(Session { caller, keyspace, patience: self.shared.limits.deadline })
     }
 
     /// Keeps the leases of all keyspaces running, which must expire although no client comes. A node looks for leases while

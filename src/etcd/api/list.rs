@@ -41,15 +41,20 @@ pub(crate) struct LongList {
 }
 
 /// Answers an [ascending](RangeRequest::is_ascending) request. The response of a long list lacks its keys.
-pub(crate) async fn read(mirror: &Mirror, request: &RangeRequest) -> Result<(RangeResponse, Option<LongList>), Error> {
-    let draft = Draft::new(View::new(mirror));
+pub(crate) async fn read(
+    draft: &Draft<'_>,
+    request: &RangeRequest,
+) -> Result<(RangeResponse, Option<LongList>), Error> {
+    let mirror = draft.view.mirror;
     request.check_revision(&draft.view).await?;
-    // One key beyond the limit shows that there are more.
-    let mut listing = Listing::new(&draft, request, request.keys_max().saturating_add(1));
+    let mut listing = Listing::new(draft, request, request.keys_wanted());
     let mut response = RangeResponse::default();
-    let mut budget = Some(Budget::new(mirror.host(), Pool::Answers, SHORT_PAGES * mirror.limits().part_bytes));
+    let mut budget = Some(Budget::new(mirror.host(), Pool::Lists, SHORT_PAGES * mirror.limits().part_bytes));
     let (mut keys, mut bytes) = (0, 0);
-    while let Some(page) = next_page(mirror, &mut listing).await? {
+    loop {
+        // Lists that waited with their first pages in memory could wait for each other.
+        let make_long = || (budget, response.kvs) = (None, Vec::new());
+        let Some(page) = next_page(mirror, &mut listing, make_long).await? else { break };
         for kv in page {
             response.more = keys == request.keys_max();
             if response.more {
@@ -89,12 +94,12 @@ impl LongList {
             grpc::set_length(&mut first, opening.len() - PREFIX_BYTES + self.bytes);
         }
         out.send(first.into()).await?;
-        let draft = Draft::new(View::new(mirror));
+        let draft = Draft::new(View::new(mirror, mirror.limits().deadline));
         let mut listing = Listing::new(&draft, &self.request, self.keys);
         let (mut keys, mut bytes) = (0, 0);
         while keys < self.keys {
             let permit = wait_for_memory(mirror).await;
-            let page = next_page(mirror, &mut listing).await?;
+            let page = next_page(mirror, &mut listing, || {}).await?;
             let page_bytes: usize = page.iter().flatten().map(|kv| message::encoded_len(KVS_FIELD, kv)).sum();
             bytes += page_bytes;
             // The client must not get the last byte of a wrong answer.
@@ -121,12 +126,21 @@ impl LongList {
 }
 
 /// A failure costs the client all pages so far, so a passing one is waited out until the deadline.
-async fn next_page(mirror: &Mirror, listing: &mut Listing<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
+async fn next_page(
+    mirror: &Mirror,
+    listing: &mut Listing<'_>,
+    mut free_memory: impl FnMut(),
+) -> Result<Option<Vec<KeyValue>>, Error> {
     let (host, deadline) = (mirror.host(), mirror.host().now() + mirror.limits().deadline);
     let is_passing = |why: &Error| why.is_transient() || why.is(Cause::NoMemory);
     loop {
         match listing.next().await {
-            Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => host.sleep(PAUSE).await,
+            Err(why) if is_passing(&why) && listing.count > 0 && host.now() < deadline => {
+                if why.is(Cause::NoMemory) {
+                    free_memory();
+                }
+                host.sleep(PAUSE).await;
+            }
             outcome => return outcome,
         }
     }

@@ -23,6 +23,7 @@ use super::{
     peer::Peer,
     session::Session,
     streams::{self, Work},
+    unary::{MEMORY_PAUSE, Ranged},
 };
 use crate::{
     format::{
@@ -44,6 +45,8 @@ pub struct Connection {
 /// The response of a call with one request.
 enum Single {
     Whole(Bytes),
+    /// In the form that its client wants, and counted in the memory.
+    Finished(Bytes),
     InPieces(Session, Box<Work>),
 }
 
@@ -136,28 +139,34 @@ impl Connection {
             let work = if route.method == Method::Watch { Work::Watch(requests) } else { Work::KeepAlive(requests) };
             return Ok(with_type(content_type, streams::begin(session, work, wishes, self.backlog.clone())?));
         }
-        let mut response = match self.single(headers, route, requests, wishes).await? {
-            Single::Whole(response) => response,
+        let response = match self.single(headers, route, requests, wishes).await? {
+            // A write has happened by now, so its client must not hear that it was refused.
+            Single::Whole(response) => self.finish(response, wishes, Pool::Answers).ok_or(Status::TIMED_OUT)?,
+            Single::Finished(response) => response,
             Single::InPieces(session, work) => {
                 return Ok(with_type(content_type, streams::begin(session, *work, wishes, self.backlog.clone())?));
             }
         };
-        if let Some(fields) = wishes.json {
-            let mut text = Vec::new();
-            json::write(&response[PREFIX_BYTES..], fields, &mut text);
-            response = text.into();
-        }
-        if response.len() > Budget::UNCOUNTED {
-            // A write has happened by now, so its client must not hear that it was refused.
-            let refusal = if route.method == Method::Range { Status::TOO_MANY_REQUESTS } else { Status::TIMED_OUT };
-            let permit = host.memory(Pool::Answers, response.len()).ok_or(refusal)?;
-            response = self.backlog.track(holding(response, permit), host.now());
-        }
         if wishes.json.is_some() {
             return Ok(with_type(content_type, response.into()));
         }
         let frames = [Frame::data(response), Frame::trailers(grpc::trailers(None))].map(Ok::<_, Infallible>);
         Ok(with_type(content_type, Body::new(StreamBody::new(stream::iter(frames)))))
+    }
+
+    /// Makes a framed response ready to be sent, if `pool` has the memory to keep it until its client has read it.
+    fn finish(&self, mut response: Bytes, wishes: Wishes, pool: Pool) -> Option<Bytes> {
+        let host = &self.layer.shared.host;
+        if let Some(fields) = wishes.json {
+            let mut text = Vec::new();
+            json::write(&response[PREFIX_BYTES..], fields, &mut text);
+            response = text.into();
+        }
+        if response.len() <= Budget::UNCOUNTED {
+            return Some(response);
+        }
+        let permit = host.memory(pool, response.len())?;
+        Some(self.backlog.track(holding(response, permit), host.now()))
     }
 
     /// Answers a call with one request.
@@ -191,7 +200,11 @@ impl Connection {
         if route.method == Method::Status {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(Single::Whole);
         }
-        let session = layer.session(caller).await?;
+        let mut session = layer.session(caller).await?;
+        let host = &*layer.shared.host;
+        if let Some(deadline) = wishes.deadline {
+            session.patience = deadline.since(host.now());
+        }
         if wishes.needs_leader {
             demand_leader(session.mirror())?;
         }
@@ -206,12 +219,22 @@ impl Connection {
         if route.method != Method::Range {
             return session.call(route, request).await.map(Single::Whole);
         }
-        let (response, long) = session.range(route, request).await?;
-        drop(in_flight);
-        Ok(match long {
-            None => Single::Whole(response),
-            Some(list) => Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))),
-        })
+        let mut deadline = None;
+        loop {
+            let Ranged { response, pool, long } = session.range(route, request.clone()).await?;
+            if let Some(list) = long {
+                drop(in_flight);
+                return Ok(Single::InPieces(session, Box::new(Work::List(response, Box::new(list)))));
+            }
+            // A response that waited for its memory would not be counted meanwhile, so it is read again.
+            if let Some(response) = self.finish(response, wishes, pool) {
+                return Ok(Single::Finished(response));
+            }
+            if host.now() >= *deadline.get_or_insert(host.now() + session.patience) {
+                return Err(Status::TOO_MANY_REQUESTS);
+            }
+            host.sleep(MEMORY_PAUSE).await;
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The sender of a request, with its keyspace.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -13,6 +13,8 @@ use crate::{
 pub(crate) struct Session {
     pub caller: Box<dyn Caller>,
     pub keyspace: Arc<Keyspace>,
+    /// The time for which a read waits for memory.
+    pub patience: Duration,
 }
 
 impl Session {

@@ -1,5 +1,7 @@
 //! The calls with one request and one response, and the stream of keep-alives.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
 use prost::Message;
@@ -19,7 +21,8 @@ use crate::{
         grpc::{decode, frame},
         proto::*,
     },
-    mvcc::{Draft, View, txn},
+    host::Pool,
+    mvcc::{Draft, View, read_ahead, txn},
     write::routing,
 };
 
@@ -28,39 +31,72 @@ const READ_TRIES: usize = 4;
 /// Keep-alives of one stream that are under way at once.
 const RENEWALS_AT_ONCE: usize = 64;
 
-/// Runs a read on this node. One of the newest revision begins again if a compaction overtakes it.
-async fn reread<T, F: Future<Output = Result<T, Error>>>(
-    names_revision: bool,
-    read: impl Fn() -> F,
-) -> Result<T, Error> {
-    for _ in 0..READ_TRIES {
-        match read().await {
-            Err(why) if why.is(Cause::Compacted) && !names_revision => {}
-            outcome => return outcome,
-        }
-    }
-    Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
+/// The pause before a read that has found no memory begins again.
+pub(super) const MEMORY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The answer to a range request.
+pub(crate) struct Ranged {
+    /// Framed. That of a long list lacks its keys.
+    pub response: Bytes,
+    /// Where it counts until its client has read it.
+    pub pool: Pool,
+    pub long: Option<LongList>,
 }
 
 impl Session {
-    /// Answers a range request, with a framed response. That of a long list lacks its keys.
-    pub async fn range(&self, route: &Route, request: Bytes) -> Result<(Bytes, Option<LongList>), Status> {
+    /// Runs a read on this node. It waits for memory, and one of the newest revision begins again if a compaction overtakes it.
+    async fn reread<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        txn: &TxnRequest,
+        read: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let host = self.mirror().host();
+        let mut deadline = None;
+        let mut overtaken = 0;
+        while overtaken < READ_TRIES {
+            match read().await {
+                Err(why) if why.is(Cause::Compacted) && !txn.names_revision() => overtaken += 1,
+                Err(why)
+                    if why.is(Cause::NoMemory) && host.now() < *deadline.get_or_insert(host.now() + self.patience) =>
+                {
+                    host.sleep(MEMORY_PAUSE).await;
+                }
+                outcome => return outcome,
+            }
+        }
+        Err(Error::unavailable("compactions overtake this read; ask for fewer keys"))
+    }
+
+    /// A draft for `txn`, which only reads.
+    async fn draft_for(&self, txn: &TxnRequest) -> Result<Draft<'_>, Error> {
+        let view = View::new(self.mirror(), self.patience);
+        read_ahead(&view, txn).await?;
+        Ok(Draft::new(view))
+    }
+
+    pub async fn range(&self, route: &Route, request: Bytes) -> Result<Ranged, Status> {
         let (bytes, range) = (request.len(), decode::<RangeRequest>(request)?);
+        let pool = if range.range_end.is_empty() { Pool::Answers } else { Pool::Lists };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
         let txn = TxnRequest::of(RequestOp { request_range: Some(range), ..RequestOp::default() });
         let (key, mut long) = (txn.first_key(), None);
         if !is_list {
             let answer = Box::pin(self.kv(Method::Range, txn, bytes));
-            return Ok((self.caller.measure(route.kind, key, bytes, answer).await?, None));
+            return Ok(Ranged {
+                response: self.caller.measure(route.kind, key, bytes, answer).await?,
+                pool,
+                long: None,
+            });
         }
         let answer = Box::pin(async {
             self.check(&txn)?;
             let range = txn.success[0].request_range.as_ref().expect("it was just made");
             let response;
-            (response, long) = reread(range.revision > 0, || list::read(self.mirror(), range)).await?;
+            (response, long) =
+                self.reread(&txn, || async { list::read(&self.draft_for(&txn).await?, range).await }).await?;
             Ok(frame(&response))
         });
-        Ok((self.caller.measure(route.kind, key, bytes, answer).await?, long))
+        Ok(Ranged { response: self.caller.measure(route.kind, key, bytes, answer).await?, pool, long })
     }
 
     /// Answers any other call in the keyspace, with a framed response.
@@ -96,8 +132,8 @@ impl Session {
     pub async fn transact(&self, method: Method, txn: TxnRequest, bytes: usize) -> Result<TxnResponse, Status> {
         self.check(&txn)?;
         if !txn.may_write() {
-            let read = || async { txn::run(&mut Draft::new(View::new(self.mirror())), &txn, &|_| false).await };
-            return Ok(reread(txn.names_revision(), read).await?);
+            let read = || async { txn::run(&mut self.draft_for(&txn).await?, &txn, &|_| false).await };
+            return Ok(self.reread(&txn, read).await?);
         }
         if bytes > self.mirror().limits().request_bytes {
             return Err(Status::TOO_LARGE);

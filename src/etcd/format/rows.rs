@@ -272,6 +272,16 @@ impl Rows {
         self.key(b'k', &[], key)
     }
 
+    /// The current rows of the keys in `range`.
+    pub(crate) fn current_range(&self, range: &KeyRange) -> KeyRange {
+        let end = if range.end.is_empty() {
+            KeyRange::of_prefix(&self.current(&[])).end
+        } else {
+            self.current(&range.end).into()
+        };
+        KeyRange { start: self.current(&range.start).into(), end }
+    }
+
     /// The log row that ends at `revision`.
     pub fn log(&self, revision: i64) -> Bytes {
         self.key(b'l', &[revision as u64], &[])

@@ -38,6 +38,11 @@ impl<'a> Budget<'a> {
         Ok(())
     }
 
+    /// The bytes count until these are dropped.
+    pub fn into_permits(self) -> Vec<Permit<'static>> {
+        self.permits
+    }
+
     /// Later calls of [`Self::take`] may use these bytes again.
     pub fn give_back(&mut self, bytes: usize) {
         self.bytes -= bytes;

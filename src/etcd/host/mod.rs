@@ -18,7 +18,7 @@ pub(crate) use self::{
 };
 pub use self::{
     limits::REQUEST_BYTES,
-    storage::{RowPage, Space, Storage},
+    storage::{Queue, Recency, Recent, RowPage, Scan, Space, Storage},
 };
 
 /// The outcome of a request.
@@ -108,6 +108,8 @@ pub enum Pool {
     Requests,
     /// For answers that their clients have not read.
     Answers,
+    /// The same for lists, which must leave a quarter of that pool to the other answers unless it is all free.
+    Lists,
     /// For events that their watchers have not read, and for long lists.
     Events,
 }

@@ -4,13 +4,14 @@
 use std::{collections::BTreeSet, mem, ops::Bound};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::{TryStreamExt, stream::FuturesOrdered};
 use matrixkv_base::{probe::probe, types::KeyRange, wire::Edit};
 use prost::Message;
 
 use super::{
     overlay::Changes,
-    view::{Page, View, Want},
+    page::{Page, Want},
+    view::View,
 };
 use crate::format::{
     Error,
@@ -18,8 +19,8 @@ use crate::format::{
     rows::{LogRow, PartBounds},
 };
 
-/// Keys that are read at once.
-pub(super) const KEYS_AT_ONCE: usize = 128;
+/// Keys that are read at once, at most. A round has about as many commands.
+const KEYS_AT_ONCE: usize = 512;
 
 pub(crate) struct Draft<'a> {
     pub view: View<'a>,
@@ -34,12 +35,24 @@ pub(crate) struct Draft<'a> {
     events: Vec<Event>,
     event_bytes: usize,
     parts: Vec<PartBounds>,
+    /// For the next [`Self::get_some`].
+    keys_at_once: usize,
 }
 
 impl<'a> Draft<'a> {
     pub fn new(view: View<'a>) -> Draft<'a> {
         let (known, deleted, events, parts) = Default::default();
-        Draft { view, revisions: 0, is_revision_open: false, known, deleted, events, event_bytes: 0, parts }
+        Draft {
+            view,
+            revisions: 0,
+            is_revision_open: false,
+            known,
+            deleted,
+            events,
+            event_bytes: 0,
+            parts,
+            keys_at_once: KEYS_AT_ONCE,
+        }
     }
 
     /// The revision that reads see, which includes the changes of the open one.
@@ -91,16 +104,34 @@ impl<'a> Draft<'a> {
         self.deleted.iter().any(|range| range.contains(key))
     }
 
-    /// Reads keys together that would else be read one after the other, as far as the memory of a page has room.
+    /// The contents of the first `keys`, at least of one, as far as the memory of a page has room. They are read together.
+    pub(super) async fn get_some(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
+        let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.keys_at_once).map(|key| self.get(key)));
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        while bytes <= self.view.mirror.limits().part_bytes
+            && let Some(kv) = reads.try_next().await?
+        {
+            bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
+            found.push(kv);
+        }
+        // The other reads are wasted, so fewer begin the next time.
+        let keys_at_once = if reads.is_empty() { 2 * self.keys_at_once } else { found.len() };
+        drop(reads);
+        self.keys_at_once = keys_at_once.min(KEYS_AT_ONCE);
+        Ok(found)
+    }
+
+    /// Reads keys together that would else be read one after the other.
     pub async fn read_ahead(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Error> {
-        let (keys, mut bytes) = (Vec::from_iter(keys), 0);
-        for keys in keys.chunks(KEYS_AT_ONCE) {
-            let found = try_join_all(keys.iter().map(|key| self.get(key))).await?;
+        let mut keys = &Vec::from_iter(keys)[..];
+        let mut bytes = 0;
+        while !keys.is_empty() && bytes <= self.view.mirror.limits().part_bytes {
+            let found = self.get_some(keys).await?;
             bytes += found.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
-            self.known.extend(keys.iter().cloned().zip(found));
-            if bytes > self.view.mirror.limits().part_bytes {
-                break;
-            }
+            let (read, rest) = keys.split_at(found.len());
+            self.known.extend(read.iter().cloned().zip(found));
+            keys = rest;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use matrixkv_base::{invariant::invariant, types::Instant};
 
 use super::{
     log::{Batch, History, Tail, TailSize},
+    marks::Marks,
     overlay::Overlays,
 };
 use crate::format::rows::Head;
@@ -20,6 +21,7 @@ pub(super) struct Known {
     /// `None` before the first sync.
     head: Option<Head>,
     pub tail: Tail,
+    pub marks: Marks,
     pub history: History,
     pub overlays: Overlays,
     /// When a head was last read or committed.
@@ -89,6 +91,8 @@ impl Known {
     pub fn restart(&mut self, head: &Head, now: Instant) {
         self.head = Some(head.clone());
         self.tail = Tail::after(head.applied);
+        self.marks = Marks::default();
+        self.marks.add(head.applied, self.tail.start(), now);
         self.forget_history();
         self.confirm(now);
     }
@@ -105,6 +109,7 @@ impl Known {
         if self.tail.end < head.applied {
             self.tail = Tail::after(head.applied);
         }
+        self.marks.add(known.applied, self.tail.start(), now);
         self.confirm(now);
     }
 

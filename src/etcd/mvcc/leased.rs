@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use matrixkv_base::{types::KeyRange, wire::ScanDetail};
+use matrixkv_base::types::KeyRange;
 
-use super::{
-    draft::{Draft, KEYS_AT_ONCE},
-    mirror::Mirror,
-};
+use super::{draft::Draft, mirror::Mirror};
 use crate::{
     format::{Error, proto::KeyValue},
-    host::PAGE_ROWS,
+    host::{PAGE_ROWS, Scan},
 };
 
 /// Keys of each lease that are read ahead when many leases expire. Most leases have one.
 const KEYS_AHEAD: usize = 4;
+/// Keys of one lease that are read at once.
+const KEYS_AT_ONCE: usize = 128;
 
 /// The keys of a lease, ascending. A key may belong to it if it has an attachment, or an event after the mark.
 pub(crate) struct LeasedKeys {
@@ -72,29 +71,29 @@ impl LeasedKeys {
     async fn read_attachments(&mut self, mirror: &Mirror, rows_max: usize) -> Result<(), Error> {
         let Some(start) = self.next_row.take() else { return Ok(()) };
         let range = KeyRange { start: start.into(), end: KeyRange::of_prefix(&self.prefix).end };
-        let (rows, next) = mirror.storage().scan(range, ScanDetail::Keys, rows_max, mirror.limits().part_bytes).await?;
+        let (rows, next) = mirror.storage().scan(Scan::keys(range, rows_max, mirror.limits().part_bytes)).await?;
         self.candidates.extend(rows.into_iter().map(|(row, _)| row.slice(self.prefix.len()..)));
         self.next_row = next;
         Ok(())
     }
 
     /// Some more keys, perhaps none; `None` at the end.
-    pub async fn next(&mut self, draft: &Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
-        let mut keys = Vec::new();
+    pub async fn next(&mut self, draft: &mut Draft<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
         let unread = self.next_row.as_ref().map(|row| &row[self.prefix.len()..]);
-        while keys.len() < KEYS_AT_ONCE
-            && self.candidates.first().is_some_and(|key| unread.is_none_or(|unread| &key[..] < unread))
-        {
-            keys.extend(self.candidates.pop_first());
-        }
+        let are_next = self.candidates.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));
+        let keys = Vec::from_iter(are_next.take(KEYS_AT_ONCE).cloned());
         if keys.is_empty() {
             if self.next_row.is_none() {
                 return Ok(None);
             }
             self.read_attachments(draft.view.mirror, PAGE_ROWS.get()).await?;
             draft.view.note_progress();
+            return Ok(Some(Vec::new()));
         }
-        let found = try_join_all(keys.iter().map(|key| draft.get(key))).await?;
+        let found = draft.get_some(&keys).await?;
+        for key in &keys[..found.len()] {
+            self.candidates.remove(key);
+        }
         Ok(Some(found.into_iter().flatten().filter(|kv| kv.lease == self.lease).collect()))
     }
 }

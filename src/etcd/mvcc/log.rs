@@ -191,6 +191,11 @@ impl Tail {
         }
     }
 
+    /// The revision after which its first row begins.
+    pub fn start(&self) -> i64 {
+        self.batches.front().map_or(self.end, |batch| batch.row.after)
+    }
+
     pub fn has_key(&self, key: &[u8]) -> bool {
         self.cache.get(key).is_some()
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     probe::probe,
     types::{Instant, KeyRange},
-    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+    wire::{Edit, Lifetime, Program, Step, Test},
 };
 use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
@@ -21,10 +21,12 @@ use super::{
     counts::Counts,
     known::{Known, Lineage},
     log::{Batch, TailSize},
+    marks::Marks,
     overlay::Overlays,
     restore,
     shared::Shared,
     subscriptions::Subscriptions,
+    turns::Turns,
 };
 use crate::{
     format::{
@@ -33,7 +35,7 @@ use crate::{
         proto::{Event, KeyValue},
         rows::{Head, Rows, number_value},
     },
-    host::{Host, Limits, PAGE_ROWS, Space, Storage},
+    host::{Host, Limits, PAGE_ROWS, Queue, Scan, Space, Storage},
 };
 
 /// Pages of the log that one sync reads at most. Readers fetch the rest themselves.
@@ -51,11 +53,12 @@ pub(crate) struct Mirror {
     last_sync: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     counts: Counts,
+    turns: Turns,
 }
 
 impl Mirror {
     pub fn new(shared: Arc<Shared>, name: &str) -> Mirror {
-        shared.add_keyspace();
+        let number = shared.add_keyspace();
         Mirror {
             name: name.to_owned(),
             rows: Rows::of(name),
@@ -65,6 +68,7 @@ impl Mirror {
             last_sync: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
             counts: Counts::default(),
+            turns: Turns::new(shared.clone(), number),
             shared,
         }
     }
@@ -75,6 +79,15 @@ impl Mirror {
 
     pub fn subscriptions(&self) -> &Subscriptions {
         &self.subscriptions
+    }
+
+    pub(super) fn turns(&self) -> &Turns {
+        &self.turns
+    }
+
+    /// Looks at the marks that this node has known.
+    pub(super) fn marks<T>(&self, work: impl FnOnce(&Marks) -> T) -> T {
+        work(&self.lock().marks)
     }
 
     pub(super) fn counts(&self) -> &Counts {
@@ -200,9 +213,8 @@ impl Mirror {
             let (mut rows, mut has_all) = (Vec::new(), false);
             if before.is_some() {
                 let range = KeyRange { start: self.rows.log(end + 1).into(), end: KeyRange::of_key(&head_key).end };
-                let page =
-                    self.storage().scan(range, ScanDetail::Values, PAGE_ROWS.get() + 1, self.limits().part_bytes);
-                let (found, next) = page.await?;
+                let scan = Scan::values(range, PAGE_ROWS.get() + 1, self.limits().part_bytes).in_queue(Queue::None);
+                let (found, next) = self.storage().scan(scan).await?;
                 (rows, has_all) = (found, next.is_none());
             }
             let row = match rows.pop_if(|(key, _)| *key == head_key) {
@@ -281,7 +293,7 @@ impl Mirror {
         if let Ok(batches) = self.read_lately(revision, head) {
             return Ok(batches);
         }
-        let _reading = self.shared.log_reader_place().await;
+        let _reading = self.turns.read_log().await;
         // A reader ahead in the queue may have wanted the same rows.
         let epoch = match self.read_lately(revision, head) {
             Ok(batches) => return Ok(batches),
@@ -290,8 +302,8 @@ impl Mirror {
         probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let range =
             KeyRange { start: self.rows.log(revision + 1).into(), end: self.rows.log(head.revision + 1).into() };
-        let (rows, _) =
-            self.storage().scan(range, ScanDetail::Values, PAGE_ROWS.get(), self.limits().part_bytes).await?;
+        let scan = Scan::values(range, PAGE_ROWS.get(), self.limits().part_bytes).in_queue(self.turns.queue());
+        let (rows, _) = self.storage().scan(scan).await?;
         let mut batches: Vec<Arc<Batch>> = Vec::new();
         for (_, row) in rows {
             let batch = Batch::decode(row)?;
@@ -324,7 +336,7 @@ impl Mirror {
     /// A staged part of `batch`.
     pub async fn part(&self, batch: &Batch, number: usize) -> Result<Arc<Batch>, Error> {
         let key = self.rows.part(batch.row.after, batch.row.commits, number);
-        let _reading = self.shared.log_reader_place().await;
+        let _reading = self.turns.read_log().await;
         let epoch = {
             let (now, mut known) = (self.host().now(), self.lock());
             known.history.used_at = now;

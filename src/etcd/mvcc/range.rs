@@ -8,12 +8,14 @@ use matrixkv_base::{probe::probe, types::KeyRange};
 use super::{
     counts::Count,
     draft::Draft,
-    view::{Page, View, Want},
+    page::{Page, Want},
+    view::View,
 };
 use crate::{
     format::{
         Cause, Error,
         proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, key_range},
+        rows::Head,
     },
     host::{Budget, PAGE_ROWS},
 };
@@ -27,6 +29,10 @@ const KEYS_FACTOR: usize = 10;
 /// The rows to read for all keys of a request with this `range_end`.
 pub(crate) fn want_all(range_end: &[u8]) -> Want {
     if range_end.is_empty() { Want::Key } else { Want::Values(PAGE_ROWS.get()) }
+}
+
+fn want_keys() -> Want {
+    Want::Keys(KEYS_FACTOR * PAGE_ROWS.get())
 }
 
 /// The memory of `kv` in an answer.
@@ -75,6 +81,19 @@ impl RangeRequest {
         self.is_ascending() || self.sort_order == NO_ORDER && !self.has_filters()
     }
 
+    /// The keys that are read before the others are only counted. One beyond the limit shows that there are more.
+    pub(crate) fn keys_wanted(&self) -> usize {
+        if self.takes_first_keys() { self.keys_max().saturating_add(1) } else { usize::MAX }
+    }
+
+    /// The rows of a page, while so many more keys are `wanted`.
+    fn want(&self, wanted: usize) -> Want {
+        match want_all(&self.range_end) {
+            Want::Values(rows) if !self.has_filters() => Want::Values(rows.min(wanted)),
+            want => want,
+        }
+    }
+
     fn is_sorted_by_value(&self) -> bool {
         self.sort_target == 4
     }
@@ -116,10 +135,7 @@ impl<'a> Listing<'a> {
             self.rest = None;
             return Ok(None);
         }
-        let want = match want_all(&request.range_end) {
-            Want::Values(rows) if !request.has_filters() => Want::Values(rows.min(self.wanted)),
-            want => want,
-        };
+        let want = request.want(self.wanted);
         let Page { mut kvs, next } = self.draft.page(range, want, revision).await?;
         self.rest = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.count += kvs.len() as i64;
@@ -136,6 +152,27 @@ impl<'a> Listing<'a> {
     }
 }
 
+/// Reads the first page of a [`Listing`] before the head, and the first page of its count. Gives their bytes.
+pub(super) async fn read_ahead(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
+    let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
+    let mut bytes = 0;
+    if !request.count_only {
+        let want = request.want(request.keys_wanted());
+        let Some((page_bytes, next)) = view.read_ahead(&range, want).await? else { return Ok(0) };
+        bytes = page_bytes;
+        let Some(next) = next.filter(|_| want == Want::Values(request.keys_wanted())) else { return Ok(bytes) };
+        range.start = next;
+    }
+    let head = view.mirror.known().unwrap_or_else(Head::empty);
+    let at = (head.generation, if request.revision > 0 { request.revision } else { head.revision });
+    let counted = match view.mirror.counts().nearest(at, &range) {
+        Some(earlier) if earlier.range == range => return Ok(bytes),
+        Some(earlier) => KeyRange { end: range.start, ..earlier.range },
+        None => range,
+    };
+    Ok(bytes + view.read_ahead(&counted, want_keys()).await?.map_or(0, |(page_bytes, _)| page_bytes))
+}
+
 /// Answers `request`, whose revision is checked already.
 pub(crate) async fn read(
     draft: &Draft<'_>,
@@ -144,7 +181,7 @@ pub(crate) async fn read(
 ) -> Result<RangeResponse, Error> {
     // One key beyond the limit shows that there are more.
     let wanted = request.keys_max().saturating_add(1);
-    let mut listing = Listing::new(draft, request, if request.takes_first_keys() { wanted } else { usize::MAX });
+    let mut listing = Listing::new(draft, request, request.keys_wanted());
     let mut kvs = Vec::new();
     while let Some(page) = listing.next().await? {
         for kv in page {
@@ -191,7 +228,7 @@ async fn count_rest(draft: &Draft<'_>, range: KeyRange, revision: Option<i64>) -
 async fn count(draft: &Draft<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
-        let page = draft.page(&range, Want::Keys(KEYS_FACTOR * PAGE_ROWS.get()), revision).await?;
+        let page = draft.page(&range, want_keys(), revision).await?;
         keys += page.kvs.len() as i64;
         let Some(next) = page.next else { return Ok(keys) };
         range.start = next;

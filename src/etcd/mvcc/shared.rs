@@ -9,8 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use matrixkv_base::{types::KeyRange, wire::ScanDetail};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use matrixkv_base::types::KeyRange;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     format::{
@@ -18,11 +18,11 @@ use crate::{
         proto::ResponseHeader,
         rows::{self, Rows},
     },
-    host::{Host, Limits, Permit, Pool, Storage},
+    host::{Host, Limits, Permit, Pool, Scan, Storage},
 };
 
 /// Reads of the log from the cluster that a node makes at once.
-const LOG_READERS: usize = 4;
+pub(super) const LOG_READERS: usize = 4;
 
 pub(crate) struct Shared {
     pub host: Box<dyn Host>,
@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     streams: Arc<Semaphore>,
     /// One for each read of the log from the cluster, whose answer has up to a page.
     log_readers: Semaphore,
+    /// One for each byte of the pages that lists have read and not yet corrected.
+    page_bytes: Arc<Semaphore>,
     /// The value of [`rows::default_owner`], which is written once.
     default_owner: OnceLock<Bytes>,
     /// Taken while this node runs the repair after a [restore](super::restore).
@@ -54,14 +56,16 @@ impl Shared {
             refused_events: 0.into(),
             streams: Arc::new(Semaphore::new(limits.watchers)),
             log_readers: Semaphore::new(LOG_READERS),
+            page_bytes: Arc::new(Semaphore::new((limits.answer_bytes / 4).max(2 * limits.part_bytes))),
             default_owner: OnceLock::new(),
             repair: Arc::new(Semaphore::new(1)),
             limits,
         }
     }
 
-    pub(super) fn add_keyspace(&self) {
-        self.keyspaces.fetch_add(1, SeqCst);
+    /// Gives the number of a new keyspace.
+    pub(super) fn add_keyspace(&self) -> u64 {
+        self.keyspaces.fetch_add(1, SeqCst) as u64
     }
 
     /// The part of `bytes` that each keyspace gets.
@@ -84,8 +88,12 @@ impl Shared {
         self.repair.clone().try_acquire_owned().ok()
     }
 
-    pub(super) async fn log_reader_place(&self) -> SemaphorePermit<'_> {
-        self.log_readers.acquire().await.expect("it is never closed")
+    pub(super) fn log_readers(&self) -> &Semaphore {
+        &self.log_readers
+    }
+
+    pub(super) fn page_bytes(&self) -> Arc<Semaphore> {
+        self.page_bytes.clone()
     }
 
     /// Takes memory for a stream. A refusal is counted, so that connections which do not read are closed sooner.
@@ -144,7 +152,7 @@ impl Shared {
     }
 
     pub async fn first_key(&self, range: KeyRange) -> Result<Option<Bytes>, Error> {
-        let (rows, next) = self.storage.scan(range, ScanDetail::Keys, 1, self.limits.part_bytes).await?;
+        let (rows, next) = self.storage.scan(Scan::keys(range, 1, self.limits.part_bytes)).await?;
         Ok(rows.into_iter().map(|(key, _)| key).chain(next).next())
     }
 

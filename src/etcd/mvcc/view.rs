@@ -3,42 +3,31 @@
 //! The order is the mark, the rows, the head, and then the log from the lower of mark and revision up to that head. A
 //! key without an event there had no change in all that time, so its row is right. Any other key has the contents after
 //! its last event up to the revision, or else those before its first later one.
+//!
+//! The rows mostly come from this node's own replica, see [`super::marks`]. A request reads them [ahead](super::ahead), so
+//! that one head serves them all, and it takes one round trip.
 
-use std::sync::OnceLock;
+use std::{
+    sync::{Mutex, MutexGuard, OnceLock},
+    time::Duration,
+};
 
-use bytes::Bytes;
-use matrixkv_base::{planted, probe::probe, types::KeyRange, wire::ScanDetail};
-use prost::Message;
+use matrixkv_base::{planted, probe::probe, types::KeyRange};
 
 use super::{
     mirror::Mirror,
-    overlay::{Changes, Overlay},
+    overlay::Overlay,
+    page::{Page, Want},
+    stored::Stored,
+    turns::PageTurn,
 };
 use crate::{
     format::{Cause, Error, proto::KeyValue, rows::Head},
-    host::{Budget, Pool},
+    host::{Budget, Permit, Pool, Queue},
 };
 
 /// A read begins again so often if the log was trimmed under it.
 const TRIES: usize = 4;
-
-/// The first keys of a range, ascending.
-pub(crate) struct Page {
-    pub kvs: Vec<KeyValue>,
-    /// The start of the rest of the range, if there is one.
-    pub next: Option<Vec<u8>>,
-}
-
-/// The rows that a read needs.
-#[derive(Clone, Copy)]
-pub(crate) enum Want {
-    /// The one at the start of the range.
-    Key,
-    /// About so many.
-    Values(usize),
-    /// About so many, of which only the keys count.
-    Keys(usize),
-}
 
 /// Hears of each step of a sequencer's work, so that a long round is not taken for one that hangs.
 pub(crate) trait Observer: Sync {
@@ -51,17 +40,30 @@ pub(crate) struct View<'a> {
     head: OnceLock<Head>,
     /// A sequencer needs no sync, since its commit shows that the head has not changed.
     sequencer: Option<&'a dyn Observer>,
+    /// The time for which a page may wait for its memory.
+    patience: Duration,
+    /// Rows that were read before the head.
+    ahead: Mutex<Vec<Early>>,
+}
+
+/// Rows that wait for a head, with their memory.
+struct Early {
+    range: KeyRange,
+    want: Want,
+    stored: Stored,
+    _turn: Option<PageTurn>,
+    _memory: Vec<Permit<'static>>,
 }
 
 impl<'a> View<'a> {
     /// The keyspace at a moment after now.
-    pub fn new(mirror: &'a Mirror) -> View<'a> {
-        View { mirror, head: OnceLock::new(), sequencer: None }
+    pub fn new(mirror: &'a Mirror, patience: Duration) -> View<'a> {
+        View { mirror, head: OnceLock::new(), sequencer: None, patience, ahead: Mutex::default() }
     }
 
     /// The keyspace at `head`. No result counts until the head is found unchanged.
     pub fn of_sequencer(mirror: &'a Mirror, head: Head, observer: &'a dyn Observer) -> View<'a> {
-        View { mirror, head: head.into(), sequencer: Some(observer) }
+        View { mirror, head: head.into(), sequencer: Some(observer), patience: Duration::ZERO, ahead: Mutex::default() }
     }
 
     pub fn is_of_sequencer(&self) -> bool {
@@ -98,62 +100,99 @@ impl<'a> View<'a> {
         Ok(kv)
     }
 
+    fn ahead(&self) -> MutexGuard<'_, Vec<Early>> {
+        self.ahead.lock().expect("no holder panics")
+    }
+
+    /// Reads the rows for a later [`Self::page`] with the same arguments. Gives their bytes and the start of the next page,
+    /// or `None` if a further page of a list would have to wait.
+    pub(super) async fn read_ahead(
+        &self,
+        range: &KeyRange,
+        want: Want,
+    ) -> Result<Option<(usize, Option<Vec<u8>>)>, Error> {
+        let turn = match want {
+            Want::Key => None,
+            _ if self.ahead().iter().all(|early| early.want == Want::Key) => {
+                Some(self.mirror.turns().page(self.patience).await?)
+            }
+            _ => match self.mirror.turns().try_page() {
+                None => return Ok(None),
+                turn => turn,
+            },
+        };
+        let early = self.read_rows(range, want, turn).await?;
+        assert!(self.head.get().is_none(), "the head is read after the rows");
+        let found = (early.stored.page.bytes(), early.stored.page.next.clone());
+        self.ahead().push(early);
+        Ok(Some(found))
+    }
+
+    fn take_early(&self, range: &KeyRange, want: Want) -> Option<Stored> {
+        let mut ahead = self.ahead();
+        let place = ahead.iter().position(|early| early.want == want && early.range == *range)?;
+        // A compare and an operation often name the same key.
+        Some(if want == Want::Key { ahead[place].stored.clone() } else { ahead.remove(place).stored })
+    }
+
+    /// The sync after this may take long, and meanwhile further reads get their pages. So the rows count as an answer.
+    async fn read_rows(&self, range: &KeyRange, want: Want, mut turn: Option<PageTurn>) -> Result<Early, Error> {
+        let before = match self.mirror.known() {
+            Some(known) => known,
+            None => self.mirror.sync().await?,
+        };
+        let stored = Stored::read(self.mirror, range, want, &before, self.mirror.turns().queue()).await?;
+        let bytes = stored.page.bytes();
+        turn.iter_mut().for_each(|turn| turn.shrink(bytes));
+        let pool = if want == Want::Key { Pool::Answers } else { Pool::Lists };
+        let mut budget = Budget::new(self.mirror.host(), pool, usize::MAX);
+        budget.take(bytes)?;
+        Ok(Early { range: range.clone(), want, stored, _turn: turn, _memory: budget.into_permits() })
+    }
+
+    /// The rows of a page, and a head that was read after them.
+    async fn rows_and_head(&self, range: &KeyRange, want: Want) -> Result<(Stored, Head), Error> {
+        if self.is_of_sequencer() {
+            let head = self.head().await?;
+            let stored = Stored::read(self.mirror, range, want, head, Queue::Node).await?;
+            self.note_progress();
+            return Ok((stored, head.clone()));
+        }
+        if !self.ahead().is_empty() {
+            let head = self.head().await?;
+            if let Some(stored) = self.take_early(range, want) {
+                return Ok((stored, head.clone()));
+            }
+        }
+        let mut turn = None;
+        if want != Want::Key {
+            self.ahead().retain(|early| early.want == Want::Key);
+            turn = Some(self.mirror.turns().page(self.patience).await?);
+        }
+        let early = self.read_rows(range, want, turn).await?;
+        let head = self.mirror.sync().await?;
+        Ok((early.stored, head))
+    }
+
     /// The first keys of `range`, at an earlier revision or at that of the view.
     pub async fn page(&self, range: &KeyRange, want: Want, revision: Option<i64>) -> Result<Page, Error> {
         for _ in 0..TRIES {
-            let before = match self.mirror.known() {
-                _ if self.is_of_sequencer() => self.head().await?.clone(),
-                Some(known) => known,
-                None => self.mirror.sync().await?,
-            };
-            let mut page = self.rows(range, want, &before).await?;
-            self.note_progress();
-            // The sync may take long, and meanwhile further reads get their pages.
-            let mut budget = Budget::new(self.mirror.host(), Pool::Answers, usize::MAX);
-            if !self.is_of_sequencer() {
-                budget.take(page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())?;
-            }
-            let after = if self.is_of_sequencer() { before.clone() } else { self.mirror.sync().await? };
+            let (Stored { mut page, generation, mark }, after) = self.rows_and_head(range, want).await?;
             let own = self.head.get_or_init(|| after.clone());
             if own.generation != after.generation {
                 return Err(Cause::Compacted.into());
             }
-            if before.generation != after.generation {
-                continue;
+            if generation == after.generation {
+                planted!(EtcdReadWithoutLog, return Ok(page));
+                let revision = revision.unwrap_or(own.revision);
+                match self.correct(&mut page, range, want, revision, mark, &after).await {
+                    Err(why) if why.is(Cause::Compacted) && revision >= self.mirror.sync().await?.compacted => {}
+                    result => return result.map(|()| page),
+                }
             }
-            planted!(EtcdReadWithoutLog, return Ok(page));
-            let revision = revision.unwrap_or(own.revision);
-            match self.correct(&mut page, range, want, revision, before.applied, &after).await {
-                Err(why) if why.is(Cause::Compacted) && revision >= self.mirror.sync().await?.compacted => {}
-                result => return result.map(|()| page),
-            }
+            self.ahead().clear();
         }
         Err(Error::torn("the log lacks a revision that is not compacted"))
-    }
-
-    /// The current rows as they are. `before` is a head from before now.
-    async fn rows(&self, range: &KeyRange, want: Want, before: &Head) -> Result<Page, Error> {
-        let Mirror { rows, .. } = self.mirror;
-        let (detail, rows_max) = match want {
-            // The log decides about this key, and the applier may be holding its row.
-            Want::Key if self.mirror.has_recent_event(range, before) => {
-                return Ok(Page { kvs: Vec::new(), next: None });
-            }
-            Want::Key => {
-                let row = self.mirror.storage().get(rows.current(&range.start)).await?;
-                let kv = row.map(|row| decode(Bytes::copy_from_slice(&range.start), row)).transpose()?;
-                return Ok(Page { kvs: Vec::from_iter(kv), next: None });
-            }
-            Want::Values(rows_max) => (ScanDetail::Values, rows_max),
-            Want::Keys(rows_max) => (ScanDetail::Keys, rows_max),
-        };
-        let prefix = rows.current(&[]);
-        let end = if range.end.is_empty() { KeyRange::of_prefix(&prefix).end } else { rows.current(&range.end).into() };
-        let stored = KeyRange { start: rows.current(&range.start).into(), end };
-        let (found, next) =
-            self.mirror.storage().scan(stored, detail, rows_max, self.mirror.limits().part_bytes).await?;
-        let kvs = found.into_iter().map(|(key, row)| decode(key.slice(prefix.len()..), row));
-        Ok(Page { kvs: kvs.collect::<Result<_, _>>()?, next: next.map(|next| next[prefix.len()..].to_vec()) })
     }
 
     /// Makes a page of rows right for `revision`. It ends the page early if the log has too much to add.
@@ -212,19 +251,4 @@ impl<'a> View<'a> {
         let permit = mirror.host().memory(Pool::Events, bytes_max)?;
         Some(Overlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
     }
-}
-
-impl Page {
-    /// Applies changes of keys that lie within this page.
-    pub fn change(&mut self, changes: Changes) {
-        if !changes.is_empty() {
-            self.kvs.retain(|kv| !changes.contains_key(&kv.key));
-            self.kvs.extend(changes.into_values().flatten());
-            self.kvs.sort_by(|a, b| a.key.cmp(&b.key));
-        }
-    }
-}
-
-fn decode(key: Bytes, row: Bytes) -> Result<KeyValue, Error> {
-    Ok(KeyValue { key, ..KeyValue::decode(row).map_err(|_| Error::torn("the row of a key is malformed"))? })
 }

@@ -16,7 +16,7 @@ use matrixkv_base::{
     log,
     probe::probe,
     types::{Instant, KeyRange},
-    wire::{Edit, ScanDetail},
+    wire::Edit,
 };
 
 use super::{
@@ -30,7 +30,7 @@ use crate::{
         proto::Event,
         rows::{Head, current_value},
     },
-    host::Space,
+    host::{Scan, Space},
     mvcc::Mirror,
 };
 
@@ -206,8 +206,7 @@ impl<'a> Applier<'a> {
     async fn remove_page(&mut self, start: Bytes, end: Bytes) -> Result<bool, Error> {
         let (host, range) = (self.mirror.host(), KeyRange { start: start.into(), end: end.into() });
         let storage = self.mirror.storage();
-        let (rows, next) =
-            storage.scan(range, ScanDetail::Keys, self.removal_rows, self.mirror.limits().part_bytes).await?;
+        let (rows, next) = storage.scan(Scan::keys(range, self.removal_rows, self.mirror.limits().part_bytes)).await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.by_shard(&removals).first().cloned() else { return Ok(next.is_some()) };
         let has_more = next.is_some() || first_shard.end < removals.len();

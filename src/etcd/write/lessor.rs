@@ -10,7 +10,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::ClusterVersion,
-    wire::{Edit, Lifetime, Program, ScanDetail, Step, Test},
+    wire::{Edit, Lifetime, Program, Step, Test},
 };
 use prost::Message;
 
@@ -25,7 +25,7 @@ use crate::{
         call::Reply,
         rows::{Head, LeaseRow, lease_value},
     },
-    host::{PAGE_ROWS, Space},
+    host::{PAGE_ROWS, Scan, Space},
     mvcc::Mirror,
 };
 
@@ -52,8 +52,7 @@ pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> u64 {
 pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, Duration>) -> Result<Leases, Error> {
     let (mut range, mut granted) = (mirror.rows.leases(), Vec::new());
     loop {
-        let page =
-            mirror.storage().scan(range.clone(), ScanDetail::Values, PAGE_ROWS.get(), mirror.limits().part_bytes);
+        let page = mirror.storage().scan(Scan::values(range.clone(), PAGE_ROWS.get(), mirror.limits().part_bytes));
         let (rows, next) = page.await?;
         for (_, row) in rows {
             granted.push(LeaseRow::decode(row).map_err(|_| Error::torn("the row of a lease is malformed"))?);

@@ -171,7 +171,7 @@ impl<'a> Proposal<'a> {
 
     /// As [`Self::revoke`], for a lease whose `keys` have begun to be listed.
     async fn end_lease(&mut self, mut keys: LeasedKeys) -> Result<(), Error> {
-        while let Some(kvs) = keys.next(&self.draft).await? {
+        while let Some(kvs) = keys.next(&mut self.draft).await? {
             for kv in kvs {
                 self.draft.delete_leased(kv).await?;
             }
@@ -181,7 +181,7 @@ impl<'a> Proposal<'a> {
         Ok(())
     }
 
-    async fn time_to_live(&self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
+    async fn time_to_live(&mut self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
         let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
         let mirror = self.draft.view.mirror;
         let lease = self.writer.life().leases.get(request.id);
@@ -193,7 +193,7 @@ impl<'a> Proposal<'a> {
         if request.keys {
             let mut budget = Budget::new(mirror.host(), Pool::Answers, mirror.limits().write_answer_bytes);
             let mut keys = LeasedKeys::of(&self.draft, request.id).await?;
-            while let Some(kvs) = keys.next(&self.draft).await? {
+            while let Some(kvs) = keys.next(&mut self.draft).await? {
                 budget.take(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;
                 reply.keys.extend(kvs.into_iter().map(|kv| kv.key));
             }

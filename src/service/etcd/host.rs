@@ -72,7 +72,8 @@ impl<E: Env> Host for NodeHost<E> {
     fn memory(&self, pool: Pool, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
             Pool::Requests => &self.front.budget.requests,
-            Pool::Answers => &self.front.budget.answers,
+            Pool::Lists if !self.front.budget.answers.leaves_a_quarter(bytes) => return None,
+            Pool::Answers | Pool::Lists => &self.front.budget.answers,
             Pool::Events => &self.front.budget.pipelines,
         };
         Some(Box::new(pool.take_or_all(bytes).ok()?))

@@ -1,31 +1,66 @@
 //! The shards, as the etcd layer uses them. Its rows pass no check of a user, and do not count as requests of clients.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Mutex};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use matrixkv_etcd::{Pending, RowPage, Space, Storage};
+use futures_util::{FutureExt, TryFutureExt};
+use matrixkv_etcd::{Pending, Queue, Recency, Recent, RowPage, Scan, Space, Storage};
 
 use super::{error::layer_error, faults, host::NodeHost};
 use crate::{
     budget::PAGE_BYTES_MAX,
     env::Env,
     error::Error,
-    router::{Origin, Scanned},
+    mutex::lock,
+    router::{Origin, Scanned, found, join_pages},
     types::KeyRange,
-    wire::{Edit, Program, Ran, ScanDetail},
+    wire::{Answer, Edit, Op, Program, Ran, ScanDetail},
 };
+
+fn origin(queue: Queue) -> Origin {
+    match queue {
+        Queue::None => Origin::URGENT,
+        Queue::Node => Origin::default(),
+        // The origins of other clients are hashes, so no small number is among them.
+        Queue::Clients(number) => Origin(number + 1),
+    }
+}
 
 impl<E: Env> Storage for NodeHost<E> {
     fn get(&self, key: Bytes) -> Pending<'_, Option<Bytes>> {
         faults::read::<E, _>(self.router.get(key).map(|value| value.map_err(layer_error)).boxed())
     }
 
-    fn scan(&self, range: KeyRange, detail: ScanDetail, rows_max: usize, bytes_max: usize) -> Pending<'_, RowPage> {
+    fn scan(&self, Scan { range, detail, rows_max, bytes_max, queue }: Scan) -> Pending<'_, RowPage> {
         let rows = |page: Result<Scanned, Error>| page.map(|page| (page.rows, page.next)).map_err(layer_error);
-        faults::read::<E, _>(
-            self.router.scan_for(Origin::default(), range, rows_max, bytes_max, detail).map(rows).boxed(),
-        )
+        faults::read::<E, _>(self.router.scan_for(origin(queue), range, rows_max, bytes_max, detail).map(rows).boxed())
+    }
+
+    fn get_recent(&self, key: Bytes, recency: Recency) -> Pending<'_, Recent<Option<Bytes>>> {
+        let get = async move {
+            let Recent { rows, as_of } = self.router.send_recent(Origin::default(), Op::get(key), recency).await?;
+            Ok(Recent { rows: found(rows)?.map(|found| found.value), as_of })
+        };
+        faults::read::<E, _>(get.map_err(layer_error).boxed())
+    }
+
+    fn scan_recent(&self, scan: Scan, recency: Recency) -> Pending<'_, Recent<RowPage>> {
+        let Scan { range, detail, rows_max, bytes_max, queue } = scan;
+        let scan = async move {
+            // The rows of several shards are only as recent as the oldest of them.
+            let oldest = &Mutex::new(None);
+            let page = move |range, rows_max, bytes_max| async move {
+                let op = Op::Scan { range, rows_max, bytes_max, detail };
+                let Recent { rows, as_of } = self.router.send_recent(origin(queue), op, recency).await?;
+                let Answer::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
+                let mut oldest = lock(oldest);
+                *oldest = oldest.take().into_iter().chain(as_of).min();
+                Ok((rows, next))
+            };
+            let Scanned { rows, next, .. } = join_pages(vec![range], rows_max, bytes_max, page).await?;
+            Ok(Recent { rows: (rows, next), as_of: *lock(oldest) })
+        };
+        faults::read::<E, _>(scan.map_err(layer_error).boxed())
     }
 
     fn size(&self, range: KeyRange) -> Pending<'_, u64> {

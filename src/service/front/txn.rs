@@ -51,11 +51,16 @@ impl<E: Env> Front<E> {
         let may_use_reserve = program.bytes() <= HEAD_BYTES_MAX;
         let steps = program.then.len();
         let program = fence_appliers(program);
-        let run = self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
+        let run =
+            self.transactions.prepare(program, id, Length::Short, |program, uses| self.check_program(program, uses))?;
         let subject = Subject(run.keys().next().cloned().unwrap_or_default(), run.program().bytes());
         let may_write = run.program().uses().any(|(_, key_use)| key_use.may_write);
         let request = async {
-            if may_use_reserve { self.transactions.run_with_reserve(&run).await } else { self.transactions.run(&run).await }
+            if may_use_reserve {
+                self.transactions.run_with_reserve(&run).await
+            } else {
+                self.transactions.run(&run).await
+            }
         };
         let mut ran = self.guarded(may_write, || self.measured_on("txn", subject, encoded_bytes, request)).await?;
         // The tool expects no results of the steps that were added.

@@ -307,7 +307,7 @@ impl<E: Env> Node<E> {
                 }
             };
             let leases = etcd::supervise(&front, &served_layer);
-join4(http::serve(front.clone(), api_port, &owner), redis, etcd, leases).await;
+            join4(http::serve(front.clone(), api_port, &owner), redis, etcd, leases).await;
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });

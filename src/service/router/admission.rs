@@ -38,6 +38,11 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Origin(pub u64);
 
+impl Origin {
+    /// Its requests do not wait. Their sender bounds them itself.
+    pub const URGENT: Origin = Origin(u64::MAX);
+}
+
 /// A store, and whether the requests are reads.
 type Lane = (StoreId, bool);
 

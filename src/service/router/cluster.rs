@@ -168,9 +168,9 @@ impl<E: Env> Router<E> {
     ) {
         let mut state = lock(&self.state);
         for shard in gone.iter() {
-state.local.remove(shard);
-state.confirmations.forget(*shard);
-}
+            state.local.remove(shard);
+            state.confirmations.forget(*shard);
+        }
         for route in changed {
             state.cache.learn(&route);
             state.local.insert(route.shard.id, route);

@@ -1,16 +1,21 @@
 //! Remembers when this node's replicas have last served a linearizable read of the etcd layer. From then on such a
-//! replica has all that was committed before that read began.
+//! replica has all that was committed before that read began, so the layer can read it without a round trip.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use matrixkv_etcd::rows::{self, is_reserved_key};
+use matrixkv_etcd::{
+    Recency, Recent,
+    rows::{self, is_reserved_key},
+};
 
-use super::{Router, State};
+use super::{Next, Origin, Router, State, slow::Tries};
 use crate::{
     env::Env,
+    error::Error,
     mutex::lock,
-    types::{Instant, ShardId, ShardRoute, StoreId},
-    wire::Op,
+    probe::probe,
+    types::{Instant, KeyRange, Peer, ShardId, ShardRoute, StoreId},
+    wire::{Answer, Op, ScanDetail},
 };
 
 /// By shard. An entry goes with its replica.
@@ -21,6 +26,8 @@ struct Confirmation {
     /// Of the shard's epoch. After a merge the replica has keys of which the read has shown nothing.
     version: u64,
     began: Instant,
+    /// When the last read in the background was started.
+    refreshed: Instant,
 }
 
 impl Confirmations {
@@ -48,8 +55,49 @@ impl<E: Env> Router<E> {
         }
         let mut state = lock(&self.state);
         if store == state.store && state.confirmations.of(route) < Some(began) {
-            state.confirmations.0.insert(route.shard.id, Confirmation { version: route.shard.epoch.version, began });
+            state
+                .confirmations
+                .0
+                .insert(route.shard.id, Confirmation { version: route.shard.epoch.version, began, refreshed: began });
         }
+    }
+
+    /// Sends a get or a scan to this node's replica as a local read, if that is recent enough, and else as usual.
+    pub(crate) async fn send_recent(&self, origin: Origin, op: Op, recency: Recency) -> Result<Recent<Answer>, Error> {
+        if let Some((route, peer, address, as_of)) = self.recent_replica(&op, recency) {
+            let mut tries = Tries { is_local: true, ..Tries::new(origin, self.env.now()) };
+            match self.try_peer(&op, &route, peer, &address, &mut tries, self.deadline).await {
+                Next::Done(rows) => return Ok(Recent { rows, as_of: Some(as_of) }),
+                Next::Beside(outcome) => return outcome.map(|rows| Recent { rows, as_of: None }),
+                Next::Failed(error) => return Err(error),
+                _ => probe!(Etcd, "a replica refuses a local read of the etcd layer"),
+            }
+        }
+        Ok(Recent { rows: Box::pin(self.send_for(origin, op)).await?, as_of: None })
+    }
+
+    /// This node's voter for `op`, with its address and its last confirmation. It starts the next one if that is wanted.
+    fn recent_replica(&self, op: &Op, recency: Recency) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+        let now = self.env.now();
+        let mut state = lock(&self.state);
+        let route = state.cache.share_before(op.key())?.clone();
+        let as_of = state.confirmations.of(&route).filter(|began| *began > recency.required)?;
+        let peer = self.own_voter(&state, &route, op)?;
+        let refreshed = &mut state.confirmations.0.get_mut(&route.shard.id)?.refreshed;
+        let is_due = *refreshed <= recency.wanted && *refreshed < now;
+        if is_due {
+            *refreshed = now;
+        }
+        drop(state);
+        if is_due {
+            let router = self.clone();
+            let read =
+                Op::Scan { range: KeyRange::of_key(op.key()), rows_max: 1, bytes_max: 1, detail: ScanDetail::Keys };
+            // After a failure the confirmation grows old, until a read has to be linearizable.
+            self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
+        }
+        let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
+        Some((route, peer, address, as_of))
     }
 
     /// Whether this node leads the shard of `key`, and its replica has served a read that began at `time` or later.

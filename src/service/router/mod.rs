@@ -429,8 +429,8 @@ impl<E: Env> Router<E> {
             lock(&self.state).answers.note(peer.store, now);
         }
         if matches!(next, Next::Done(_)) {
- self.note_answer(op, &route, peer.store, now);
-}
+            self.note_answer(op, &route, peer.store, now);
+        }
         let has_listed = matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. })));
         planted!(ForgetListingLeader, let has_listed = false);
         if has_listed {
@@ -480,7 +480,7 @@ impl<E: Env> Router<E> {
     ) -> Next {
         let (mut now, mut pass) = (tries.last_try, None);
         (tries.store, tries.queued) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::cost(op) {
+        if let Some(cost) = admission::cost(op).filter(|_| tries.origin != Origin::URGENT) {
             let began = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), tries.origin, cost, left)).await;
             now = self.env.now();
@@ -493,7 +493,9 @@ impl<E: Env> Router<E> {
         // A retried write would queue behind the original, so a try gets all the time while its store leads.
         let patience = self.read_timeout(left);
         let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
-        let request = DataRequest::new(route.shard.id, route.shard.epoch, timeout, op.clone());
+        let is_local = tries.is_local;
+        let request =
+            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local };
         let (mut beside, tries) = (None, &*tries);
         let end = async {
             let early = SEARCH_AFTER.min(patience);

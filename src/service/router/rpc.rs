@@ -274,8 +274,7 @@ mod tests {
     #[tokio::test]
     async fn a_broken_connection_leaves_only_its_own_writes_unknown() {
         let (rpc, channel, timeout) = (rpc().await, Channel::Client, Duration::from_secs(10));
-        let request =
-            DataRequest::new(ShardId(1), Epoch::FIRST, timeout, Op::set("k".into(), "v".into()));
+        let request = DataRequest::new(ShardId(1), Epoch::FIRST, timeout, Op::set("k".into(), "v".into()));
         let write = || rpc.call(channel, "127.0.0.1:1", Request::Data(request.clone()), timeout);
         let events = async {
             rpc.lost(channel, "127.0.0.1:1", &SentWrites { last: [CallId(1)].into(), ..SentWrites::default() });

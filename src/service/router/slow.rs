@@ -31,6 +31,8 @@ pub(super) struct Tries {
     /// The reason why the try before was not the last.
     pub why: Option<Error>,
     pub origin: Origin,
+    /// See [`crate::wire::DataRequest::is_local`].
+    pub is_local: bool,
     /// The earlier tries that still wait for their answer.
     pub beside: u8,
     /// The time for which the last try has waited for its admission, and its store.
@@ -41,12 +43,23 @@ pub(super) struct Tries {
 impl Tries {
     pub fn new(origin: Origin, began: Instant) -> Tries {
         let (attempts, queued, store) = (Attempts::default(), Duration::ZERO, StoreId::NONE);
-        Tries { attempts, began, last_try: began, count: 0, why: None, origin, beside: 0, queued, store }
+        Tries {
+            attempts,
+            began,
+            last_try: began,
+            count: 0,
+            why: None,
+            origin,
+            is_local: false,
+            beside: 0,
+            queued,
+            store,
+        }
     }
 
     /// The tries that run beside the last one, which is late for this reason.
     pub fn beside(&self, why: Error) -> Tries {
-        Tries { count: self.count + 1, why: Some(why), beside: self.beside + 1, ..*self }
+        Tries { count: self.count + 1, why: Some(why), is_local: false, beside: self.beside + 1, ..*self }
     }
 
     fn summary(&self, now: Instant) -> SlowTries {

@@ -132,16 +132,20 @@ fn with_checkpoints_a_holder_has_time_to_reconnect() {
 /// The snapshot has a checkpoint that a later keep-alive has cleared.
 #[test]
 fn a_restore_and_a_recovery_ignore_checkpoints() {
-for is_recovery in [false, true] {
-    run_with(with_checkpoints(), async |cluster| {
-        cluster.client(0).grant(7, 60).await.unwrap();
-        sleep(secs(40)).await;
-        let snapshot = cluster.rows(|stored| stored.now());
-        cluster.client(0).keep_alive(7).await.unwrap();
-        let take_back = |stored: &mut Rows| stored.take_back(&layout().head(), snapshot);
-if is_recovery { cluster.recover(take_back) } else { cluster.restore(take_back) }
-        while cluster.client(0).get("any").await.is_err() {}
-        assert_eq!(cluster.client(0).time_to_live(7).await, Ok(59));
-    });
-}
+    for is_recovery in [false, true] {
+        run_with(with_checkpoints(), async |cluster| {
+            cluster.client(0).grant(7, 60).await.unwrap();
+            sleep(secs(40)).await;
+            let snapshot = cluster.rows(|stored| stored.now());
+            cluster.client(0).keep_alive(7).await.unwrap();
+            let take_back = |stored: &mut Rows| stored.take_back(&layout().head(), snapshot);
+            if is_recovery {
+                cluster.recover(take_back)
+            } else {
+                cluster.restore(take_back)
+            }
+            while cluster.client(0).get("any").await.is_err() {}
+            assert_eq!(cluster.client(0).time_to_live(7).await, Ok(59));
+        });
+    }
 }

@@ -2,6 +2,7 @@
 
 mod failovers;
 mod leases;
+mod lists;
 mod locks;
 mod reads;
 mod restores;

@@ -34,6 +34,22 @@ fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
 }
 
 #[test]
+fn a_replica_that_lags_is_corrected_from_its_own_mark() {
+    run(async |cluster| {
+        // Reads of the head do not bring the replica with the rows up to date.
+        cluster.rows(|stored| stored.split(layout().log(0)));
+        let client = cluster.client(0);
+        for number in 0..9 {
+            client.put(&format!("key/{number}"), "", 0).await.unwrap();
+            applied(cluster).await;
+            // The node hears of the mark a moment after its commit.
+            sleep(millis(50)).await;
+            assert_eq!(client.range(prefix("key/")).await.unwrap().count, number + 1);
+        }
+    });
+}
+
+#[test]
 fn a_cached_key_does_not_hide_a_write_on_another_node() {
     // With small pages a sync ends before the tail has reached the head.
     for setup in [Setup::default(), with_threshold(("etcd-page-rows", 1))] {

@@ -1,7 +1,10 @@
 //! Commits, the applier, and a full disk.
 
 use bytes::Bytes;
-use matrixkv_base::{types::ClusterVersion, wire::{Edit, Lifetime, Program, Step}};
+use matrixkv_base::{
+    types::ClusterVersion,
+    wire::{Edit, Lifetime, Program, Step},
+};
 use matrixkv_etcd::fence_appliers;
 
 use crate::support::*;

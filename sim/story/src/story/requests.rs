@@ -200,7 +200,7 @@ impl Cluster {
         let at = self.now + 1;
         self.requests.all.push(Request { store: id, op: op.clone(), at, answer: None, is_open: true });
         let ticket = Ticket(self.requests.all.len() as u64);
-        Input::Request { ticket, arrived: self.clock(id), request: DataRequest { shard, epoch, timeout: SELDOM, op } }
+        Input::Request { ticket, arrived: self.clock(id), request: DataRequest::new(shard, epoch, SELDOM, op) }
     }
 
     /// The shard of `key`, as that store knows it.

@@ -106,6 +106,18 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
+    /// Takes a read that needs no read index, since its sender knows how old this replica's rows may be.
+    pub fn read_applied(&mut self, token: Token) -> Result<(), Refused> {
+        if self.is_witness {
+            return Err(Refused::NotLeader);
+        }
+        if self.next_ready.reads.len() >= self.config.reads_max {
+            return Err(Refused::Overloaded);
+        }
+        self.next_ready.reads.push(token);
+        Ok(())
+    }
+
     /// The reads that a read index with this context would confirm. There are none if one has arrived for them before.
     pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
         let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);

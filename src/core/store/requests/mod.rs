@@ -41,9 +41,10 @@ const ROUTES_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
 
 impl Store {
     pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
-        let DataRequest { shard, epoch, timeout, op } = request;
+        let DataRequest { shard, epoch, timeout, op, is_local } = request;
+        let turn = if is_local && op.may_follower_answer() { Turn::Local } else { Turn::First };
         self.copying.note_client(self.now);
-        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::First };
+        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn };
         if let Some(request) = self.pass_throttle(request, epoch.version) {
             self.begin_or_refuse(request, epoch.version);
         }
@@ -144,6 +145,7 @@ impl Store {
                 RangeOp::Delete(_) => self.begin_write(request, epoch_version),
                 RangeOp::List { .. } => self.begin_read(request),
             },
+            _ if request.turn == Turn::Local => self.begin_local_read(request),
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
         };
@@ -252,6 +254,19 @@ impl Store {
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
         self.await_read(token, request);
+        Ok(())
+    }
+
+    /// The read is answered in this turn, from what the replica has applied.
+    fn begin_local_read(&mut self, request: Waiting) -> Result<(), Refused> {
+        let shard = request.shard;
+        // A replica that installs a snapshot has no whole rows.
+        self.replicas.active(shard).ok_or(Refused::NotLeader)?;
+        let token = self.tokens.issue();
+        self.with_group(shard, |group| group.read_applied(token)).unwrap_or(Err(Refused::NotLeader))?;
+        self.dirty.insert(shard);
+        self.features.activity.count(shard, &request.op);
+        self.waiting.insert(token, request);
         Ok(())
     }
 

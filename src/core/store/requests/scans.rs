@@ -72,7 +72,10 @@ impl Store {
         times: Times,
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= ROWS_MIN.get());
-        let request = self.waiting.get(token).filter(|request| is_long(&request.op) && request.turn == Turn::First);
+        let request = self
+            .waiting
+            .get(token)
+            .filter(|request| is_long(&request.op) && matches!(request.turn, Turn::First | Turn::Local));
         let Some(shard) = request.map(|request| request.shard).filter(|_| self.readers.is_enabled()) else {
             return Ok(None);
         };
@@ -86,13 +89,17 @@ impl Store {
         }
         probe!(Reads, "a scan is read beside the turns of its store");
         let Waiting { ticket, op, until, .. } = self.waiting.remove(token).expect("looked at just now");
-        let request = DataRequest { shard, epoch, timeout: until.since(self.now), op };
+        let request = DataRequest::new(shard, epoch, until.since(self.now), op);
         let scan = DetachedScan { ticket, request, view: rows.view.clone(), overdue: times.overdue };
         Ok(Some(Send::Scan(Box::new(scan))))
     }
 
     /// Begins a detached scan again, which has found no plain page.
-    pub(in crate::store) fn rescan(&mut self, ticket: Ticket, DataRequest { shard, epoch, timeout, op }: DataRequest) {
+    pub(in crate::store) fn rescan(
+        &mut self,
+        ticket: Ticket,
+        DataRequest { shard, epoch, timeout, op, .. }: DataRequest,
+    ) {
         probe!(Reads, "a scan returns to its store, since its page needs more than a view");
         let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::Returned };
         self.begin_or_refuse(request, epoch.version);

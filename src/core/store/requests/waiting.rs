@@ -34,6 +34,8 @@ pub enum Turn {
     Past(TxnId),
     /// It has not, but it is a [detached scan](super::scans) that has returned.
     Returned,
+    /// It has not, and it is a read that needs no read index. If it meets a lock, it goes on as any other read.
+    Local,
 }
 
 fn bytes_of(op: &Op) -> usize {

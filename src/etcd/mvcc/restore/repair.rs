@@ -10,11 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use matrixkv_base::{
-    log,
-    types::KeyRange,
-    wire::{Edit, ScanDetail},
-};
+use matrixkv_base::{log, types::KeyRange, wire::Edit};
 use prost::Message;
 
 use super::Fence;
@@ -24,6 +20,7 @@ use crate::{
         proto::{Event, KeyValue},
         rows::{Head, LogRow, Rows, current_value, lease_value},
     },
+    host::Scan,
     mvcc::{Batch, Shared},
 };
 
@@ -197,7 +194,7 @@ impl<'a> Repair<'a> {
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
         let Shared { storage, limits, .. } = self.shared;
-        let (rows, next) = storage.scan(range.clone(), ScanDetail::Values, ROWS_AT_ONCE, limits.part_bytes).await?;
+        let (rows, next) = storage.scan(Scan::values(range.clone(), ROWS_AT_ONCE, limits.part_bytes)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });
         Ok(Some(rows))
     }

@@ -191,8 +191,8 @@ impl<E: Env> HeartbeatClient<E> {
                     self.learn_version(orders.version).await?;
                     self.context.router.hear_of_stores(&orders.stores);
                     if orders.stores.iter().any(etcd::is_served_by) {
-self.context.status().note_etcd_is_served();
-}
+                        self.context.status().note_etcd_is_served();
+                    }
                     self.context.status().upgrade.hear(&orders.stores);
                     self.raise_folder(orders.folder).await?;
                     self.store.send(store::Input::StoreOrders(orders));

@@ -104,8 +104,8 @@ fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockReques
     let key = Bytes::from(format!("{name}/{lease:x}"));
     // The second write is its claim, if another call with this lease has written the key meanwhile.
     for _ in 0..2 {
- may_put(caller, &key, lease, value.clone());
-}
+        may_put(caller, &key, lease, value.clone());
+    }
     (LockRequest { name: name.to_owned().into(), lease, value }, key)
 }
 

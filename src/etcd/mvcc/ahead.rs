@@ -1,0 +1,79 @@
+//! Reads the rows that a request will probably need, before its head. A wrong guess only costs a round trip.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use matrixkv_base::types::KeyRange;
+
+use super::{page::Want, range, view::View};
+use crate::format::{
+    Error,
+    proto::{Compare, Op, RangeRequest, TxnRequest},
+};
+
+/// Keys that are read at once.
+const KEYS_AT_ONCE: usize = 128;
+
+#[derive(Default)]
+struct Wanted<'a> {
+    /// Each with whether it is read at a named revision, for which the cache is of no use.
+    keys: BTreeMap<&'a [u8], bool>,
+    lists: Vec<Cow<'a, RangeRequest>>,
+}
+
+impl<'a> Wanted<'a> {
+    fn add(&mut self, txn: &'a TxnRequest) {
+        for Compare { key, range_end, .. } in &txn.compare {
+            if range_end.is_empty() {
+                self.keys.entry(key).or_default();
+            } else {
+                self.lists.push(Cow::Owned(RangeRequest {
+                    key: key.clone(),
+                    range_end: range_end.clone(),
+                    ..RangeRequest::default()
+                }));
+            }
+        }
+        for op in txn.ops() {
+            match op {
+                Op::Range(range) if range.range_end.is_empty() => {
+                    *self.keys.entry(&range.key).or_default() |= range.revision > 0
+                }
+                Op::Range(range) => self.lists.push(Cow::Borrowed(range)),
+                Op::Txn(nested) => self.add(nested),
+                Op::Put(_) | Op::Delete(_) => {}
+            }
+        }
+    }
+}
+
+/// Reads about one page of rows for `txn`, which only reads.
+pub(crate) async fn read_ahead(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+    // A plain get takes its row before the head by itself.
+    let is_get = |op| matches!(op, Op::Range(range) if range.range_end.is_empty() && range.revision <= 0);
+    if txn.compare.is_empty() && txn.ops().count() == 1 && txn.ops().all(is_get) {
+        return Ok(());
+    }
+    Box::pin(read_wanted(view, txn)).await
+}
+
+async fn read_wanted(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+    let mut wanted = Wanted::default();
+    wanted.add(txn);
+    wanted.keys.retain(|key, is_old| *is_old || !view.mirror.has_cached(key));
+    let mut room = view.mirror.limits().part_bytes;
+    let ranges = Vec::from_iter(wanted.keys.into_keys().take(KEYS_AT_ONCE).map(KeyRange::of_key));
+    let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.read_ahead(range, Want::Key)));
+    while room > 0
+        && let Some(read) = reads.next().await
+    {
+        room = room.saturating_sub(read?.map_or(0, |(bytes, _)| bytes));
+    }
+    drop(reads);
+    for list in &wanted.lists {
+        if room > 0 {
+            room = room.saturating_sub(range::read_ahead(view, list).await?);
+        }
+    }
+    Ok(())
+}
