@@ -34,6 +34,11 @@ impl Session {
         if self.caller.is_current() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
+    /// Counts a request of this kind that needs no work.
+    pub async fn count(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
+        self.caller.measure(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
+    }
+
     /// A sync that counts as a request of this kind.
     pub async fn measured_sync(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;

@@ -1,5 +1,6 @@
 //! The rules of `src/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
 
+mod distance;
 mod failovers;
 mod leases;
 mod lists;

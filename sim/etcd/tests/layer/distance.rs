@@ -1,0 +1,101 @@
+//! Counts round trips in simulated time.
+
+use crate::support::*;
+
+fn key(number: u64) -> String {
+    format!("key/{number:04}")
+}
+
+async fn round_trips<T>(cluster: &Cluster, call: impl Future<Output = Result<T, Status>>) -> u32 {
+    let (outcome, took) = timed(cluster, call).await;
+    assert_eq!(outcome.err(), None);
+    took.div_duration_f64(Setup::default().round_trip) as u32
+}
+
+/// The best of some tries, since one may wait for the tick of the sequencer or come first in a shard.
+async fn fewest<T>(cluster: &Cluster, call: impl AsyncFn(u64) -> Result<T, Status>) -> u32 {
+    let mut fewest = u32::MAX;
+    for number in 0..3 {
+        fewest = fewest.min(round_trips(cluster, call(number)).await);
+    }
+    fewest
+}
+
+#[test]
+fn a_request_that_misses_the_cache_takes_one_round_trip() {
+    run(async |cluster| {
+        let client = cluster.client(0);
+        transact(&client, &puts((0..99).map(key), "")).await.unwrap();
+        applied(cluster).await;
+        let get = |key: String| RequestOp {
+            request_range: Some(RangeRequest { key: key.into(), ..RangeRequest::default() }),
+            ..RequestOp::default()
+        };
+        let gets =
+            |number| TxnRequest { success: vec![get(key(500 + number)), get(key(600 + number))], ..Default::default() };
+        let page = |number| RangeRequest { key: key(10 * number).into(), limit: 10, revision: 2, ..prefix("key/") };
+        let counts = [
+            ("put", fewest(cluster, async |number| client.put(&key(100 + number), "", 0).await).await),
+            ("get", fewest(cluster, async |number| client.get(&key(200 + number)).await).await),
+            ("gets", fewest(cluster, async |number| transact(&client, &gets(number)).await).await),
+            ("list", fewest(cluster, async |_| client.range(RangeRequest { limit: 10, ..prefix("key/") }).await).await),
+            ("pages", fewest(cluster, async |number| client.range(page(number)).await).await),
+        ];
+        assert!(counts.iter().all(|(_, count)| *count == 1), "{counts:?}");
+    });
+}
+
+#[test]
+fn watches_that_resume_or_come_together_share_a_round_trip() {
+    run(async |cluster| {
+        let client = cluster.client(1);
+        let revision = client.put("a", "", 0).await.unwrap();
+        let mut stream = watch(&client, "a", 0).await;
+        // etcd's Go client waits for each answer.
+        let one_by_one = async {
+            for number in 0..60 {
+                stream.send(&create_watch(&key(number), revision));
+                assert!(stream.next::<WatchResponse>().await?.created);
+            }
+            Ok(())
+        };
+        assert!(round_trips(cluster, one_by_one).await <= 2);
+        (0..60).for_each(|number| stream.send(&create_watch(&key(number), 0)));
+        let together = async {
+            for _ in 0..60 {
+                assert!(stream.next::<WatchResponse>().await?.created);
+            }
+            Ok(())
+        };
+        assert!(round_trips(cluster, together).await <= 2);
+    });
+}
+
+/// The revisions that four callers commit in five seconds, each of which puts 16 keys.
+fn revisions_in(shards: u64) -> i64 {
+    const KEYS: u64 = 2000;
+    // The log of a second is more than the applier may lag.
+    let setup = Setup { thresholds: vec![("etcd-tail-bytes", 1 << 20), ("etcd-apply-keys", 100)], ..Setup::default() };
+    let write = async |cluster: &Cluster, caller: u64| {
+        let mut rng = matrixkv_base::types::Rng::new(caller);
+        while cluster.now() < secs(5) {
+            let first = rng.below(KEYS / 16);
+            let keys = (0..16).map(|place| key(first + place * KEYS / 16));
+            transact(&cluster.client(0), &puts(keys, "")).await.unwrap();
+        }
+    };
+    let count = simulate(setup, async |cluster| {
+        for shard in 1..shards {
+            cluster.rows(|stored| stored.split(layout().current(key(shard * KEYS / shards).as_bytes())));
+        }
+        join_all((0..4).map(|caller| write(cluster, caller))).await;
+        cluster.head().revision
+    });
+    count.unwrap()
+}
+
+#[test]
+fn a_keyspace_in_many_shards_takes_as_many_writes_as_in_one() {
+    let counts = [1, 16, 200].map(revisions_in);
+    assert!(counts.iter().all(|count| *count * 10 >= counts[0] * 9), "{counts:?}");
+}
