@@ -6,7 +6,7 @@ use std::{pin::pin, time::Duration};
 use futures_util::future::{BoxFuture, Either, select};
 
 use super::{
-    Next, Router,
+    Next, Router, State,
     admission::Pass,
     slow::Tries,
     successor::{self, INTERVAL, SEARCH_AFTER},
@@ -14,14 +14,18 @@ use super::{
 };
 use crate::{
     env::Env,
+    mutex::lock,
     planted,
     probe::probe,
-    types::{Instant, ShardRoute, StoreId},
+    types::{Instant, Peer, ShardRoute, StoreId},
     wire::Op,
 };
 
 /// The tries of a read that wait at once. A further one is given up when it is late.
 const BESIDE_MAX: u8 = 3;
+
+/// After another store has overtaken this node's own, as beside a hung disk, reads go elsewhere for so long.
+const OWN_STORE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A try under way.
 pub(super) struct Try<'a> {
@@ -40,6 +44,21 @@ impl Tries {
     pub(super) fn may_run_beside(&self, op: &Op) -> bool {
         planted!(EndLateReads, return false);
         op.is_read() && self.beside < BESIDE_MAX
+    }
+}
+
+impl State {
+    /// A voter on another store, if this node's own is late with reads. That store may still name itself as the leader.
+    #[inline]
+    pub(super) fn other_reader(&mut self, route: &ShardRoute, op: &Op, tries: &Tries, now: Instant) -> Option<Peer> {
+        let is_late = tries.waits_here || now < self.own_late_until;
+        // Followers refuse some reads, such as that of a locked key, so this store gets every third try.
+        if !is_late || !op.may_follower_answer() || tries.count % 3 == 2 {
+            return None;
+        }
+        let is_other = |peer: &Peer| peer.store != self.store;
+        let others = Vec::from_iter(route.shard.voters().copied().filter(is_other));
+        route.leader.filter(is_other).or_else(|| self.rotation.next(&others, 0, now))
     }
 }
 
@@ -70,8 +89,13 @@ impl<E: Env> Router<E> {
                 if is_lone {
                     self.refresh();
                 }
-                let mut beside = tries.beside(why);
-                Some(Next::Beside(self.try_until_done(op, until, Duration::MAX, &mut beside).await))
+                let is_own = store == self.store();
+                let mut beside = Tries { waits_here: tries.waits_here || is_own, ..tries.beside(why) };
+                let outcome = self.try_until_done(op, until, Duration::MAX, &mut beside).await;
+                if is_own && outcome.is_ok() && beside.store != store {
+                    lock(&self.state).own_late_until = self.env.now() + OWN_STORE_PAUSE;
+                }
+                Some(Next::Beside(outcome))
             };
             let by_successor = async {
                 // An old leader that lives still answers, and only it can tell the outcome of a plain write.

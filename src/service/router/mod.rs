@@ -127,6 +127,8 @@ struct State {
     are_others_silent: bool,
     /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
     followers_behind: BTreeMap<ShardId, Instant>,
+    /// Until then reads go to other stores first, since this node's own has left one unanswered.
+    own_late_until: Instant,
     rotation: Rotation,
     answers: Answers,
     confirmations: Confirmations,
@@ -415,7 +417,7 @@ impl<E: Env> Router<E> {
     /// Tries one replica. If none of a shard's replicas leads or answers, the route may be older than all of them, so
     /// it is asked for again.
     async fn attempt(&self, op: &Op, tries: &mut Tries, now: Instant, left: Duration) -> Next {
-        let Some((route, peer, address, heard)) = self.guess(op, tries.count, now) else {
+        let Some((route, peer, address, heard)) = self.guess(op, tries, now) else {
             self.refresh();
             return Next::Later(unavailable("no route to the key's shard is known"));
         };
@@ -601,7 +603,7 @@ impl<E: Env> Router<E> {
     /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
     /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
     /// that holds its view, also if its replica has moved away.
-    fn guess(&self, op: &Op, tries: u32, now: Instant) -> Option<(Arc<ShardRoute>, Peer, String, Heard)> {
+    fn guess(&self, op: &Op, tries: &Tries, now: Instant) -> Option<(Arc<ShardRoute>, Peer, String, Heard)> {
         let is_in_use =
             |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
         let holder = op.holder().filter(is_in_use);
@@ -609,11 +611,12 @@ impl<E: Env> Router<E> {
         let route = state.cache.share_before(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
-            route.shard.peer_on(store).copied().or((tries < FORMER_HOLDER_TRIES).then_some(former))
+            route.shard.peer_on(store).copied().or((tries.count < FORMER_HOLDER_TRIES).then_some(former))
         });
-        let peer = match holder.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
+        let elsewhere = holder.or_else(|| state.other_reader(&route, op, tries, now));
+        let peer = match elsewhere.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
             Some(peer) => peer,
-            None => state.rotation.next(&route.shard.peers, tries, now)?,
+            None => state.rotation.next(&route.shard.peers, tries.count, now)?,
         };
         let heard = state.answers.heard(peer.store, now);
         drop(state);

@@ -33,6 +33,8 @@ pub(super) struct Tries {
     pub origin: Origin,
     /// See [`crate::wire::DataRequest::is_local`].
     pub is_local: bool,
+    /// Whether one of the earlier tries still waits at this node's own store.
+    pub waits_here: bool,
     /// The earlier tries that still wait for their answer.
     pub beside: u8,
     /// The time for which the last try has waited for its admission, and its store.
@@ -51,6 +53,7 @@ impl Tries {
             why: None,
             origin,
             is_local: false,
+            waits_here: false,
             beside: 0,
             queued,
             store,
