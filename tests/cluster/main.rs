@@ -6,6 +6,7 @@
 mod machine;
 
 mod aside;
+mod backup_history;
 mod backups;
 mod bad_input;
 mod batches;

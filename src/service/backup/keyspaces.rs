@@ -10,7 +10,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::pairs::Pairs;
+use super::{history::DeadRows, pairs::Pairs};
 use crate::{
     api::{self, export::ETCD_ROWS},
     client::{
@@ -297,9 +297,12 @@ impl<E: Env> Closed<'_, E> {
         Ok(())
     }
 
-    /// Writes rows that a keyspace of this name had elsewhere, except those of its sequencer.
-    pub(super) async fn write_copied(&mut self, pairs: Pairs) -> Result<(), Failure> {
-        let left_out = [self.rows.head(), self.rows.applier(), self.rows.step()];
+    /// Writes rows that a keyspace of this name had elsewhere with `head`, except those of its sequencer and the dead
+    /// ones, which older builds have copied.
+    pub(super) async fn write_copied(&mut self, mut pairs: Pairs, head: &Head) -> Result<(), Failure> {
+        let left_out = [self.rows.head(), self.rows.applier()];
+        let dead = DeadRows::of(&self.rows, head);
+        pairs.retain(|key, _| !dead.contains(key));
         let changes = pairs.into_iter().map(|(key, entry)| (Bytes::from(key), Some(entry.value.into())));
         self.write(&Vec::from_iter(changes.filter(|(key, _)| !left_out.contains(key)))).await
     }

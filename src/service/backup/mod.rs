@@ -21,6 +21,7 @@ mod chain;
 mod changes;
 mod copy;
 mod groups;
+mod history;
 mod keyspaces;
 mod layout;
 mod load;

@@ -6,6 +6,7 @@ use super::{
     PATH_BYTES_MAX,
     ahead::SHARDS_AT_ONCE,
     changes::{Changes, all_rows},
+    history::{DeadRows, remove_rows, reserved_rows},
     parts::{Backup, Writer},
 };
 use crate::{
@@ -17,7 +18,11 @@ use crate::{
         tool::parse,
     },
     env::{Disk, Env},
-    http::{export, rows::unescape},
+    etcd_layer::rows::{Head, RESERVATION, RESERVED, Rows},
+    http::{
+        export,
+        rows::{escape, unescape},
+    },
     types::Instant,
     wire::Refusal,
 };
@@ -123,7 +128,11 @@ impl<'a, E: Env> Reader<'a, E> {
         if let Some(changes) = &mut changes {
             changes.begin_file(from).map_err(Trouble::Lost)?;
         }
+        let mut dead = None;
         loop {
+            if self.cut.is_some() {
+                self.drop_dead_rows(&mut page, &mut dead).await?;
+            }
             let lines = match &mut changes {
                 Some(changes) => changes.of_page(&page).map_err(Trouble::Lost)?,
                 None => all_rows(&page),
@@ -135,6 +144,43 @@ impl<'a, E: Env> Reader<'a, E> {
             buggify!(E, Backups, "backup-page-refused", return Err(Trouble::Nodes("a simulated refusal".into())));
             page = self.page(&from, Some(&view)).await?;
         }
+    }
+
+    /// Removes the [dead rows](super::history) from a page of a cut. `known` has those of the last keyspace.
+    async fn drop_dead_rows(&self, page: &mut Page, known: &mut Option<DeadRows>) -> Result<(), Trouble> {
+        let mut places = Vec::new();
+        for (place, key) in reserved_rows(page) {
+            let Some(name) = Rows::name_in(&key) else { continue };
+            if !known.as_ref().is_some_and(|dead| dead.judges(&key)) {
+                *known = Some(self.dead_rows(&Rows::of(name)).await?);
+            }
+            if known.as_ref().is_some_and(|dead| dead.contains(&key)) {
+                places.push(place);
+            }
+        }
+        remove_rows(page, &places);
+        if let Some(dead) = known {
+            dead.skip_after(page);
+        }
+        Ok(())
+    }
+
+    /// The head lies behind the log, so it is read out of turn.
+    async fn dead_rows(&self, rows: &Rows) -> Result<DeadRows, Trouble> {
+        // Without the reservation these are the keys of a client.
+        if self.value(RESERVED).await?.is_none_or(|value| value != RESERVATION) {
+            return Ok(DeadRows::none(rows));
+        }
+        let head = Head::read(self.value(&rows.head()).await?.map(Into::into).as_ref());
+        Ok(head.map_or_else(|_| DeadRows::none(rows), |head| DeadRows::of(rows, &head)))
+    }
+
+    /// The value of `key` in the cut.
+    async fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Trouble> {
+        let key = escape(key);
+        let page = Reader { pace: Pace { page_bytes: 1, ..self.pace }, ..self.clone() }.page(&key, None).await?;
+        let first = page.rows.split_terminator('\n').next().and_then(|line| line.split_once('\t'));
+        Ok(first.filter(|(found, _)| *found == key).and_then(|(_, value)| unescape(value)))
     }
 
     /// Asks for a page. `cut` is empty, or the parameter that names a cut.

@@ -46,8 +46,8 @@ impl Rescued {
                 by_name.entry(name.to_owned()).or_default().insert(key, entry);
             }
         }
-        for (name, mut pairs) in by_name {
-            let head = fit_head(&Rows::of(&name), &mut pairs);
+        for (name, pairs) in by_name {
+            let head = fit_head(&Rows::of(&name), &pairs);
             if !head.is_unused() {
                 rescued.keyspaces.push((name, head, pairs));
             }
@@ -86,7 +86,7 @@ impl Rescued {
 
 /// A head at the highest revision in `pairs`, whose log is whole from its mark on. Shards that were behind or missing
 /// may have left a gap, and then the current rows count as they are.
-fn fit_head(rows: &Rows, pairs: &mut Pairs) -> Head {
+fn fit_head(rows: &Rows, pairs: &Pairs) -> Head {
     let within = |range: KeyRange| pairs.range(range.start..range.end).map(|(_, entry)| &entry.value[..]);
     let stored = pairs.get(&rows.head()[..]).and_then(|row| Head::read(Some(&row.value.clone().into())).ok());
     let stored = stored.unwrap_or_else(Head::empty);
@@ -102,9 +102,6 @@ fn fit_head(rows: &Rows, pairs: &mut Pairs) -> Head {
     {
         applied = row.after;
     }
-    // The new head compacts all history, so only the log that is not applied is of use.
-    let history = KeyRange { start: rows.log(0).into(), end: rows.log(applied + 1).into() };
-    pairs.retain(|key, _| !history.contains(key));
     Head { revision, applied, ..stored }
 }
 
@@ -120,7 +117,7 @@ mod tests {
         let log = |after, last| row(rows.log(last), LogRow { after, last, ..LogRow::default() }.encode_to_vec());
         let head = |revision, applied| row(rows.head(), Head { revision, applied, ..Head::default() }.encode_to_vec());
         let fitted = |pairs: Vec<(Vec<u8>, Entry)>| {
-            let head = fit_head(&rows, &mut Pairs::from_iter(pairs));
+            let head = fit_head(&rows, &Pairs::from_iter(pairs));
             (head.applied, head.revision)
         };
         assert_eq!(fitted(vec![log(1, 3), log(3, 4), log(4, 6), head(6, 3)]), (3, 6));

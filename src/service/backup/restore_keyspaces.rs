@@ -152,7 +152,7 @@ impl<'a, E: Env> Restoring<'a, E> {
     pub async fn fill_from(mut self, mut rows: BTreeMap<String, Pairs>) -> Vec<Outcome> {
         for (name, head, mut closed) in self.closed {
             let filled = async {
-                closed.write_copied(rows.remove(&name).unwrap_or_default()).await?;
+                closed.write_copied(rows.remove(&name).unwrap_or_default(), &head).await?;
                 closed.open_raised(&head).await
             };
             self.outcomes.push(outcome(&name, filled.await.map_err(ended_early)));
@@ -187,6 +187,6 @@ async fn fill_one<E: Env>(
         if pairs.is_empty() {
             return closed.open_raised(head).await.map_err(ended_early);
         }
-        closed.write_copied(pairs).await.map_err(ended_early)?;
+        closed.write_copied(pairs, head).await.map_err(ended_early)?;
     }
 }

@@ -25,13 +25,17 @@ use std::{
     process::Command,
 };
 
+use matrixkv::{etcd_layer::rows::Rows, http::rows::escape};
 use serde_json::json;
 
 use self::session::{replay, runtime};
 use crate::{
-    keyspaces::{call, etcd_address},
+    backup_history::history_in_cluster,
+    etcd::{Client, everything},
+    keyspaces::{call, etcd_address, with_etcd},
     machine::free_port,
-    support::{Folder, Node, PATIENCE, Plan, next_host},
+    support::{Folder, Node, PATIENCE, Plan, done, next_host, single, within},
+    watch_http::bearer,
 };
 
 fn file(name: &str) -> PathBuf {
@@ -264,4 +268,44 @@ fn a_killed_cluster_of_version_15_opens_whole_with_its_keyspaces() {
 fn a_chain_of_backups_of_version_15_is_restored_whole_with_its_keyspaces() {
     needs_linux!();
     restore_backup("version15", |host| format!("etcd.addr = \"{host}:2479\""));
+}
+
+#[test]
+fn the_history_in_a_backup_of_version_15_is_not_written_back() {
+    let folder = Folder::new();
+    unpack("version15/backup.tar.gz", &folder);
+    let node = single(&folder, "");
+    done(&node, &["restore", folder.0.join("second").to_str().unwrap()]);
+    let rows = Rows::of("shop");
+    let history = history_in_cluster(&node, &bearer("token-of-root"), &rows);
+    // The mark of that backup is at the revision 51.
+    assert_eq!(history, [52, 53, 1_000_000_053].map(|revision| rows.log(revision)));
+}
+
+#[test]
+fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
+    needs_linux!();
+    let _turn = take_turn("version15");
+    let folder = Folder::new();
+    unpack("version15/backup.tar.gz", &folder);
+    let [second, third] = ["second", "third"].map(|name| folder.0.join(name).display().to_string());
+    let old = start_killed_cluster("version15", &folder, |_| String::new());
+    done(&old[0], &["--token", "token-of-root", "backup", &third, "--since", &second]);
+    done(&old[0], &["backup", &third, "--verify"]);
+    let changes = fs::read_dir(&third).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
+    let deletion = format!("# deleted {}\n", escape(&Rows::of("shop").log(40)));
+    assert!(String::from_iter(changes).contains(&deletion));
+
+    let new = with_etcd(&folder, "");
+    done(&new, &["restore", &third]);
+    let keys = |node| {
+        let all = Client::login(node, "shop", "token-of-shop").and_then(|client| client.range(everything())).ok()?;
+        Some((all.header?.revision, all.kvs))
+    };
+    let mut expected = None;
+    within("the old cluster serves", || {
+        expected = keys(&old[0]).map(|(revision, keys)| (revision + 1_000_000_000, keys));
+        expected.is_some()
+    });
+    within("the new cluster has the same keys", || keys(&new) == expected);
 }

@@ -1,9 +1,16 @@
 //! A restored cluster equals its backup: it has the same keys with the same values, no lifetime is longer or lost, and
 //! it has the same users and settings. The files are read here without the product's reader.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use matrixkv::http::rows::unescape;
+use matrixkv::{
+    etcd_layer::rows::{self, Head},
+    http::rows::unescape,
+    types::KeyRange,
+};
 use serde_json::Value;
 
 use crate::show;
@@ -53,6 +60,27 @@ impl Content {
         }
         self.rows.append(&mut written);
         self
+    }
+
+    /// The parts of `range` of which a backup must have every row. Of each keyspace of etcd's API it may lack the log
+    /// and the parts up to the mark of the head that it has, and the rows that count the applier's transactions.
+    pub fn without_dead_rows(&self, mut range: KeyRange) -> Vec<KeyRange> {
+        let names = self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::Rows::name_in(key));
+        let mut parts = Vec::new();
+        for rows in BTreeSet::from_iter(names).into_iter().map(rows::Rows::of) {
+            let head = self.rows.get(&rows.head()[..]).map(|(value, _)| value.clone().into());
+            let Ok(Head { applied, .. }) = Head::read(head.as_ref()) else { continue };
+            let dead = [
+                (rows.log(0), rows.log(applied + 1).into()),
+                (rows.part(0, 0, 0), rows.part(applied, 0, 0).into()),
+                (rows.step(), KeyRange::of_prefix(&rows.step()).end),
+            ];
+            for (start, end) in dead {
+                parts.push(KeyRange { start: std::mem::replace(&mut range.start, end), end: start.into() });
+            }
+        }
+        parts.push(range);
+        parts
     }
 
     /// The users.

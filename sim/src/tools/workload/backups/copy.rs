@@ -102,7 +102,9 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration, increments: u
         content = content.with_files(&text(env.disk(), folder));
         // Only a backup of one moment has the keyspaces of etcd's API.
         let range = if backup.is_of_one_moment() { KeyRange::all() } else { without_reserved(KeyRange::all()) };
-        compare_with_model(&world, &content, folder, range, at);
+        for range in content.without_dead_rows(range) {
+            compare_with_model(&world, &content, folder, range, at);
+        }
         if moments == Moments::One && !backup.is_of_one_moment() && world.knobs().all_know(ClusterVersion::TRANSACTIONS)
         {
             return wrong(&world, "is not of one moment".into());
