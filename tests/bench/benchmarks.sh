@@ -7,11 +7,11 @@
 #   ETCD=FOLDER                           the etcd to compare with, instead of that of Debian 13; in "figures", beside Debian's
 #   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4); failover has ten kills for each
 #   LASTS=N                               seconds of each measurement, instead of 2 to 8
-# KEYS of bulk.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through. The part
-# "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.
+# KEYS of bulk.sh and etcd-distance.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through.
+# The part "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-PARTS=(figures failover throughput etcd-api txn watches bulk scale etcd-list beyond-memory)
+PARTS=(figures failover throughput etcd-api etcd-distance txn watches bulk scale etcd-list beyond-memory)
 for part in "$@"; do
     [[ " ${PARTS[*]} " == *" $part "* ]] || { echo "there is no part \"$part\", only: ${PARTS[*]}" >&2 && exit 2; }
 done
@@ -81,7 +81,7 @@ measure() {
             LASTS=${LASTS:-2} CASES=txn TESTS="set txn-one txn-two txn-hot txn-one-1 txn-two-1" STORES="matrixkv etcd-shared" from_bench txn
             ;;
         watches) LASTS=${LASTS:-4} from_script watches etcd ;;
-        bulk) from_script bulk etcd ;;
+        bulk | etcd-distance) from_script "$1" etcd ;;
         scale) LASTS=${LASTS:-8} from_script scale ;;
         *) from_script "$1" ;;
     esac

@@ -29,6 +29,8 @@ struct Caller {
     /* A read wants `rows` keys from `key` on. A transaction demands that `key` exists, and gives it and `second` half a value each. */
     enum { SET, READ, TXN } kind;
     long key, second, rows;
+    /* Only in gRPC: the range of a read has so many keys, and `rows` is its limit. With 0 it has just the rows. */
+    long range_keys;
     /* The stamp of a set. A set replaces all values with a stamp below `floor`, and a get must find none of those. */
     long stamp, floor;
     /* Only in gRPC: a set with a revision demands that its key was last changed then, and each answer has the key's new one. */

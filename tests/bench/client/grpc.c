@@ -67,6 +67,7 @@ static char *put_update(char *start, Caller *c) {
 static Stream watcher;
 static char watched[64 << 20];
 static size_t watched_bytes;
+static int is_watching;
 
 /* Counts the events of each whole WatchResponse. */
 static void take_events(const uint8_t *data, size_t bytes) {
@@ -80,6 +81,7 @@ static void take_events(const uint8_t *data, size_t bytes) {
             if (tag % 8 == 2) at += number;
             watched_events += tag == 0x5a && number > 2 * VALUE_BYTES;
         }
+        is_watching = 1;
         memmove(watched, end, watched_bytes -= end - watched);
     }
 }
@@ -137,7 +139,7 @@ static int on_close(nghttp2_session *session, int32_t id, uint32_t error, void *
     if (!c) errx(1, "the watch has ended");
     int is_update = c->kind == SET && c->revision;
     int is_right = !error && stream_of(c)->is_ok && has_rows(c) && (!(c->kind == TXN || is_update) || has_succeeded(c));
-    if (is_right && is_update) c->revision = third_field(c->answer + 7);
+    if (is_right && c->kind == SET) c->revision = third_field(c->answer + 7);
     take_answer(c, is_right ? RIGHT : WRONG);
     return 0;
 }
@@ -193,14 +195,16 @@ void send_request(Caller *c) {
     if (c->kind == TXN) end = put_txn(end, c->key, c->second, c->stamp);
     if (c->kind == SET) end = c->revision ? put_update(end, c) : put_value(end, c);
     if (c->kind == READ) end = put_key(end, 0x0a, c->key);
-    if (c->rows > 1) end = put_key(end, 0x12, c->key + c->rows);
+    if (c->rows > 1) end = put_key(end, 0x12, c->key + (c->range_keys ? c->range_keys : c->rows));
+    if (c->range_keys) end = put_number(mempcpy(end, "\x18", 1), c->rows);
     call(c->connection, path, s, end, c);
 }
 
 void watch(Connection *connection) {
     static const char all_keys[] = "\x0a\x08\x0a\x01" "b" "\x12\x01" "c" "\x30\x01";
     call(connection, "/etcdserverpb.Watch/Watch", &watcher, mempcpy(watcher.request + 5, all_keys, sizeof all_keys - 1), NULL);
-    flush(connection);
+    /* A write before the first response would have no event. */
+    for (flush(connection); !is_watching; flush(connection)) receive(connection);
 }
 
 void receive(Connection *connection) {

@@ -5,7 +5,9 @@
  * as the first, and that of txn-two in the other half. txn-hot is as txn-two, and its first key is always 0.
  * `update` is for gRPC. It writes as the API server of Kubernetes does, on the condition of the key's revision, beside one watcher of all
  * keys. It reads each key first, before its time counts. An update without an event counts as wrong.
- * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost.
+ * With KNOWS_REVISIONS=1 in the environment it reads nothing first, which is right if only `load` and `update` have written, by gRPC.
+ * `list` is for gRPC too. It is a scan whose range has ten times as many keys as its limit.
+ * The file FLOORS keeps the lowest stamp that each key may have, so that a later run notices a write that was lost, and its revision.
  * Each caller has a connection of its own. With CONNECTIONS=N in the environment they share so many, which HTTP cannot.
  * With RATE=N in the environment the loop is open: N requests are due each second, and their time counts from then.
  * SIGUSR1 ends the test before its SECONDS are over.
@@ -71,7 +73,8 @@ static int is_one_pass(void) { return is("load") || is("age") || is("read-all");
 static void ask(Caller *c, double due) {
     double x = drand48(), square = x * x, fourth = square * square;
     long drawn = (long)((is_skewed ? fourth * fourth * square : x) * keys) * PRIME % keys, half = keys / 2;
-    c->rows = is("scan") ? SCAN_ROWS : is("get") || is("read-all") || (is("mixed") && sent % 2);
+    c->range_keys = is("list") ? 10 * SCAN_ROWS : 0;
+    c->rows = is("scan") || is("list") ? SCAN_ROWS : is("get") || is("read-all") || (is("mixed") && sent % 2);
     c->kind = c->rows ? READ : strncmp(op, "txn", 3) ? SET : TXN;
     c->key = is("load") || is("read-all") ? sent % keys : is("txn-hot") ? 0 : drawn < keys - c->rows ? drawn : keys - c->rows;
     /* No two updates of a key meet, so each must succeed. */
@@ -102,7 +105,7 @@ void take_answer(Caller *c, Answer answer) {
         overlaps[c->key].count--;
         if (c->floor > floors[c->key]) floors[c->key] = c->floor;
     }
-    if (answer == RIGHT) revisions[c->key] = c->revision;
+    if (answer == RIGHT && c->rows <= 1) revisions[c->key] = c->revision;
     double time = now();
     took[answered++ % ANSWERS_MAX] = (time - c->began) * 1000;
     right_in_time += answer == RIGHT && time < end;
@@ -120,10 +123,11 @@ static Caller *take_idle(void) {
     return c;
 }
 
+/* The floors of all keys, and then their revisions. */
 static long *map_floors(const char *path) {
     int file = open(path, O_RDWR | O_CREAT, 0600);
-    if (file < 0 || ftruncate(file, keys * sizeof(long))) err(1, "%s", path);
-    long *mapped = mmap(NULL, keys * sizeof(long), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    if (file < 0 || ftruncate(file, 2 * keys * sizeof(long))) err(1, "%s", path);
+    long *mapped = mmap(NULL, 2 * keys * sizeof(long), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     if (mapped == MAP_FAILED) err(1, "%s", path);
     return mapped;
 }
@@ -172,7 +176,7 @@ int main(int count, char **arguments) {
     open_rate = getenv("RATE") ? atof(getenv("RATE")) : 0;
     floors = map_floors(arguments[1]);
     overlaps = calloc(keys, sizeof *overlaps);
-    revisions = calloc(keys, sizeof *revisions);
+    revisions = floors + keys;
     idle = calloc(callers, sizeof *idle);
     srand48(time(NULL) ^ getpid());
     for (int n = 0; n < VALUES; n++)
@@ -186,6 +190,8 @@ int main(int count, char **arguments) {
     if (is("update")) {
         if (!watch) errx(2, "only gRPC has updates");
         watch(connections);
+    }
+    if (is("update") && !getenv("KNOWS_REVISIONS")) {
         op = "read-all";
         run(poll, 3600);
         op = "update";
