@@ -11,6 +11,7 @@ use matrixkv_sim::{
         Access, ArmedCrash, AtMoment, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder,
         Fault, Harm, Isolate, Kill, KillLoop, PowerLoss, PowerLossAll, Reset, Worse,
     },
+    history::Function,
     knobs::{KeyShape, Knobs, Transport},
     plan::{Failing, Plan},
     run::Report,
@@ -244,6 +245,19 @@ pub fn a_leaders_disk_stands_still() {
         let plan = Plan::empty(secs(60)).with(secs(8), stall).must_serve(secs(13), secs(37));
         must_hold(everywhere(seed), plan, "disk-stall", 1);
     }
+}
+
+/// Each node has a voter, and a third of the reads go through the one whose disk stands still.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn reads_pass_through_a_node_whose_disk_stands_still() {
+    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, request_deadline: secs(5), ..patient(busy(1)) };
+    let stall = DiskStall { node: Target::Leader(0), lasts: secs(14) };
+    let report =
+        support::must_hold_recorded(knobs, Plan { heal_at: secs(21), ..Plan::empty(secs(22)) }.with(secs(6), stall));
+    assert_eq!(report.counters.faults("disk-stall"), 1);
+    let (asked, done) = support::requests(&report, Function::Read, secs(10), secs(15));
+    assert!(asked >= 5 && done == asked, "{done} of {asked} reads are done:\n{report}");
 }
 
 /// A disk stalls for longer than `disk-stall-max`: the node acknowledges nothing meanwhile and exits, other nodes lead

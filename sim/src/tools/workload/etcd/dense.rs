@@ -93,6 +93,7 @@ impl Etcd {
             Harm::Pause,
             Harm::Isolate,
             Harm::Deaf,
+            Harm::DiskStall,
             Harm::Stop,
             Harm::Stop,
             Harm::LostAnswer,
