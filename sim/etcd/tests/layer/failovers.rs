@@ -72,9 +72,12 @@ fn a_sequencer_stays_for_a_long_deletion_that_makes_progress() {
             // It may reach its deadline behind the deletion.
             let _ = cluster.client(1).put("other", "", 0).await;
         };
-        let ((deleted, took), ()) = join(timed(cluster, client.delete("key/")), elect).await;
-        assert_eq!(deleted, Ok(40));
-        assert!(took > secs(3));
+        let delete = async {
+            let (deleted, took) = timed(cluster, client.delete("key/")).await;
+            assert_eq!((deleted, cluster.sequencer()), (Ok(40), Some(0)));
+            assert!(took > secs(3));
+        };
+        join(delete, elect).await;
         until(cluster, "the sequencer moves", || cluster.sequencer() == Some(1)).await;
     });
 }

@@ -6,6 +6,8 @@ use crate::support::*;
 fn no_keep_alive_is_confirmed_after_a_takeover() {
     run(async |cluster| {
         cluster.client(0).grant(7, 20).await.unwrap();
+        // The request to resign would wait at the node too.
+        refuse(cluster, |access| access.node == 1 && access.kind == Kind::Call);
         let renew = async {
             depose_unnoticed(cluster).await;
             sleep(secs(14) - cluster.now()).await;
