@@ -8,7 +8,7 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 27] = [
+const UNGUARDED: [&str; 28] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/damage.rs",
@@ -40,6 +40,7 @@ const UNGUARDED: [&str; 27] = [
     "store/inspect/rescue.rs",
     // Their `Head` is that of an etcd keyspace, from an answer or a backup.
     "backup/keyspaces.rs",
+    "backup/reader.rs",
     "backup/rescued.rs",
     "backup/restore_keyspaces.rs",
 ];
