@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use matrixkv_base::probe::probe;
 
-use super::log::Batch;
+use super::batch::Batch;
 use crate::format::proto::KeyValue;
 
 /// The memory of an entry beside its key and value: its share of the tree, and the heads of its allocations.

@@ -7,7 +7,8 @@ use std::{sync::Arc, time::Duration};
 use matrixkv_base::{invariant::invariant, types::Instant};
 
 use super::{
-    log::{Batch, History, Tail, TailSize},
+    batch::Batch,
+    log::{History, Tail, TailSize},
     marks::Marks,
     overlay::Overlays,
 };

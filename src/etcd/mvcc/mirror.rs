@@ -18,9 +18,10 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use super::{
+    batch::Batch,
     counts::Counts,
     known::{Known, Lineage},
-    log::{Batch, TailSize},
+    log::TailSize,
     marks::Marks,
     overlay::Overlays,
     restore,

@@ -2,6 +2,7 @@
 //! [`View`] corrects the current rows by that log, and a [`Draft`] adds changes that are not committed yet.
 
 mod ahead;
+mod batch;
 mod cache;
 mod counts;
 mod draft;
@@ -23,9 +24,9 @@ mod view;
 
 pub(crate) use self::{
     ahead::read_ahead,
+    batch::Batch,
     draft::Draft,
     leased::LeasedKeys,
-    log::Batch,
     mirror::Mirror,
     shared::Shared,
     subscriptions::{Listener, Subscription},

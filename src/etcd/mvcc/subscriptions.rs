@@ -17,7 +17,7 @@ use matrixkv_base::{
 };
 use tokio::sync::Notify;
 
-use super::log::Batch;
+use super::batch::Batch;
 
 /// The subscriptions of one keyspace on one node. Its clones are one.
 #[derive(Clone, Default)]
