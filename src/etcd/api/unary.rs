@@ -28,8 +28,6 @@ use crate::{
 
 /// A read of the newest revision begins again so often if a compaction overtakes it.
 const READ_TRIES: usize = 4;
-/// The answer to a compaction waits so long for its node to read the new head.
-const COMPACTION_SYNC: Duration = Duration::from_secs(1);
 /// Keep-alives of one stream that are under way at once.
 const RENEWALS_AT_ONCE: usize = 64;
 
@@ -168,8 +166,6 @@ impl Session {
         Ok(match method {
             Method::Compact => {
                 let reply = self.change(Command::Compact(decode::<CompactionRequest>(request)?.revision)).await?;
-                // A watcher that resumes on this node next should hear of it. The compaction has happened in any case.
-                self.mirror().host().within(COMPACTION_SYNC, self.mirror().sync()).await;
                 frame(&HeaderResponse { header: self.header(reply.revision) })
             }
             Method::Grant => {

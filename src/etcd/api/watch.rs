@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use matrixkv_base::types::Instant;
 
 use super::{inbound::Inbound, outbound::Outbound, session::Session};
 use crate::{
@@ -17,8 +16,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Requests that are taken together, if they have all arrived. They share one read of the head.
 const REQUESTS_AT_ONCE: usize = 256;
-/// For so long after such a read, a watcher that resumes at a revision which the node knows needs no further one.
-const RESUMES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Serves a stream until it fails. After the last request it goes on for as long as it has a watcher.
 pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbound) -> Result<(), Status> {
@@ -26,7 +23,7 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
     let mut stream = Stream::open(session.mirror()).await?;
     let mut check = host.sleep(CHECK_EVERY);
     let mut has_requests = true;
-    let mut intake = Intake { session, synced: None };
+
     loop {
         let next = stream.round().await?;
         for response in stream.take_responses() {
@@ -46,7 +43,7 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
             biased;
             () = &mut check => check = host.sleep(CHECK_EVERY),
             request = requests.next::<WatchRequest>(), if has_requests => match request? {
-                Some(first) => has_requests = intake.take(first, &mut requests, &mut stream).boxed().await?,
+                Some(first) => has_requests = take(session, first, &mut requests, &mut stream).boxed().await?,
                 None => has_requests = false,
             },
             () = work => {}
@@ -54,55 +51,37 @@ pub(crate) async fn serve(session: &Session, mut requests: Inbound, out: &Outbou
     }
 }
 
-/// Takes the requests of a stream.
-struct Intake<'a> {
-    session: &'a Session,
-    /// When it has last read the head for a new watcher.
-    synced: Option<Instant>,
-}
-
-impl Intake<'_> {
-    /// Takes `first` and the requests that have arrived behind it. Whether more may come.
-    async fn take(
-        &mut self,
-        first: WatchRequest,
-        requests: &mut Inbound,
-        stream: &mut Stream<'_>,
-    ) -> Result<bool, Status> {
-        let mut arrived = vec![first];
-        let mut has_more = Ok(true);
-        while arrived.len() < REQUESTS_AT_ONCE && has_more == Ok(true) {
-            let Some(next) = requests.next().now_or_never() else { break };
-            has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
-        }
-        // All have arrived before any read of the head in this loop begins.
-        let mut is_synced = false;
-        for request in arrived {
-            match (request.create_request, request.cancel_request, request.progress_request) {
-                (Some(create), None, None) => {
-                    if is_synced || self.may_resume(create.start_revision) {
-                        self.session.count("etcd_watch", &create.key).await?;
-                    } else {
-                        self.session.measured_sync("etcd_watch", &create.key).await?;
-                        self.synced = Some(self.session.mirror().host().now());
-                        is_synced = true;
-                    }
-                    stream.create(create, &self.session.mirror().known().expect("there was a sync").if_open()?);
+/// Takes `first` and the requests that have arrived behind it. Whether more may come.
+async fn take(
+    session: &Session,
+    first: WatchRequest,
+    requests: &mut Inbound,
+    stream: &mut Stream<'_>,
+) -> Result<bool, Status> {
+    let mut arrived = vec![first];
+    let mut has_more = Ok(true);
+    while arrived.len() < REQUESTS_AT_ONCE && has_more == Ok(true) {
+        let Some(next) = requests.next().now_or_never() else { break };
+        has_more = next.map(|next| next.map(|request| arrived.push(request)).is_some());
+    }
+    // All have arrived before the first read of the head begins, so that read serves them all.
+    let mut is_synced = false;
+    for request in arrived {
+        match (request.create_request, request.cancel_request, request.progress_request) {
+            (Some(create), None, None) => {
+                if is_synced {
+                    session.count("etcd_watch", &create.key).await?;
+                } else {
+                    session.measured_sync("etcd_watch", &create.key).await?;
+                    is_synced = true;
                 }
-                (None, Some(cancel), None) => stream.remove(cancel.watch_id),
-                // Kubernetes reads a revision, and then asks whether its cache has reached it.
-                (None, None, Some(_)) => stream.ask_for_progress(self.session.mirror().sync().await?.revision),
-                _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
+                stream.create(create, &session.mirror().known().expect("there was a sync").if_open()?);
             }
+            (None, Some(cancel), None) => stream.remove(cancel.watch_id),
+            // Kubernetes reads a revision, and then asks whether its cache has reached it.
+            (None, None, Some(_)) => stream.ask_for_progress(session.mirror().sync().await?.revision),
+            _ => return Err(Status::invalid("a watch request must create, cancel or ask for progress")),
         }
-        has_more
     }
-
-    /// etcd's Go client resumes its watchers one after the other. They get the same events with an older head, which can
-    /// only lack a compaction of the last moment.
-    fn may_resume(&self, start_revision: i64) -> bool {
-        let mirror = self.session.mirror();
-        self.synced.is_some_and(|synced| mirror.host().now().since(synced) < RESUMES_WITHIN)
-            && mirror.known().is_some_and(|head| (1..=head.revision + 1).contains(&start_revision))
-    }
+    has_more
 }

@@ -46,21 +46,12 @@ fn a_request_that_misses_the_cache_takes_one_round_trip() {
 }
 
 #[test]
-fn watches_that_resume_or_come_together_share_a_round_trip() {
+fn watches_that_come_together_share_a_round_trip() {
     run(async |cluster| {
         let client = cluster.client(1);
         let revision = client.put("a", "", 0).await.unwrap();
         let mut stream = watch(&client, "a", 0).await;
-        // etcd's Go client waits for each answer.
-        let one_by_one = async {
-            for number in 0..60 {
-                stream.send(&create_watch(&key(number), revision));
-                assert!(stream.next::<WatchResponse>().await?.created);
-            }
-            Ok(())
-        };
-        assert!(round_trips(cluster, one_by_one).await <= 2);
-        (0..60).for_each(|number| stream.send(&create_watch(&key(number), 0)));
+        (0..60).for_each(|number| stream.send(&create_watch(&key(number), revision)));
         let together = async {
             for _ in 0..60 {
                 assert!(stream.next::<WatchResponse>().await?.created);
