@@ -126,7 +126,7 @@ impl Leases {
     /// `left` is the time that a predecessor has handed over.
     pub fn start(&mut self, row: LeaseRow, left: Option<Duration>, now: Instant) {
         let by_checkpoint = row.checkpoint.zip(self.clock).map(|(checkpoint, clock)| {
-            Duration::from_millis(checkpoint.deadline.saturating_sub(clock.at(now))).max(grace())
+            Duration::from_millis(checkpoint.deadline.saturating_sub(clock.at(now))).max(grace()).min(seconds(row.ttl))
         });
         let deadline = now + left.or(by_checkpoint).unwrap_or(seconds(row.ttl));
         // It is due at once, or failovers that come often enough would renew it for ever.
@@ -193,7 +193,10 @@ impl Leases {
             lease.deadline = match lease.stored {
                 _ if lease.was_spared => lease.deadline + lost,
                 Stored::Never => now + seconds(lease.ttl),
-                Stored::Due(_) | Stored::Checkpoint(_) => (lease.deadline + lost).max(now + grace()),
+                // It may have been renewed in the outage.
+                Stored::Due(_) | Stored::Checkpoint(_) => {
+                    (lease.deadline + lost).max(now + grace()).min(now + seconds(lease.ttl))
+                }
             };
             lease.was_spared = true;
         }
@@ -303,6 +306,19 @@ mod tests {
         leases.confirm(at(6500));
         assert_eq!(leases.next_expiry(at(6500)), Some(at(7300)));
         assert_eq!(leases.take_expired(at(7300), 9), [7]);
+    }
+
+    #[test]
+    fn a_lease_that_is_renewed_in_an_outage_gains_no_more_than_its_ttl() {
+        let clock = |time, since| Some(LeaseClock { name: 1, time, since: at(since) });
+        let mut leases = Leases::new(clock(0, 0), at(0));
+        leases.start(LeaseRow { ttl: 20, ..short(7) }, None, at(9000));
+        let row = leases.take_checkpoints(at(9000), 9, |_| 0)[0];
+        leases.confirm(at(10_000));
+        assert_eq!(leases.next_expiry(at(10_000)), Some(at(30_000)));
+        let mut successor = Leases::new(clock(leases.time(at(10_000)).unwrap(), 10_000), at(10_000));
+        successor.start(row, None, at(10_000));
+        assert_eq!(successor.next_expiry(at(10_000)), Some(at(30_000)));
     }
 
     #[test]
