@@ -77,7 +77,6 @@ impl Search {
                 forward::send(writer, node, command, timeout).await
             }
         };
-        probe!(Etcd, is_successor && outcome.is_ok(), "an etcd sequencer follows the leader of its shard");
         *self = match &outcome {
             // A would-be successor has heard from the known sequencer, or cannot replace it.
             Err(why) if why.is(Cause::Busy) || why.is_transient() && is_successor => {

@@ -114,6 +114,7 @@ impl<'a> Sequencer<'a> {
             self.writer.take_jobs(&mut jobs.queue);
             let name = self.committer.head().sequencer;
             if let Some(successor) = take_successor(&mut jobs.queue, name) {
+                probe!(Etcd, "an etcd sequencer follows the leader of its shard");
                 successor.answer(Ok(handover::resign(self.writer, name)));
                 return Cause::Deposed.into();
             }
