@@ -256,7 +256,7 @@ pub fn reads_pass_through_a_node_whose_disk_stands_still() {
     let report =
         support::must_hold_recorded(knobs, Plan { heal_at: secs(21), ..Plan::empty(secs(22)) }.with(secs(6), stall));
     assert_eq!(report.counters.faults("disk-stall"), 1);
-    let (asked, done) = support::requests(&report, Function::Read, secs(10), secs(15));
+    let (asked, done) = support::requests(&report, Function::Get, secs(10), secs(15));
     assert!(asked >= 5 && done == asked, "{done} of {asked} reads are done:\n{report}");
 }
 
