@@ -1,10 +1,13 @@
 //! Backups of real processes: long keys and values, lifetimes, users and settings, and the rights to the files.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Instant};
 
 use serde_json::Value;
 
-use crate::support::{Folder, Node, ctl, done, single, within};
+use crate::{
+    support::{Folder, Node, PATIENCE, ctl, done, single, within},
+    users::add,
+};
 
 /// Keys that no URL can carry.
 const LIMITS: &str = "[limits]\nkey-bytes-max = \"100KB\"\nvalue-bytes-max = \"200KB\"";
@@ -88,4 +91,20 @@ fn a_key_that_the_new_cluster_refuses_costs_no_other_key() {
     let (code, out, error) = ctl(&new, &["restore", backup.to_str().unwrap()]);
     assert!(code == 1 && out.contains("1 of 2 keys") && error.contains("0 to 1024 are valid"), "{out}{error}");
     assert!(new.reads("z", "1"));
+}
+
+#[test]
+fn a_backup_gives_up_at_once_on_a_refused_token() {
+    let folder = Folder::new();
+    let backup = folder.0.join("backup").display().to_string();
+    let node = single(&folder, "");
+    let root = add(None, &node, &["root", "--role", "admin"]);
+    let viewer = add(Some(&root), &node, &["viewer", "--role", "viewer", "--read", ""]);
+    let client = add(Some(&root), &node, &["client", "--role", "client", "--read", ""]);
+    for (token, status) in [("unknown", "status 401"), (&viewer, "status 403"), (&client, "status 403")] {
+        let began = Instant::now();
+        let (code, _, error) = ctl(&node, &["--token", token, "backup", &backup]);
+        assert!(code == 1 && error.contains(status) && !error.contains("--per-shard"), "{code}: {error}");
+        assert!(began.elapsed() < PATIENCE / 2, "it was tried for {:?}", began.elapsed());
+    }
 }

@@ -15,7 +15,7 @@ use super::{
     ahead::Ahead,
     changes::Changes,
     parts::{self, Backup, Exported, Link, Writer},
-    reader::{Meter, Pace, Reader, Trouble, WriterOf},
+    reader::{Meter, Pace, Reader, Trouble, WriterOf, accepted},
 };
 use crate::{
     api::{
@@ -195,6 +195,8 @@ impl Source {
 #[derive(Default)]
 struct Tries {
     count: u32,
+    /// Refusals of the token, which `count` leaves out.
+    denials: usize,
     /// The last error of each node, by its place in the list. A node that is down must not hide why the others refuse.
     errors: BTreeMap<usize, String>,
 }
@@ -255,6 +257,14 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             self.source = Source::NextCut;
             return Ok(());
         }
+        if matches!(trouble, Trouble::Denied(_)) {
+            // A node may not have heard of a new user yet, so each gets one try.
+            tries.denials += 1;
+            if tries.denials < self.nodes.len() {
+                self.turn_to_next_node();
+                return Ok(());
+            }
+        }
         let Trouble::Nodes(why) = trouble else { return Err(self.words(trouble)) };
         tries.count += 1;
         tries.errors.insert(self.turn, why.clone());
@@ -269,10 +279,14 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         }
         // A store may have refused because these copies pin all the views that it allows. They must not use up the tries.
         self.ahead.finish_all().await;
-        self.turn = (self.turn + 1) % self.nodes.len();
-        self.client = Client::with_env(self.env.clone(), [&self.nodes[self.turn]]);
+        self.turn_to_next_node();
         self.env.sleep(PAUSE).await;
         Ok(())
+    }
+
+    fn turn_to_next_node(&mut self) {
+        self.turn = (self.turn + 1) % self.nodes.len();
+        self.client = Client::with_env(self.env.clone(), [&self.nodes[self.turn]]);
     }
 
     fn words(&self, trouble: Trouble) -> String {
@@ -285,6 +299,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         match trouble {
             Trouble::CutIsOver(why) => format!("{CUTS_MAX} cuts have ended before the backup did: {why}. {keeps}"),
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
+            Trouble::Denied(why) => format!("the backup is refused: {why}"),
             Trouble::Lost(why) => format!("{why}. The complete files stay in {folder}"),
             Trouble::Disk(error) => format!("{error}. {keeps}"),
             Trouble::ForeignBase(other, base, cluster) => format!(
@@ -368,7 +383,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             (self.on_progress)(Progress::Note("the cluster has no cuts until all its nodes run a newer build"));
             return Ok(Source::Shards);
         }
-        let Cut { cut, .. } = parse(&answer).map_err(Trouble::Nodes)?;
+        let Cut { cut, .. } = accepted(&answer)?;
         self.cuts += 1;
         Ok(Source::Cut(cut))
     }
@@ -380,7 +395,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             let has_users = stranger.request("GET", "/version", None, &[]).await?.status == 401;
             return Ok(Exported::Nothing { has_users });
         }
-        let ExportedMetadata { metadata, .. } = parse(&answer).map_err(Trouble::Nodes)?;
+        let ExportedMetadata { metadata, .. } = accepted(&answer)?;
         self.check_cluster(Some(metadata.cluster_id)).await?;
         if must_be_fresh && !metadata.fresh {
             return Err(Trouble::Nodes("Prophet does not answer".into()));
@@ -409,7 +424,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
     async fn check_cluster(&mut self, named: Option<u64>) -> Result<u64, Trouble> {
         let cluster = match named {
             Some(cluster) => cluster,
-            None => parse::<Prophet>(&self.ask("GET", "/prophet").await?).map_err(Trouble::Nodes)?.cluster_id,
+            None => accepted::<Prophet>(&self.ask("GET", "/prophet").await?)?.cluster_id,
         };
         if ClusterId(cluster).is_none() {
             return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.host())));

@@ -2,6 +2,8 @@
 
 use std::{io, sync::Mutex, time::Duration};
 
+use serde::de::DeserializeOwned;
+
 use super::{
     PATH_BYTES_MAX,
     ahead::SHARDS_AT_ONCE,
@@ -55,6 +57,8 @@ impl Pace {
 pub(super) enum Trouble {
     /// Another try may do.
     Nodes(String),
+    /// The node does not accept the token, or its user may not back up.
+    Denied(String),
     /// The nodes do not have the cut any more.
     CutIsOver(String),
     /// No replica can read a value, or the earlier backup cannot be read.
@@ -71,6 +75,15 @@ impl From<RequestError> for Trouble {
     fn from(error: RequestError) -> Trouble {
         Trouble::Nodes(error.to_string())
     }
+}
+
+/// The JSON of `answer`, if it has succeeded.
+pub(super) fn accepted<T: DeserializeOwned>(answer: &Answer) -> Result<T, Trouble> {
+    parse(answer).map_err(|why| match Refusal::parse_lost(&why) {
+        _ if matches!(answer.status, 401 | 403) => Trouble::Denied(why),
+        Some(Refusal::Lost(why)) => Trouble::Lost(why),
+        _ => Trouble::Nodes(why),
+    })
 }
 
 /// The bytes that all readers of a backup have read, and the time at which the rate allows the next page.
@@ -207,11 +220,7 @@ impl<'a, E: Env> Reader<'a, E> {
         if answer.status == 400 && !cut.is_empty() {
             return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
         }
-        let trouble = |why: String| match Refusal::parse_lost(&why) {
-            Some(Refusal::Lost(why)) => Trouble::Lost(why),
-            _ => Trouble::Nodes(why),
-        };
-        let page: Page = parse(&answer).map_err(trouble)?;
+        let page: Page = accepted(&answer)?;
         let rest = self.meter.lock().expect("no holder panics").count(page.rows.len(), self.pace, self.env.now());
         if let Some(rest) = rest {
             self.env.sleep(rest).await;
