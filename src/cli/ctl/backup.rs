@@ -7,7 +7,7 @@ use indicatif::BinaryBytes;
 
 use super::{End, file};
 use crate::{
-    backup::{Backup, Copied, Moments, Pace, Progress, back_up_since},
+    backup::{Backup, Copied, Moments, Pace, Place, Progress, back_up_since},
     cli::out::print_line,
     env::Env,
     http::export::BYTES_MAX,
@@ -52,7 +52,7 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], args: BackupArgs) 
 
 fn verify<E: Env>(env: &E, args: &BackupArgs) -> Result<(), String> {
     let backup = open(env, args.since.iter().chain([&args.dir]))?;
-    backup.verify(env.disk())?;
+    backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
     print_line!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
@@ -72,7 +72,8 @@ async fn copy<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> Result<()
     };
     let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
     let pace = Pace { rate: args.rate, page_bytes: BYTES_MAX };
-    let copied = back_up_since(env, nodes, &folder, base.as_ref(), pace, moments, on_progress).await;
+    let copied =
+        back_up_since(env, nodes, Place::new(env.disk(), &folder), base.as_ref(), pace, moments, on_progress).await;
     bar.finish_and_clear();
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));

@@ -89,7 +89,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], args: RestoreArgs
                 backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
             return Ok(load::report_keyspaces(outcomes));
         }
-        let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(env.disk(), &backup))?;
+        let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(&backup))?;
         if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
             eprintln!(
                 "matrixkv: the keyspaces of etcd's API are left out; only a whole restore or --keyspace brings them back"

@@ -1,32 +1,37 @@
 //! Chains of backups: a full one, and increments of which each builds on the one before it. A chain is found and
 //! checked as a whole before any of its rows is used.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
 
-use super::parts::{Backup, Link};
-use crate::env::Disk;
+use super::{
+    parts::{Backup, Link},
+    storage::{Place, Storage},
+};
 
 /// Backups in a chain. Each key is looked for in all of them.
 const CHAIN_MAX: usize = 500;
 
 impl Backup {
     /// The complete backup in `folder`, with those on which it builds. An error names a damaged file or a missing link.
-    pub fn open(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        Backup::open_chain(disk, &[folder.into()])
+    pub fn open(storage: &(impl Storage + Clone), folder: &Path) -> Result<Backup, String> {
+        Backup::open_chain(storage, &[folder.into()])
     }
 
     /// As [`Self::open`] for the last of `folders`. The others are those before it in its chain, the oldest first. The
     /// links before these are looked for beside their increments, and where they were made.
-    pub fn open_chain(disk: &impl Disk, folders: &[PathBuf]) -> Result<Backup, String> {
+    pub fn open_chain(storage: &(impl Storage + Clone), folders: &[PathBuf]) -> Result<Backup, String> {
         let mut named = folders.iter().rev();
-        let mut last = Backup::open_alone(disk, named.next().ok_or("no backup is named")?)?;
+        let mut last = Backup::open_alone(Place::new(storage, named.next().ok_or("no backup is named")?))?;
         let mut earlier: Vec<Backup> = Vec::new();
         loop {
             let later = earlier.last().unwrap_or(&last);
             let base = match (&later.since, named.next()) {
                 (None, None) => break,
-                (Some(link), None) => find(disk, later, link)?,
-                (Some(link), Some(folder)) => fitting(Backup::open_link(disk, folder)?, later, link)?,
+                (Some(link), None) => find(later, link)?,
+                (Some(link), Some(folder)) => fitting(Backup::open_link(Place::new(storage, folder))?, later, link)?,
                 (None, Some(folder)) => {
                     let (full, other) = (later.folder.display(), folder.display());
                     return Err(format!(
@@ -51,13 +56,19 @@ impl Backup {
 }
 
 /// The backup on which `increment` builds.
-fn find(disk: &impl Disk, increment: &Backup, link: &Link) -> Result<Backup, String> {
+fn find(increment: &Backup, link: &Link) -> Result<Backup, String> {
     let made_in = Path::new(&link.folder);
     // Backups are mostly moved together.
     let beside = increment.folder.parent().zip(made_in.file_name()).map(|(parent, name)| parent.join(name));
     let mut first_error = None;
-    for folder in beside.as_deref().into_iter().chain([made_in]).filter(|folder| disk.list(folder).is_ok()) {
-        match Backup::open_link(disk, folder).and_then(|base| fitting(base, increment, link)) {
+    // Any other error is reported, since it may be the reason why the backup is not found.
+    let may_exist = |folder: &&Path| match increment.storage.names(folder) {
+        Ok(names) => !names.is_empty(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    };
+    for folder in beside.as_deref().into_iter().chain([made_in]).filter(may_exist) {
+        let place = Place { storage: increment.storage.clone(), folder: folder.into() };
+        match Backup::open_link(place).and_then(|base| fitting(base, increment, link)) {
             Ok(base) => return Ok(base),
             Err(error) => _ = first_error.get_or_insert(error),
         }

@@ -20,7 +20,6 @@ use super::{
 };
 use crate::{
     api::export::Page,
-    env::Disk,
     http::rows::{escape, unescape},
     planted,
 };
@@ -49,26 +48,25 @@ pub(super) fn all_rows(page: &Page) -> String {
 }
 
 /// Compares pages with an earlier backup.
-pub(super) struct Changes<'a, D> {
-    disk: &'a D,
+pub(super) struct Changes<'a> {
     base: &'a Backup,
-    rows: Rows<'a, D>,
+    rows: Rows<'a>,
     /// The escaped key at which `rows` stand, if that is the end of a file.
     position: Option<String>,
     /// The last time after [`AGED`] in this file.
     aged: i64,
 }
 
-impl<'a, D: Disk> Changes<'a, D> {
-    pub fn new(disk: &'a D, base: &'a Backup) -> Self {
-        Changes { disk, base, rows: Rows::new(disk, base, &[]), position: Some(String::new()), aged: 0 }
+impl<'a> Changes<'a> {
+    pub fn new(base: &'a Backup) -> Self {
+        Changes { base, rows: Rows::new(base, &[]), position: Some(String::new()), aged: 0 }
     }
 
     /// A file begins at the escaped key `start`. Unless the last file ended there, the earlier backup's files with
     /// that key are read from their beginning.
     pub fn begin_file(&mut self, start: &str) -> Result<(), String> {
         if self.position.take().as_deref() != Some(start) {
-            self.rows = Rows::new(self.disk, self.base, &unescaped(start)?);
+            self.rows = Rows::new(self.base, &unescaped(start)?);
         }
         self.aged = 0;
         Ok(())
@@ -127,19 +125,20 @@ mod tests {
     use crate::{
         api::export::Next,
         backup::{
-            Entry, Pairs,
+            Entry, Pairs, Place,
             parts::{Writer, lock},
         },
-        env::{Env, real::RealEnv},
+        env::{Disk, Env, real::RealEnv},
     };
 
     /// Saves `pairs` in shards with these `borders`. Two shards in three are tried twice: as after a lost answer, or
     /// after an export that broke off before its last page.
     fn save(disk: &impl Disk, folder: &Path, base: Option<&Backup>, pairs: &Pairs, borders: &BTreeSet<Vec<u8>>) {
-        let _lock = lock(disk, folder).unwrap();
-        let mut backup = Backup::begun(disk, folder).unwrap();
+        let place = Place::new(disk, folder);
+        let _lock = lock(&place).unwrap();
+        let mut backup = Backup::begun(place).unwrap();
         backup.since = base.map(|base| base.link().unwrap());
-        let mut changes = base.map(|base| Changes::new(disk, base));
+        let mut changes = base.map(|base| Changes::new(base));
         for (number, end) in borders.iter().cloned().chain([Vec::new()]).enumerate() {
             let start = unescape(&backup.end).unwrap();
             let rows: Vec<_> = pairs.range(start..).filter(|(key, _)| end.is_empty() || **key < end).collect();
@@ -159,9 +158,9 @@ mod tests {
                 changes.begin_file(&backup.end).unwrap();
                 lines = changes.of_page(page).unwrap();
             }
-            let mut writer = Writer::new(disk, &backup, 7, None, &page.end).unwrap();
+            let mut writer = Writer::new(&backup, 7, None, &page.end).unwrap();
             writer.add(&lines, rows.len(), true).unwrap();
-            writer.finish(disk, &mut backup, None).unwrap();
+            writer.finish(&mut backup, None).unwrap();
         }
     }
 
@@ -189,9 +188,9 @@ mod tests {
                 let folder = all.join(number.to_string());
                 save(env.disk(), &folder, base.as_ref(), pairs, borders);
                 let backup = Backup::open(env.disk(), &folder).unwrap();
-                prop_assert_eq!(backup.verify(env.disk()), Ok(()));
-                prop_assert_eq!(&Rows::new(env.disk(), &backup, &[]).batch(&[]).unwrap(), pairs);
-                let later = Rows::new(env.disk(), &backup, &from).batch(&[]).unwrap();
+                prop_assert_eq!(backup.verify(), Ok(()));
+                prop_assert_eq!(&Rows::new(&backup, &[]).batch(&[]).unwrap(), pairs);
+                let later = Rows::new(&backup, &from).batch(&[]).unwrap();
                 prop_assert_eq!(later, pairs.clone().split_off(&from));
                 base = Some(backup);
             }

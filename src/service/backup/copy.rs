@@ -14,8 +14,10 @@ use futures_util::FutureExt;
 use super::{
     ahead::Ahead,
     changes::Changes,
+    keep_alive::keep_alive,
     parts::{self, Backup, Exported, Link, Writer},
-    reader::{Meter, Pace, Reader, Trouble, WriterOf, accepted},
+    reader::{Meter, Pace, Reader, Trouble, accepted},
+    storage::Place,
 };
 use crate::{
     api::{
@@ -30,7 +32,7 @@ use crate::{
         sessions::version_in,
         tool::parse,
     },
-    env::{Env, within},
+    env::{Env, Raise, within},
     etcd_layer::rows::RESERVED,
     http::export,
     probe::probe,
@@ -85,22 +87,23 @@ pub async fn back_up<E: Env>(
     moments: Moments,
     on_progress: impl FnMut(Progress<'_>),
 ) -> Result<Copied, String> {
-    back_up_since(env, nodes, folder, None, pace, moments, on_progress).await
+    back_up_since(env, nodes, Place::new(env.disk(), folder), None, pace, moments, on_progress).await
 }
 
-/// As [`back_up`]. With a `base` the folder gets only the changes since that backup.
+/// As [`back_up`], in any storage. With a `base` the folder gets only the changes since that backup.
 pub async fn back_up_since<E: Env>(
     env: &E,
     nodes: &[String],
-    folder: &Path,
+    place: Place,
     base: Option<&Backup>,
     pace: Pace,
     moments: Moments,
     on_progress: impl FnMut(Progress<'_>),
 ) -> Result<Copied, String> {
     let since = base.map(Backup::link).transpose()?;
-    let _lock = parts::lock(env.disk(), folder)?;
-    let mut backup = Backup::begun(env.disk(), folder)?;
+    let _lock = parts::lock(&place)?;
+    let mut backup = Backup::begun(place.clone())?;
+    let folder = &place.folder;
     if backup.is_complete() {
         return Err(format!("{} has a complete backup already; name another folder", folder.display()));
     }
@@ -123,7 +126,7 @@ pub async fn back_up_since<E: Env>(
         Moments::PerShard => Source::Shards,
     };
     let client = Client::with_env(env.clone(), [&nodes[0]]);
-    let changes = base.map(|base| Changes::new(env.disk(), base));
+    let changes = base.map(Changes::new);
     let meter = Mutex::new(Meter { bytes: 0, due: env.now() });
     let mut copier = Copier {
         env,
@@ -139,8 +142,10 @@ pub async fn back_up_since<E: Env>(
         backup,
         source,
         cuts: 0,
+        keep_alive: None,
         on_progress,
     };
+    copier.keep_cut_alive();
     while !copier.backup.is_complete() {
         copier.copy_shard().await?;
         (copier.on_progress)(Progress::File(&copier.backup));
@@ -163,16 +168,18 @@ struct Copier<'a, E: Env, P> {
     client: Client<E>,
     /// The backup on which an increment builds, and the comparison with it.
     base: Option<&'a Backup>,
-    changes: Option<Changes<'a, E::Disk>>,
+    changes: Option<Changes<'a>>,
     pace: Pace,
     meter: &'a Mutex<Meter>,
-    ahead: Ahead<'a, WriterOf<E>, Trouble>,
+    ahead: Ahead<'a, Writer, Trouble>,
     /// The list of shards may be asked for again then.
     boundaries_due: Instant,
     backup: Backup,
     source: Source,
     /// The cuts that were begun.
     cuts: u32,
+    /// See [`Self::keep_cut_alive`].
+    keep_alive: Option<Raise>,
     on_progress: P,
 }
 
@@ -222,6 +229,14 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         host_of(&self.nodes[self.turn])
     }
 
+    /// Keeps the present cut alive instead of the last one, if this backup or its chain is in a remote storage.
+    fn keep_cut_alive(&mut self) {
+        let folders = self.base.map(Backup::folders).unwrap_or_default();
+        let is_remote =
+            folders.into_iter().chain([&*self.backup.folder]).any(|folder| self.backup.storage.is_remote(folder));
+        self.keep_alive = self.source.cut().filter(|_| is_remote).map(|cut| keep_alive(self.env, self.nodes, cut));
+    }
+
     /// Copies the shard that has the first key behind the files.
     async fn copy_shard(&mut self) -> Result<(), String> {
         let mut tries = Tries::default();
@@ -237,7 +252,7 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             self.ahead.clear();
             last = Some(self.metadata().await?);
         }
-        let finished = writer.finish(self.env.disk(), &mut self.backup, last);
+        let finished = writer.finish(&mut self.backup, last);
         finished.map_err(|error| self.words(Trouble::Disk(error)))
     }
 
@@ -301,7 +316,9 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
             Trouble::Denied(why) => format!("the backup is refused: {why}"),
             Trouble::Lost(why) => format!("{why}. The complete files stay in {folder}"),
-            Trouble::Disk(error) => format!("{error}. {keeps}"),
+            Trouble::Disk(error) => {
+                format!("{error}. The complete files stay in {folder}; the same command tries again")
+            }
             Trouble::ForeignBase(other, base, cluster) => format!(
                 "{base} is a backup of {}, and {} belongs to another cluster, {}; make a full backup of that one",
                 ClusterId(cluster),
@@ -322,11 +339,12 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         Reader { env: self.env, client: self.client.clone(), cut, pace: self.pace, meter: self.meter }
     }
 
-    async fn try_shard(&mut self) -> Result<WriterOf<E>, Trouble> {
+    async fn try_shard(&mut self) -> Result<Writer, Trouble> {
         if matches!(self.source, Source::NextCut) {
             // These copies show the moment of the last cut.
             self.ahead.clear();
             self.source = self.begin_cut().await?;
+            self.keep_cut_alive();
         }
         let is_other_moment = self.source.cut().is_some_and(|cut| self.backup.cut.as_deref() != Some(cut));
         let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
@@ -338,16 +356,16 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
         let reader = self.reader();
         let page = self.ahead.beside(reader.page(&from, None)).await?;
         let cluster = self.check_cluster(page.cluster_id).await?;
-        let disk = self.env.disk();
         if is_other_moment && self.backup.shards() > 0 {
             let note = "the moment of the files so far is over, so the backup begins again in a new cut";
             (self.on_progress)(Progress::Note(note));
-            self.backup.discard(disk).map_err(Trouble::Disk)?;
+            self.backup.discard().map_err(Trouble::Disk)?;
         }
-        let writer = Writer::new(disk, &self.backup, cluster, self.source.cut(), &page.end).map_err(Trouble::Disk)?;
+        let writer = Writer::new(&self.backup, cluster, self.source.cut(), &page.end).map_err(Trouble::Disk)?;
         // The other copies begin after the first page, so that they cannot take the view that this shard needs. They
         // cannot check the cluster of an older build, whose pages do not name it.
-        if page.cluster_id.is_some() && !page.end.is_empty() {
+        // A remote storage needs the name of a file from its start, which only the next file knows.
+        if page.cluster_id.is_some() && !page.end.is_empty() && !self.backup.storage.is_remote(&self.backup.folder) {
             self.learn_boundaries(&page.end).await;
             self.copy_ahead_of(&from);
         }

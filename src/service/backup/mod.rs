@@ -1,5 +1,6 @@
 //! Backups: a client of the HTTP API that copies a cluster into a folder, and writes such a folder into another
-//! cluster. `matrixkv ctl` and the simulator run it, each in its own [`crate::env::Env`].
+//! cluster. `matrixkv ctl` and the simulator run it, each in its own [`crate::env::Env`]. The folder is in
+//! a [`Storage`].
 //!
 //! Invariants:
 //! - all files of a backup are of one cluster (test `a_backup_restores_whole_and_stays_private`);
@@ -22,10 +23,13 @@ mod changes;
 mod copy;
 mod groups;
 mod history;
+mod keep_alive;
 mod keyspaces;
 mod layout;
+mod lines;
 mod load;
 mod metadata;
+mod outline;
 mod pairs;
 mod parts;
 mod reader;
@@ -34,6 +38,7 @@ mod rescued;
 mod restore;
 mod restore_keyspaces;
 mod rows;
+mod storage;
 mod undo;
 
 pub use copy::{Copied, Moments, Progress, back_up, back_up_since};
@@ -45,6 +50,7 @@ pub use reader::Pace;
 pub use rescued::Rescued;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use restore_keyspaces::restore_keyspaces;
+pub use storage::{NewFile, Place, Storage};
 pub use undo::{Preview, Selection};
 
 /// Bytes of a path that fits into the smallest `limits.header-bytes-max`. A longer key goes into the body of a `POST`,

@@ -11,15 +11,19 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::ahead::SHARDS_AT_ONCE;
+use super::{
+    ahead::SHARDS_AT_ONCE,
+    outline::Outline,
+    storage::{NewFile, Place, Storage},
+};
 use crate::{
     api::export::Metadata,
-    env::{Disk, File, Lock},
+    env::Lock,
     etcd_layer::rows::{RESERVATION, RESERVED},
     http::rows::{FIRST_LINE, escape},
 };
@@ -72,8 +76,8 @@ pub(super) struct Link {
 }
 
 /// The complete files of a folder.
-#[derive(Default)]
 pub struct Backup {
+    pub(super) storage: Arc<dyn Storage>,
     pub(super) folder: PathBuf,
     pub(super) files: Vec<PathBuf>,
     /// The escaped first key of each file.
@@ -105,9 +109,9 @@ pub struct Backup {
 }
 
 /// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
-pub(super) fn lock(disk: &impl Disk, folder: &Path) -> Result<Box<dyn Lock>, String> {
+pub(super) fn lock(Place { storage, folder }: &Place) -> Result<Box<dyn Lock>, String> {
     let is_own = |name: &str| extension_of(name).is_some() || name == LOCK || is_unfinished(name);
-    let locked = disk.create_private_dir(folder, is_own).and_then(|()| disk.lock(&folder.join(LOCK)));
+    let locked = storage.lock_folder(&folder.join(LOCK), &is_own);
     locked.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => format!("another backup into {} is under way", folder.display()),
         _ => error.to_string(),
@@ -128,22 +132,51 @@ pub(super) fn damaged(path: &Path) -> String {
 const PUT_BACK: &str = "put it back from a copy";
 
 impl Backup {
-    /// The complete files in `folder`, without the backups on which they may build. An error names a damaged file.
-    pub(super) fn open_alone(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        Backup::open_whole(disk, folder, |backup| {
+    /// A backup without files.
+    fn empty(Place { storage, folder }: Place) -> Backup {
+        Backup {
+            storage,
+            folder,
+            files: Vec::new(),
+            starts: Vec::new(),
+            sizes: Vec::new(),
+            digest: 0,
+            since: None,
+            earlier: Vec::new(),
+            end: String::new(),
+            rows: 0,
+            etcd_rows: 0,
+            lacks_etcd_rows: false,
+            bytes: 0,
+            cluster: None,
+            cut: None,
+            metadata: None,
+            lacks_users: false,
+            lacks_lifetimes: false,
+        }
+    }
+
+    fn place(&self) -> Place {
+        Place { storage: self.storage.clone(), folder: self.folder.clone() }
+    }
+
+    /// The complete files at `place`, without the backups on which they may build. An error names a damaged file.
+    pub(super) fn open_alone(place: Place) -> Result<Backup, String> {
+        Backup::open_whole(place, |backup| {
             let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
-            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", folder.display())
+            format!("; or if the backup was interrupted, `ctl backup {}{since}` completes it", backup.folder.display())
         })
     }
 
     /// As [`Self::open_alone`] for a backup on which an increment builds. It cannot have been interrupted.
-    pub(super) fn open_link(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        Backup::open_whole(disk, folder, |_| String::new())
+    pub(super) fn open_link(place: Place) -> Result<Backup, String> {
+        Backup::open_whole(place, |_| String::new())
     }
 
-    fn open_whole(disk: &impl Disk, folder: &Path, other_remedy: impl Fn(&Backup) -> String) -> Result<Backup, String> {
-        let backup = Backup::read_files(disk, folder, PUT_BACK)?;
-        let (shown, next) = (folder.display(), backup.next_path(backup.extension()));
+    fn open_whole(place: Place, other_remedy: impl Fn(&Backup) -> String) -> Result<Backup, String> {
+        let backup = Backup::read_files(place, PUT_BACK)?;
+        let shown = backup.folder.display().to_string();
+        let next = backup.next_path(backup.extension());
         match backup.files.len() {
             _ if backup.is_complete() => Ok(backup),
             0 => Err(format!("{shown} has no backup")),
@@ -155,15 +188,16 @@ impl Backup {
         }
     }
 
-    /// The part of a backup that `folder` has, in order to continue it.
-    pub(super) fn begun(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        Backup::read_files(disk, folder, "put it back, or remove it and all after it")
+    /// The part of a backup that `place` has, in order to continue it.
+    pub(super) fn begun(place: Place) -> Result<Backup, String> {
+        Backup::read_files(place, "put it back, or remove it and all after it")
     }
 
     /// The `remedy` is for a file that is missing or damaged.
-    fn read_files(disk: &impl Disk, folder: &Path, remedy: &str) -> Result<Backup, String> {
-        let mut backup = Backup { folder: folder.into(), ..Backup::default() };
-        let names = disk.list(folder).map_err(|error| error.to_string())?;
+    fn read_files(place: Place, remedy: &str) -> Result<Backup, String> {
+        let mut backup = Backup::empty(place.clone());
+        let Place { storage, folder } = &place;
+        let names = storage.names(folder).map_err(|error| error.to_string())?;
         let parts: Vec<_> = names.iter().filter_map(|name| Some((name, extension_of(name)?))).collect();
         if parts.iter().any(|(_, extension)| *extension != parts[0].1) {
             return Err(format!(
@@ -177,12 +211,12 @@ impl Backup {
                 return Err(format!("{} is missing before {}; {remedy}", expected.display(), path.display()));
             }
             let is_next = path == expected && !backup.is_complete();
-            let text = String::from_utf8(disk.read(&path).map_err(|error| error.to_string())?).unwrap_or_default();
-            if !is_next || backup.add(&text).is_none() || backup.extension() != extension {
+            let outline = Outline::read(&**storage, &path, backup.digest).map_err(|error| error.to_string())?;
+            if !is_next || outline.and_then(|outline| backup.add(outline)).is_none() || backup.extension() != extension
+            {
                 return Err(format!("{}; {remedy}", damaged(&path)));
             }
             backup.files.push(path);
-            backup.sizes.push(text.len() as u64);
         }
         Ok(backup)
     }
@@ -245,7 +279,7 @@ impl Backup {
     /// A stand-in for this backup as it will be when its files end at the escaped key `end`. It serves only to begin
     /// a [`Writer`] there.
     pub(super) fn continued_to(&self, end: String) -> Backup {
-        Backup { folder: self.folder.clone(), since: self.since.clone(), end, ..Backup::default() }
+        Backup { since: self.since.clone(), end, ..Backup::empty(self.place()) }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -253,13 +287,11 @@ impl Backup {
     }
 
     /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
-    pub(super) fn discard(&mut self, disk: &impl Disk) -> io::Result<()> {
+    pub(super) fn discard(&mut self) -> io::Result<()> {
         for path in self.files.iter().rev() {
-            disk.remove(path)?;
-            disk.sync_dir(&self.folder)?;
+            self.storage.remove_file(path)?;
         }
-        let (folder, since) = (self.folder.clone(), self.since.clone());
-        *self = Backup { cluster: self.cluster, folder, since, ..Backup::default() };
+        *self = Backup { cluster: self.cluster, since: self.since.clone(), ..Backup::empty(self.place()) };
         Ok(())
     }
 
@@ -276,28 +308,27 @@ impl Backup {
         self.folder.join(format!("{:06}{extension}", self.files.len() + 1))
     }
 
-    /// Takes the text of the next file; `None` unless it is sound and follows the others.
-    fn add(&mut self, text: &str) -> Option<()> {
-        let (before, last) = text.split_at(text.trim_end().rfind('\n')? + 1);
-        let (rows, sum) = last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
-        let of_increment = before.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
-        let (end, lines) =
-            of_increment.unwrap_or(before).strip_prefix(&format!("{FIRST_LINE}\t{}\t", self.end))?.split_once('\n')?;
-        let (comments, pairs): (Vec<_>, Vec<_>) = lines.lines().partition(|line| line.starts_with('#'));
-        let after = |start: &str| comments.iter().find_map(|line| line.strip_prefix(start));
+    /// Takes the next file; `None` unless it is sound and follows the others.
+    fn add(&mut self, file: Outline) -> Option<()> {
+        let (rows, sum) = file.last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
+        let of_increment = file.comments.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
+        let range = format!("{FIRST_LINE}\t{}\t", self.end);
+        let (end, comments) = of_increment.unwrap_or(&file.comments).strip_prefix(&range)?.split_once('\n')?;
+        let after = |start: &str| comments.lines().find_map(|line| line.strip_prefix(start));
         let cluster = after(CLUSTER).and_then(|id| id.parse().ok());
-        let is_sound = sum == format!("{:08x}", crc32fast::hash(before.as_bytes())) && rows == pairs.len().to_string();
+        let is_sound = sum == format!("{:08x}", file.sum.finalize()) && rows == file.rows.to_string();
         self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
         self.lacks_users = after(PROTECTED).is_some();
         self.lacks_lifetimes |= cluster.is_none() || after(UNTIMED).is_some();
         self.lacks_etcd_rows = after(WITHOUT_ETCD).is_some();
         self.etcd_rows += after(ETCD_ROWS).map_or(Ok(0), str::parse).ok()?;
         self.add_cut(after(CUT));
-        self.rows += after(KEYS).map_or(Ok(pairs.len()), str::parse).ok()?;
+        self.rows += after(KEYS).map_or(Ok(file.rows), str::parse).ok()?;
         self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
-        self.bytes += text.len() as u64;
+        self.sizes.push(file.bytes);
+        self.bytes += file.bytes;
         // A copy of the file may have lost its last line end, and is sound all the same.
-        self.digest = xxh3_64_with_seed(before.as_bytes(), self.digest);
+        self.digest = file.digest.digest();
         let since: Option<Link> = after(SINCE).map(serde_json::from_str).transpose().ok()?;
         let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
         let is_same_link = digest(&self.since) == digest(&since) || self.files.is_empty();
@@ -318,8 +349,8 @@ pub(super) enum Exported {
 }
 
 /// Writes a file of the rows of one shard. It gets its name in the end.
-pub(super) struct Writer<F: File> {
-    file: F,
+pub(super) struct Writer {
+    file: Box<dyn NewFile>,
     /// The name of the file until it is complete.
     name: String,
     length: u64,
@@ -339,29 +370,16 @@ pub(super) struct Writer<F: File> {
     pub end: String,
 }
 
-impl<F: File> Writer<F> {
+impl Writer {
     /// Begins the next file of `backup`, for the keys of `cluster` up to `end`.
-    pub fn new(
-        disk: &impl Disk<File = F>,
-        backup: &Backup,
-        cluster: u64,
-        cut: Option<&str>,
-        end: &str,
-    ) -> io::Result<Self> {
-        Writer::in_slot(0, disk, backup, cluster, cut, end)
+    pub fn new(backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> io::Result<Self> {
+        Writer::in_slot(0, backup, cluster, cut, end)
     }
 
     /// As [`Self::new`], in the unfinished file with this number.
-    pub fn in_slot(
-        slot: usize,
-        disk: &impl Disk<File = F>,
-        backup: &Backup,
-        cluster: u64,
-        cut: Option<&str>,
-        end: &str,
-    ) -> io::Result<Self> {
+    pub fn in_slot(slot: usize, backup: &Backup, cluster: u64, cut: Option<&str>, end: &str) -> io::Result<Self> {
         let name = unfinished(slot);
-        let file = disk.create(&backup.folder.join(&name))?;
+        let file = backup.storage.begin_file(&backup.folder.join(&name), &backup.next_path(backup.extension()))?;
         let sum = crc32fast::Hasher::new();
         let mut writer = Writer {
             file,
@@ -391,7 +409,7 @@ impl<F: File> Writer<F> {
 
     fn write(&mut self, text: &str) -> io::Result<()> {
         self.sum.update(text.as_bytes());
-        self.file.write_at(self.length, text.as_bytes())?;
+        self.file.append(text.as_bytes())?;
         self.length += text.len() as u64;
         Ok(())
     }
@@ -414,7 +432,7 @@ impl<F: File> Writer<F> {
     }
 
     /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
-    pub fn finish(mut self, disk: &impl Disk, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
+    pub fn finish(mut self, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
         assert!(self.start == backup.end, "a file does not begin where the backup ends");
         if backup.etcd_rows > 0 {
             // An earlier file has the row that reserves the range of the etcd layer.
@@ -433,18 +451,16 @@ impl<F: File> Writer<F> {
         ];
         self.write(&comments.into_iter().flatten().collect::<String>())?;
         self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
-        self.file.sync()?;
         if self.end.is_empty() {
             // Unused copies go before the last file gets its name, since no command continues a complete backup.
-            for name in disk.list(&backup.folder)? {
+            for name in backup.storage.names(&backup.folder)? {
                 if is_unfinished(&name) && name != self.name {
-                    disk.remove(&backup.folder.join(name))?;
+                    backup.storage.remove_file(&backup.folder.join(name))?;
                 }
             }
         }
         let path = backup.next_path(backup.extension());
-        disk.rename(&backup.folder.join(&self.name), &path)?;
-        disk.sync_dir(&backup.folder)?;
+        self.file.finish(&path)?;
         backup.add_cut(self.cut.as_deref());
         backup.files.push(path);
         backup.rows += self.keys;
@@ -462,38 +478,36 @@ impl<F: File> Writer<F> {
 mod tests {
     use std::fs;
 
+    use matrixkv_base::disk::MemoryDisk;
+
     use super::*;
-    use crate::env::{Env, real::RealEnv};
+    use crate::env::{Disk, Env, File, real::RealEnv};
 
     #[tokio::test]
     async fn a_damaged_file_is_reported() {
         let folder = std::env::temp_dir().join(format!("matrixkv-parts-{}", std::process::id()));
-        let (env, mut backup) = (RealEnv::new(), Backup { folder: folder.clone(), ..Backup::default() });
-        let (disk, _lock) = (env.disk(), lock(env.disk(), &folder).unwrap());
+        let place = Place::new(RealEnv::new().disk(), &folder);
+        let mut backup = Backup::empty(place.clone());
+        let _lock = lock(&place).unwrap();
         for (number, end) in ["g\\n", ""].into_iter().enumerate() {
-            let mut writer = Writer::new(disk, &backup, 7, Some("1.2"), end).unwrap();
+            let mut writer = Writer::new(&backup, 7, Some("1.2"), end).unwrap();
             writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2, true).unwrap();
-            assert_eq!(Backup::begun(disk, &folder).unwrap().shards(), number, "it is not complete yet");
+            assert_eq!(Backup::begun(place.clone()).unwrap().shards(), number, "it is not complete yet");
             let last = end.is_empty().then_some(Exported::Nothing { has_users: true });
-            writer.finish(disk, &mut backup, last).unwrap();
+            writer.finish(&mut backup, last).unwrap();
         }
-        let found = Backup::open_alone(disk, &folder).unwrap();
+        let found = Backup::open_alone(place.clone()).unwrap();
         assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
-        let is_refused = |name: &str| Backup::open_alone(disk, &folder).is_err_and(|why| why.contains(name));
+        let is_refused = |name: &str| Backup::open_alone(place.clone()).is_err_and(|why| why.contains(name));
         let sound = fs::read(&found.files[1]).unwrap();
-        for place in 0..sound.len() - 1 {
+        for byte in 0..sound.len() - 1 {
             let mut damaged = sound.clone();
-            damaged[place] ^= 1;
+            damaged[byte] ^= 1;
             fs::write(&found.files[1], damaged).unwrap();
-            assert!(is_refused("000002.rows"), "a change of byte {place}");
+            assert!(is_refused("000002.rows"), "a change of byte {byte}");
         }
-        let mut first = Backup {
-            files: found.files[..1].to_vec(),
-            end: "g\\n".into(),
-            folder: folder.clone(),
-            ..Backup::default()
-        };
-        Writer::new(disk, &first, 8, None, "").unwrap().finish(disk, &mut first, None).unwrap();
+        let mut first = Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::empty(place.clone()) };
+        Writer::new(&first, 8, None, "").unwrap().finish(&mut first, None).unwrap();
         assert!(is_refused("000002.rows"), "it is of another cluster");
         fs::remove_file(&found.files[0]).unwrap();
         assert!(is_refused("000002.rows"), "the file before it is missing");
@@ -506,7 +520,7 @@ mod tests {
     #[test]
     fn files_show_one_moment_only_if_all_name_one_cut() {
         let is_one = |cuts: &[Option<&str>]| {
-            let mut backup = Backup::default();
+            let mut backup = Backup::empty(Place::new(&MemoryDisk::default(), Path::new("old")));
             for cut in cuts {
                 backup.add_cut(*cut);
                 backup.files.push(PathBuf::new());
@@ -521,8 +535,11 @@ mod tests {
     #[test]
     fn a_file_of_an_older_build_is_read() {
         let rows = "# matrixkv rows\t\t\na\t1\n";
-        let mut backup = Backup::default();
-        backup.add(&format!("{rows}# end 1 {:08x}\n", crc32fast::hash(rows.as_bytes()))).unwrap();
+        let text = format!("{rows}# end 1 {:08x}\n", crc32fast::hash(rows.as_bytes()));
+        let disk = MemoryDisk::default();
+        disk.create_dir(Path::new("old")).unwrap();
+        disk.create(Path::new("old/000001.rows")).unwrap().write_at(0, text.as_bytes()).unwrap();
+        let backup = Backup::open(&disk, Path::new("old")).unwrap();
         assert_eq!((backup.rows, backup.cluster, backup.gaps().len()), (1, None, 3));
     }
 }

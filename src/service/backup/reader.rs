@@ -19,7 +19,7 @@ use crate::{
         http::{Answer, RequestError, reason},
         tool::parse,
     },
-    env::{Disk, Env},
+    env::Env,
     etcd_layer::rows::{Head, RESERVATION, RESERVED, Rows},
     http::{
         export,
@@ -32,8 +32,6 @@ use crate::{
 const MB: u64 = 1 << 20;
 /// A store waits ten seconds for the next question.
 const REST_MAX: Duration = Duration::from_secs(5);
-
-pub(super) type WriterOf<E> = Writer<<<E as Env>::Disk as Disk>::File>;
 
 /// How fast a backup reads.
 #[derive(Clone, Copy)]
@@ -119,14 +117,13 @@ impl<'a, E: Env> Reader<'a, E> {
         slot: usize,
         cluster: u64,
         base: Option<&'a Backup>,
-    ) -> Result<WriterOf<E>, Trouble> {
+    ) -> Result<Writer, Trouble> {
         let page = self.page(&before.end, None).await?;
         if page.cluster_id != Some(cluster) {
             return Err(Trouble::Nodes("the node does not name the cluster of the backup any more".into()));
         }
-        let disk = self.env.disk();
-        let writer = Writer::in_slot(slot, disk, &before, cluster, self.cut.as_deref(), &page.end);
-        let mut changes = base.map(|base| Changes::new(disk, base));
+        let writer = Writer::in_slot(slot, &before, cluster, self.cut.as_deref(), &page.end);
+        let mut changes = base.map(Changes::new);
         self.copy_pages(&before.end, page, writer.map_err(Trouble::Disk)?, changes.as_mut()).await
     }
 
@@ -135,9 +132,9 @@ impl<'a, E: Env> Reader<'a, E> {
         &self,
         from: &str,
         mut page: Page,
-        mut writer: WriterOf<E>,
-        mut changes: Option<&mut Changes<'a, E::Disk>>,
-    ) -> Result<WriterOf<E>, Trouble> {
+        mut writer: Writer,
+        mut changes: Option<&mut Changes<'a>>,
+    ) -> Result<Writer, Trouble> {
         if let Some(changes) = &mut changes {
             changes.begin_file(from).map_err(Trouble::Lost)?;
         }

@@ -1,13 +1,15 @@
 //! Reads a file of a backup record by record. A [merge](super::rows) reads hundreds of files side by side, so a reader
 //! keeps no descriptor, and only a piece of its file. A long value stays on the disk until the merge has chosen it.
 
-use std::{io::BufRead as _, path::Path};
+use std::path::Path;
 
 use super::{
+    lines::Lines,
     pairs::{Entry, PairReader},
     parts::damaged,
+    storage::Storage,
 };
-use crate::{env::Disk, http::rows::unescape};
+use crate::http::rows::unescape;
 
 /// A comment of an increment that begins with this has a key that is gone.
 pub(super) const DELETED: &str = "# deleted ";
@@ -34,6 +36,7 @@ pub(super) enum Value<'a> {
     Short(Vec<u8>),
     /// The place of its escaped text.
     Long {
+        storage: &'a dyn Storage,
         path: &'a Path,
         offset: u64,
         bytes: usize,
@@ -41,11 +44,11 @@ pub(super) enum Value<'a> {
 }
 
 impl Put<'_> {
-    pub fn into_entry(self, disk: &impl Disk) -> Result<Entry, String> {
+    pub fn into_entry(self) -> Result<Entry, String> {
         let value = match self.value {
             Value::Short(value) => value,
-            Value::Long { path, offset, bytes } => {
-                let text = disk.read_part(path, offset, bytes).map_err(|error| error.to_string())?;
+            Value::Long { storage, path, offset, bytes } => {
+                let text = storage.read_piece(path, offset, bytes).map_err(|error| error.to_string())?;
                 let text = str::from_utf8(&text).ok().filter(|text| text.len() == bytes);
                 text.and_then(unescape).ok_or_else(|| damaged(path))?
             }
@@ -56,31 +59,25 @@ impl Put<'_> {
 
 /// A position in a file.
 pub(super) struct Records<'a> {
-    path: &'a Path,
-    /// Bytes of the file that it keeps at most, and of a value that a record has.
-    piece_bytes: usize,
-    /// The offset of the next line.
-    offset: u64,
-    /// The bytes from `offset` on are `piece[taken..]`, as far as they were read.
-    piece: Vec<u8>,
-    taken: usize,
+    /// Its pieces are also the longest values that a record has.
+    lines: Lines<'a>,
     reader: PairReader,
     /// The key of the last record.
     last_key: Vec<u8>,
 }
 
 impl<'a> Records<'a> {
-    pub fn new(path: &'a Path, piece_bytes: usize) -> Self {
-        let reader = PairReader::escaped();
-        Records { path, piece_bytes, offset: 0, piece: Vec::new(), taken: 0, reader, last_key: Vec::new() }
+    pub fn new(storage: &'a dyn Storage, path: &'a Path, piece_bytes: usize) -> Self {
+        Records { lines: Lines::new(storage, path, piece_bytes), reader: PairReader::escaped(), last_key: Vec::new() }
     }
 
     /// The next record with its key; `None` at the end of the file. Keys that descend are an error.
-    pub fn next(&mut self, disk: &impl Disk) -> Result<Option<(Vec<u8>, Record<'a>)>, String> {
-        let path = self.path;
+    pub fn next(&mut self) -> Result<Option<(Vec<u8>, Record<'a>)>, String> {
+        let path = self.lines.path;
         loop {
-            let offset = self.offset;
-            let line = String::from_utf8(self.next_line(disk)?).map_err(|_| damaged(path))?;
+            let offset = self.lines.offset;
+            let line = self.lines.next().map_err(|error| error.to_string())?;
+            let line = String::from_utf8(line).map_err(|_| damaged(path))?;
             let Some(line) = line.lines().next() else { return Ok(None) };
             let Some((key, record)) = self.parse(line, offset).ok_or_else(|| damaged(path))? else { continue };
             if key < self.last_key {
@@ -88,25 +85,6 @@ impl<'a> Records<'a> {
             }
             self.last_key.clone_from(&key);
             return Ok(Some((key, record)));
-        }
-    }
-
-    /// The next line with its line end; empty at the end of the file.
-    fn next_line(&mut self, disk: &impl Disk) -> Result<Vec<u8>, String> {
-        let mut line = Vec::new();
-        loop {
-            let mut rest = &self.piece[self.taken..];
-            let bytes = rest.read_until(b'\n', &mut line).expect("memory is readable");
-            self.taken += bytes;
-            self.offset += bytes as u64;
-            if line.ends_with(b"\n") {
-                return Ok(line);
-            }
-            self.piece = disk.read_part(self.path, self.offset, self.piece_bytes).map_err(|error| error.to_string())?;
-            self.taken = 0;
-            if self.piece.is_empty() {
-                return Ok(line);
-            }
         }
     }
 
@@ -120,10 +98,11 @@ impl<'a> Records<'a> {
             return Some(Some((unescape(key)?, Record::Aged(millis.parse().ok()?))));
         }
         let Some((key, text)) = self.reader.row(line).ok()? else { return Some(None) };
-        let is_long = text.len() > self.piece_bytes;
+        let is_long = text.len() > self.lines.piece_bytes;
         let (key, Entry { value, millis }) = self.reader.entry(key, if is_long { "" } else { text }).ok()?;
         let value = if is_long {
-            Value::Long { path: self.path, offset: offset + (line.len() - text.len()) as u64, bytes: text.len() }
+            let Lines { storage, path, .. } = self.lines;
+            Value::Long { storage, path, offset: offset + (line.len() - text.len()) as u64, bytes: text.len() }
         } else {
             Value::Short(value)
         };
@@ -136,16 +115,19 @@ mod tests {
     use matrixkv_base::disk::MemoryDisk;
 
     use super::*;
-    use crate::{env::File, http::rows::escape};
+    use crate::{
+        env::{Disk, File},
+        http::rows::escape,
+    };
 
     const PIECE_BYTES: usize = 32;
 
     fn entries(text: &str) -> Result<Vec<Entry>, String> {
         let (disk, path) = (MemoryDisk::default(), Path::new("000001.rows"));
         disk.create(path).unwrap().write_at(0, text.as_bytes()).unwrap();
-        let (mut records, mut entries) = (Records::new(path, PIECE_BYTES), Vec::new());
-        while let Some((_, Record::Put(put))) = records.next(&disk)? {
-            entries.push(put.into_entry(&disk)?);
+        let (mut records, mut entries) = (Records::new(&disk, path, PIECE_BYTES), Vec::new());
+        while let Some((_, Record::Put(put))) = records.next()? {
+            entries.push(put.into_entry()?);
         }
         Ok(entries)
     }

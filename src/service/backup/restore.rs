@@ -50,7 +50,7 @@ pub struct Restored {
     pub refused: Vec<String>,
 }
 
-/// Writes `backup`, whose files are on the Env's disk, through all `nodes`. `on_key` is called for each key.
+/// Writes `backup` through all `nodes`. `on_key` is called for each key.
 pub async fn restore<E: Env>(
     env: &E,
     nodes: &[String],
@@ -102,7 +102,7 @@ pub async fn restore<E: Env>(
         }
         let sums = write_keys(&admin.tool, backup, tries.in_flight, on_key).await?;
         if !sums.has_given_up {
-            for outcome in keyspaces.fill(env.disk(), backup).await {
+            for outcome in keyspaces.fill(backup).await {
                 match outcome {
                     Ok(note) => admin.notes.push(note),
                     Err(why) => admin.refused.push(why),
@@ -156,8 +156,7 @@ async fn write_keys<E: Env>(
     let starts = &starts[..starts.partition_point(|start| end.is_empty() || **start < *end)];
     let firsts: Vec<_> = starts.chunks(starts.len().div_ceil(READERS)).map(|files| &files[0][..]).collect();
     let ends = firsts.iter().skip(1).copied().chain([end]);
-    let mut readers: Vec<_> =
-        firsts.iter().map(|first| Rows::new(tool.env().disk(), backup, first)).zip(ends).collect();
+    let mut readers: Vec<_> = firsts.iter().map(|first| Rows::new(backup, first)).zip(ends).collect();
     let mut sums = Sums::default();
     while !sums.has_given_up {
         let mut pairs = Pairs::new();

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     client::{Failure, tool::Tool},
-    env::{Disk, Env},
+    env::Env,
     etcd_layer::rows::{self, Head, RESERVED},
 };
 
@@ -28,11 +28,11 @@ pub(super) struct Contents {
 
 impl Contents {
     /// A head lies behind most rows of its keyspace, and decides whether those are restored. So they are read twice.
-    fn read(disk: &impl Disk, backup: &Backup) -> Result<Contents, String> {
+    fn read(backup: &Backup) -> Result<Contents, String> {
         if !backup.has_keyspaces() {
             return Ok(Contents::default());
         }
-        let (mut contents, mut rows) = (Contents::default(), Rows::new(disk, backup, RESERVED));
+        let (mut contents, mut rows) = (Contents::default(), Rows::new(backup, RESERVED));
         while let Some((key, entry)) = rows.next_if(|_| true)? {
             if key == rows::default_owner() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
@@ -55,7 +55,7 @@ pub async fn restore_keyspaces<E: Env>(
     overwrite: bool,
     tries: Tries,
 ) -> Result<Vec<Outcome>, String> {
-    let mut contents = Contents::read(env.disk(), backup)?;
+    let mut contents = Contents::read(backup)?;
     // The user who has inherited the keyspace without a name has no other one.
     let is_owner = |title: &String| {
         contents.default_owner.as_ref() == Some(title) && contents.heads.iter().all(|(name, _)| name != title)
@@ -72,7 +72,7 @@ pub async fn restore_keyspaces<E: Env>(
     Selection::check_cluster(env, nodes, backup, tries).await?;
     let tool = Tool::new(env, nodes, tries.give_up);
     let in_use = if overwrite { InUse::Replace } else { InUse::Refuse };
-    Ok(Restoring::close(&tool, contents, in_use).await.fill(env.disk(), backup).await)
+    Ok(Restoring::close(&tool, contents, in_use).await.fill(backup).await)
 }
 
 /// Gives the keyspace without a name to `owner`, if it `is_copied` or unused.
@@ -101,7 +101,7 @@ pub(super) struct Restoring<'a, E: Env> {
 impl<'a, E: Env> Restoring<'a, E> {
     /// Closes each keyspace of `backup` that is free in the cluster.
     pub async fn begin(tool: &'a Tool<E>, backup: &Backup) -> Result<Self, String> {
-        Ok(Restoring::close(tool, Contents::read(tool.env().disk(), backup)?, InUse::Refuse).await)
+        Ok(Restoring::close(tool, Contents::read(backup)?, InUse::Refuse).await)
     }
 
     /// A refused keyspace costs no other.
@@ -140,8 +140,8 @@ impl<'a, E: Env> Restoring<'a, E> {
     }
 
     /// Writes their rows, and opens them.
-    pub async fn fill(mut self, disk: &impl Disk, backup: &Backup) -> Vec<Outcome> {
-        let mut source = Rows::new(disk, backup, RESERVED);
+    pub async fn fill(mut self, backup: &Backup) -> Vec<Outcome> {
+        let mut source = Rows::new(backup, RESERVED);
         for (name, head, closed) in self.closed {
             self.outcomes.push(outcome(&name, fill_one(closed, &mut source, &head).await));
         }
@@ -175,11 +175,7 @@ fn ended_early(failure: Failure) -> String {
 }
 
 /// Returns the new revision. `source` stands at the rows of this keyspace, or before them.
-async fn fill_one<E: Env>(
-    mut closed: Closed<'_, E>,
-    source: &mut Rows<'_, impl Disk>,
-    head: &Head,
-) -> Result<i64, String> {
+async fn fill_one<E: Env>(mut closed: Closed<'_, E>, source: &mut Rows<'_>, head: &Head) -> Result<i64, String> {
     let all = closed.rows.all();
     while source.next_if(|key| *key < *all.start)?.is_some() {}
     loop {

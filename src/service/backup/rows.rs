@@ -6,7 +6,7 @@ use super::{
     parts::{self, Backup},
     records::{Put, Record, Records},
 };
-use crate::{env::Disk, http::rows::unescape};
+use crate::http::rows::unescape;
 
 /// Bytes of files that are read ahead. The backups of a chain share them, so a longer chain takes no more memory.
 const READ_AHEAD_BYTES: usize = 2 << 20;
@@ -30,8 +30,7 @@ struct Level<'a> {
 }
 
 /// A position in the keys of a backup.
-pub(super) struct Rows<'a, D> {
-    disk: &'a D,
+pub(super) struct Rows<'a> {
     /// The full backup first.
     levels: Vec<Level<'a>>,
     /// The keys before this one are skipped.
@@ -40,20 +39,17 @@ pub(super) struct Rows<'a, D> {
     ahead: Option<(Vec<u8>, Entry)>,
 }
 
-impl<'a, D: Disk> Rows<'a, D> {
+impl<'a> Rows<'a> {
     /// The keys of `backup` from `from` on.
-    pub fn new(disk: &'a D, backup: &'a Backup, from: &[u8]) -> Self {
-        let piece_bytes = READ_AHEAD_BYTES.div_ceil(backup.earlier.len() + 1);
+    pub fn new(backup: &'a Backup, from: &[u8]) -> Self {
+        let share = READ_AHEAD_BYTES.div_ceil(backup.earlier.len() + 1);
         let level = |backup: &'a Backup| {
+            // The full backup has most bytes, and each piece is a request to a remote storage.
+            let piece_bytes = if backup.since.is_none() { share.max(READ_AHEAD_BYTES / 2) } else { share };
             let begun = backup.starts.partition_point(|start| unescape(start).is_some_and(|start| *start <= *from));
             Level { backup, next_file: begun.saturating_sub(1), piece_bytes, records: None, head: None, aged: 0 }
         };
-        Rows {
-            disk,
-            levels: backup.earlier.iter().chain([backup]).map(level).collect(),
-            from: from.into(),
-            ahead: None,
-        }
+        Rows { levels: backup.earlier.iter().chain([backup]).map(level).collect(), from: from.into(), ahead: None }
     }
 
     /// Takes the next row, if its key `is_wanted`.
@@ -83,15 +79,15 @@ impl<'a, D: Disk> Rows<'a, D> {
 
     fn merge(&mut self) -> Result<Option<(Vec<u8>, Entry)>, String> {
         loop {
-            self.levels.iter_mut().try_for_each(|level| level.fill(self.disk))?;
+            self.levels.iter_mut().try_for_each(Level::fill)?;
             let heads = self.levels.iter().filter_map(|level| level.head.as_ref().map(|(key, _)| key));
             let Some(key) = heads.min().cloned() else { return Ok(None) };
             let mut put = None;
             for level in &mut self.levels {
-                put = level.apply(self.disk, &key, put)?;
+                put = level.apply(&key, put)?;
             }
             if let Some(put) = put.filter(|_| key >= self.from) {
-                return Ok(Some((key, put.into_entry(self.disk)?)));
+                return Ok(Some((key, put.into_entry()?)));
             }
         }
     }
@@ -99,12 +95,12 @@ impl<'a, D: Disk> Rows<'a, D> {
 
 impl<'a> Level<'a> {
     /// Reads the next record if the last one was taken.
-    fn fill(&mut self, disk: &impl Disk) -> Result<(), String> {
+    fn fill(&mut self) -> Result<(), String> {
         if self.head.is_some() {
             return Ok(());
         }
         if let Some(records) = &mut self.records {
-            self.head = records.next(disk)?;
+            self.head = records.next()?;
         }
         if self.head.is_some() {
             return Ok(());
@@ -114,20 +110,20 @@ impl<'a> Level<'a> {
         // The ageing of the file before ends where this file begins.
         let start = unescape(&self.backup.starts[self.next_file]).ok_or_else(|| parts::damaged(path))?;
         self.head = Some((start, Record::Aged(0)));
-        self.records = Some(Records::new(path, self.piece_bytes));
+        self.records = Some(Records::new(&*self.backup.storage, path, self.piece_bytes));
         self.next_file += 1;
         Ok(())
     }
 
     /// The content of `key` in this backup, where the one before it had `earlier`.
-    fn apply(&mut self, disk: &impl Disk, key: &[u8], earlier: Option<Put<'a>>) -> Result<Option<Put<'a>>, String> {
+    fn apply(&mut self, key: &[u8], earlier: Option<Put<'a>>) -> Result<Option<Put<'a>>, String> {
         while let Some((_, record)) = self.head.take_if(|(next, _)| next == key) {
             match record {
                 Record::Aged(millis) => self.aged = millis,
                 Record::Put(put) => return Ok(Some(put)),
                 Record::Deleted => return Ok(None),
             }
-            self.fill(disk)?;
+            self.fill()?;
         }
         Ok(earlier.map(|put| Put { millis: put.millis.map(|millis| millis.saturating_sub_signed(self.aged)), ..put }))
     }
@@ -135,8 +131,8 @@ impl<'a> Level<'a> {
 
 impl Backup {
     /// Reads all keys as a restore would, without a cluster. [`Self::open`] has checked sums and links before.
-    pub fn verify(&self, disk: &impl Disk) -> Result<(), String> {
-        let (mut rows, mut count) = (Rows::new(disk, self, &[]), 0);
+    pub fn verify(&self) -> Result<(), String> {
+        let (mut rows, mut count) = (Rows::new(self, &[]), 0);
         while rows.next_if(|_| true)?.is_some() {
             count += 1;
         }

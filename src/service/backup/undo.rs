@@ -19,7 +19,7 @@ use crate::{
         http::reason,
         tool::{Request, Tool, parse},
     },
-    env::{Disk, Env},
+    env::Env,
     http::kv,
     types::{KeyRange, brief},
 };
@@ -66,7 +66,7 @@ impl Selection {
     }
 
     /// The next selected keys of `rows` under their new names; `None` after the last.
-    fn batch<D: Disk>(&self, backup: &Backup, rows: &mut Rows<'_, D>) -> Result<Option<Pairs>, String> {
+    fn batch(&self, backup: &Backup, rows: &mut Rows<'_>) -> Result<Option<Pairs>, String> {
         let pairs = rows.batch(self.end(backup))?;
         let pairs = match &self.new_prefix {
             Some(new) => {
@@ -78,8 +78,8 @@ impl Selection {
     }
 
     /// The number of its keys in `backup`.
-    pub fn count(&self, disk: &impl Disk, backup: &Backup) -> Result<usize, String> {
-        let (mut rows, mut count) = (Rows::new(disk, backup, &self.range.start), 0);
+    pub fn count(&self, backup: &Backup) -> Result<usize, String> {
+        let (mut rows, mut count) = (Rows::new(backup, &self.range.start), 0);
         let end = self.end(backup);
         while rows.next_if(|key| end.is_empty() || key < end)?.is_some() {
             count += 1;
@@ -105,7 +105,7 @@ impl Selection {
         let tool = Arc::new(Tool::new(env, nodes, tries.give_up));
         demand_protection(&tool, backup).await?;
         let present = if overwrite { Present::Replace } else { Present::Keep };
-        let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
+        let (mut sums, mut rows) = (Sums::default(), Rows::new(backup, &self.range.start));
         let mut layout = Layout::read(&tool).await;
         while !sums.has_given_up
             && let Some(pairs) = self.batch(backup, &mut rows)?
@@ -126,7 +126,7 @@ impl Selection {
     ) -> Result<Preview, String> {
         let tool = Tool::new(env, nodes, tries.give_up);
         tool.reach().await?;
-        let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(env.disk(), backup, &self.range.start));
+        let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(backup, &self.range.start));
         while let Some(pairs) = self.batch(backup, &mut rows)? {
             let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
             let take = || work.lock().expect("no holder panics").next();

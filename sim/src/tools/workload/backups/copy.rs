@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use matrixkv::{
-    backup::{Backup, Moments, Pace, Progress, back_up_since},
+    backup::{Backup, Moments, Pace, Place, Progress, back_up_since},
     client::{Client as Program, Failure},
     env::{Disk, Env, Raise, within},
     probe::Area,
@@ -144,7 +144,8 @@ async fn copy(
                 file.raise();
             }
         };
-        let copying = back_up_since(env, &nodes, Path::new(folder), base, BACKUP_PACE, moments, on_progress);
+        let place = Place::new(env.disk(), Path::new(folder));
+        let copying = back_up_since(env, &nodes, place, base, BACKUP_PACE, moments, on_progress);
         let copying = with_failing_calls(world, copying);
         let copied = match patience.take() {
             Some(_) if is_after_file => match select(pin!(copying), pin!(file.signal().raised())).await {

@@ -6,7 +6,7 @@ use std::{path::Path, pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use madsim::{runtime::Handle, time::sleep};
 use matrixkv::{
-    backup::{Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
+    backup::{self, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
     env::{Disk, Env, Raise},
     etcd_layer::rows::RESERVED,
@@ -117,7 +117,7 @@ impl Site {
         }
 
         let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
-        backup.verify(env.disk())?;
+        backup.verify()?;
         let tries = Tries { in_flight: 8, give_up: PATIENCE };
         if !has_owner && !saved.users().is_empty() {
             let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, tries, || {}).await;
@@ -203,7 +203,8 @@ fn put_administrator(name: &str) -> String {
 /// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must
 /// not be continued with them either.
 async fn demand_refusal(env: &SimEnv, node: &str, last: &Backup) -> Result<(), String> {
-    let (nodes, foreign) = ([node.to_owned()], Path::new("/foreign"));
+    let nodes = [node.to_owned()];
+    let foreign = backup::Place::new(env.disk(), Path::new("/foreign"));
     let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;
     if !increment.is_err_and(|why| why.contains("another cluster")) {
         return Err("an increment is made since the backup of another cluster".into());

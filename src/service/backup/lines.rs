@@ -1,0 +1,46 @@
+//! Reads a file of a backup line by line, with one piece of it in memory and no open descriptor.
+
+use std::{
+    io::{self, BufRead as _},
+    path::Path,
+};
+
+use super::storage::Storage;
+
+/// A position in a file.
+pub(super) struct Lines<'a> {
+    pub storage: &'a dyn Storage,
+    pub path: &'a Path,
+    /// Bytes of the file that it keeps at most.
+    pub piece_bytes: usize,
+    /// The offset of the next line.
+    pub offset: u64,
+    /// The bytes from `offset` on are `piece[taken..]`, as far as they were read.
+    piece: Vec<u8>,
+    taken: usize,
+    /// Whether the file ends with `piece`. Knowing that saves a remote storage one request for each file.
+    is_last_piece: bool,
+}
+
+impl<'a> Lines<'a> {
+    pub fn new(storage: &'a dyn Storage, path: &'a Path, piece_bytes: usize) -> Self {
+        Lines { storage, path, piece_bytes, offset: 0, piece: Vec::new(), taken: 0, is_last_piece: false }
+    }
+
+    /// The next line with its line end; empty at the end of the file.
+    pub fn next(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        loop {
+            let mut rest = &self.piece[self.taken..];
+            let bytes = rest.read_until(b'\n', &mut line).expect("memory is readable");
+            self.taken += bytes;
+            self.offset += bytes as u64;
+            if line.ends_with(b"\n") || self.is_last_piece {
+                return Ok(line);
+            }
+            self.piece = self.storage.read_piece(self.path, self.offset, self.piece_bytes)?;
+            self.taken = 0;
+            self.is_last_piece = self.piece.len() < self.piece_bytes;
+        }
+    }
+}
