@@ -68,7 +68,13 @@ fn a_chain_restores_exactly_and_a_broken_one_not_at_all() {
 /// Runs `ctl`, which must succeed. Gives the most memory that it was seen to have, in bytes.
 fn peak_of_ctl(node: &Node, arguments: &[&str]) -> usize {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
-    let mut child = command.args(["ctl", "--node", &node.plan.address()]).args(arguments).spawn().unwrap();
+    command.args(["ctl", "--node", &node.plan.address()]).args(arguments);
+    peak_of(command)
+}
+
+/// The highest memory of a `ctl` that must succeed.
+pub fn peak_of(mut command: Command) -> usize {
+    let mut child = command.spawn().unwrap();
     let mut peak = 0;
     within("ctl ends", || {
         // A process that has ended has no such line.
@@ -77,7 +83,7 @@ fn peak_of_ctl(node: &Node, arguments: &[&str]) -> usize {
         peak = line.map_or(peak, |kilobytes| kilobytes.parse::<usize>().unwrap() << 10);
         line.is_none()
     });
-    assert!(child.wait().unwrap().success(), "{arguments:?}");
+    assert!(child.wait().unwrap().success(), "{command:?}");
     peak
 }
 

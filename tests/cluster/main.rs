@@ -69,6 +69,7 @@ mod rejoining;
 mod releases;
 mod reserved;
 mod returns;
+mod s3;
 mod security;
 mod sessions;
 mod settings;

@@ -1,23 +1,28 @@
-//! `ctl backup`: copies the cluster into a folder, or checks such a folder.
+//! `ctl backup`: copies the cluster into a folder or to S3, or checks such a copy.
 
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use indicatif::BinaryBytes;
 
-use super::{End, file};
+use super::{
+    End, file,
+    storage::{Storages, place},
+    usage,
+};
 use crate::{
-    backup::{Backup, Copied, Moments, Pace, Place, Progress, back_up_since},
+    backup::{Backup, Copied, Moments, Pace, Place, Progress, Storage, back_up_since},
     cli::out::print_line,
     env::Env,
     http::export::BYTES_MAX,
-    text::{expand_home, printable},
+    text::printable,
 };
 
 /// The options of `backup`.
 #[derive(Debug, Default, Args)]
 pub struct BackupArgs {
-    /// The folder.
+    /// The folder, or s3://BUCKET/PATH with the credentials, region and endpoint in AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL
     pub(super) dir: PathBuf,
     /// Limit the speed, in megabytes per second
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
@@ -35,23 +40,42 @@ pub struct BackupArgs {
     pub(super) verify: bool,
 }
 
-/// The backup in the last of `folders`, with its chain. An increment remembers the whole path of its link.
-pub(super) fn open<'a, E: Env>(env: &E, folders: impl IntoIterator<Item = &'a PathBuf>) -> Result<Backup, String> {
-    let whole = |folder: &PathBuf| {
-        let folder = expand_home(folder);
-        // The name of the folder must be the last part, also for `.` and for a link such as `latest`.
-        folder.canonicalize().or_else(|_| path::absolute(&folder)).unwrap_or(folder)
+/// The backup in the last of `folders`, with its chain.
+pub(super) fn open<'a>(storages: &Storages, folders: impl IntoIterator<Item = &'a PathBuf>) -> Result<Backup, String> {
+    // An increment remembers the whole path of its link. The name of the folder must be its last part, also for `.` and
+    // for a link such as `latest`.
+    let whole = |folder: &PathBuf| match storages.is_remote(folder) {
+        true => folder.clone(),
+        false => folder.canonicalize().or_else(|_| path::absolute(folder)).unwrap_or_else(|_| folder.clone()),
     };
-    Backup::open_chain(env.disk(), &folders.into_iter().map(whole).collect::<Vec<_>>())
+    Backup::open_chain(storages, &folders.into_iter().map(whole).collect::<Vec<_>>())
 }
 
-pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], args: BackupArgs) -> End {
-    let done = if args.verify { verify(env, &args) } else { copy(env, nodes, &args).await };
-    done.map_or_else(|why| file::failed(&why), |()| End::Done)
+/// Replaces each argument with the [`place`] that it names.
+pub(super) fn resolve<'a>(arguments: impl IntoIterator<Item = &'a mut PathBuf>) -> Result<(), String> {
+    for argument in arguments {
+        *argument = place(argument)?;
+    }
+    Ok(())
 }
 
-fn verify<E: Env>(env: &E, args: &BackupArgs) -> Result<(), String> {
-    let backup = open(env, args.since.iter().chain([&args.dir]))?;
+pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupArgs) -> End {
+    if let Err(why) = resolve(args.since.iter_mut().chain([&mut args.dir])) {
+        return usage(&why);
+    }
+    let storages = Storages::new(env.disk());
+    let done = async {
+        if args.verify {
+            return verify(&storages, &args);
+        }
+        let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
+        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await
+    };
+    done.await.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
+    let backup = open(storages, args.since.iter().chain([&args.dir]))?;
     backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
@@ -60,9 +84,16 @@ fn verify<E: Env>(env: &E, args: &BackupArgs) -> Result<(), String> {
     Ok(())
 }
 
-async fn copy<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> Result<(), String> {
-    let base = (!args.since.is_empty()).then(|| open(env, &args.since)).transpose()?;
-    let (bar, began, folder) = (file::spinner("copying"), env.now(), expand_home(&args.dir));
+async fn copy<E: Env>(
+    env: &E,
+    nodes: &[String],
+    storages: &Storages,
+    folder: &Path,
+    base: Option<&Backup>,
+    args: &BackupArgs,
+) -> Result<(), String> {
+    let bar = file::spinner("copying");
+    let began = env.now();
     let on_progress = |progress: Progress<'_>| match progress {
         Progress::File(backup) => {
             bar.set_message(format!("{} keys of {} shards are copied", backup.rows, backup.shards()));
@@ -72,8 +103,7 @@ async fn copy<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> Result<()
     };
     let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
     let pace = Pace { rate: args.rate, page_bytes: BYTES_MAX };
-    let copied =
-        back_up_since(env, nodes, Place::new(env.disk(), &folder), base.as_ref(), pace, moments, on_progress).await;
+    let copied = back_up_since(env, nodes, Place::new(storages, folder), base, pace, moments, on_progress).await;
     bar.finish_and_clear();
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));

@@ -28,6 +28,7 @@ mod scan;
 mod scrub;
 mod settled;
 mod show;
+mod storage;
 mod timeline;
 mod top;
 mod txn;

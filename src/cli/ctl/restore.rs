@@ -5,7 +5,14 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::json;
 
-use super::{End, backup::open, file, load, tries, usage, user::new_token};
+use super::{
+    End,
+    backup::{open, resolve},
+    file, load,
+    storage::Storages,
+    tries, usage,
+    user::new_token,
+};
 use crate::{
     backup::{self, Backup, Preview, RestoreOptions, Restored, Selection},
     cli::{
@@ -20,7 +27,8 @@ use crate::{
 #[derive(Debug, Default, Args)]
 #[command(group = ArgGroup::new("selection").multiple(true))]
 pub struct RestoreArgs {
-    /// The folder. An increment finds the backups on which it builds; if they were renamed, name all, the oldest first
+    /// The folder, or s3://BUCKET/PATH. An increment finds the backups on which it builds; if they were renamed,
+    /// name all, the oldest first
     #[arg(required = true, value_name = "DIR")]
     pub(super) dirs: Vec<PathBuf>,
     /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
@@ -75,13 +83,16 @@ impl RestoreArgs {
 }
 
 /// Writes the backup through all nodes.
-pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], args: RestoreArgs) -> End {
+pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], mut args: RestoreArgs) -> End {
+    if let Err(why) = resolve(&mut args.dirs) {
+        return usage(&why);
+    }
     let selection = match args.selection() {
         Ok(selection) => selection,
         Err(why) => return usage(why),
     };
     let restored = async {
-        let backup = open(env, &args.dirs)?;
+        let backup = open(&Storages::new(env.disk()), &args.dirs)?;
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
         if !args.keyspace.is_empty() {
             let tries = tries(args.in_flight, args.give_up);

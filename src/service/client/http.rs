@@ -104,6 +104,12 @@ impl Connection {
         Ok(Connection { host: address.to_owned(), authorization, sender, is_ending: false })
     }
 
+    /// Sends `host` as the header of that name, in place of the address.
+    #[doc(hidden)]
+    pub fn with_host(self, host: String) -> Connection {
+        Connection { host, ..self }
+    }
+
     /// Whether the other side has closed it, or has announced that.
     pub fn is_closed(&self) -> bool {
         self.is_ending || self.sender.is_closed()
