@@ -7,6 +7,7 @@ mod machine;
 
 mod aside;
 mod backup_history;
+mod backup_series;
 mod backups;
 mod bad_input;
 mod batches;

@@ -359,6 +359,11 @@ pub enum CtlCommand {
     /// backup of this cluster, resume it, or start over if its snapshot has expired
     #[command(name = "backup")]
     BackupWith(BackupArgs),
+    /// List the backups under DIR, with their times. This needs no cluster
+    Backups {
+        /// The folder or the s3://BUCKET/PATH that `backup --keep` was given
+        dir: PathBuf,
+    },
     /// Restore the users, settings and keys of the backup in DIR into an empty cluster. With --prefix, --start or
     /// --end, restore only those keys, into a cluster that may be in use
     #[command(name = "restore")]

@@ -6,7 +6,7 @@ use clap::Args;
 use indicatif::BinaryBytes;
 
 use super::{
-    End, file,
+    End, file, series,
     storage::{Storages, place},
     usage,
 };
@@ -35,6 +35,12 @@ pub struct BackupArgs {
     /// were renamed, repeat the option for each, the oldest first
     #[arg(long, value_name = "OLD")]
     pub(super) since: Vec<PathBuf>,
+    /// Add a dated backup under DIR, verify it, and then remove those before the last N. `ctl backups` lists them
+    #[arg(long, value_name = "N", conflicts_with_all = ["since", "verify"], value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) keep: Option<u32>,
+    /// With --keep, make up to M increments after each full backup
+    #[arg(long, value_name = "M", requires = "keep", value_parser = clap::value_parser!(u32).range(0..500))]
+    pub(super) increments: Option<u32>,
     /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
     #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
@@ -68,6 +74,9 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
         if args.verify {
             return verify(&storages, &args);
         }
+        if let Some(keep) = args.keep {
+            return series::add(env, nodes, &storages, &args.dir, keep as usize, &args).await;
+        }
         let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
         copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await
     };
@@ -84,7 +93,7 @@ fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
     Ok(())
 }
 
-async fn copy<E: Env>(
+pub(super) async fn copy<E: Env>(
     env: &E,
     nodes: &[String],
     storages: &Storages,
@@ -108,7 +117,8 @@ async fn copy<E: Env>(
     let Copied { backup, bytes } = copied?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let (rows, shards, took) = (backup.keys(), backup.shards(), env.now().since(began));
-    let increment = args.since.last().map_or_else(String::new, |base| {
+    let since = args.since.last().map(PathBuf::as_path).or_else(|| base?.folders().pop());
+    let increment = since.map_or_else(String::new, |base| {
         format!(", as {} of changes since {}", BinaryBytes(backup.bytes), shown(base))
     });
     let bytes = BinaryBytes(bytes);
@@ -123,6 +133,6 @@ fn print_keyspaces(backup: &Backup) {
     }
 }
 
-fn shown(folder: &Path) -> String {
+pub(super) fn shown(folder: &Path) -> String {
     printable(&folder.display().to_string())
 }

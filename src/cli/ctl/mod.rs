@@ -26,6 +26,7 @@ mod restored;
 mod rows;
 mod scan;
 mod scrub;
+mod series;
 mod settled;
 mod show;
 mod storage;
@@ -124,7 +125,10 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     Ok(crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
-        let needs_node = !matches!(args.command, CtlCommand::BackupWith(BackupArgs { verify: true, .. }));
+        let needs_node = !matches!(
+            args.command,
+            CtlCommand::BackupWith(BackupArgs { verify: true, .. }) | CtlCommand::Backups { .. }
+        );
         let mut nodes = if given.is_empty() && needs_node { vec![own_node(&env).await] } else { given };
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
@@ -284,6 +288,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Save { dir, rate, per_shard } => {
             backup::backup(env, nodes, BackupArgs { dir, rate, per_shard, ..Default::default() }).await
         }
+        CtlCommand::Backups { dir } => series::list(env.disk(), &dir),
         CtlCommand::RestoreWith(args) => restore::restore(env, nodes, args).await,
         CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
             let args = RestoreArgs { dirs: vec![dir], overwrite, in_flight, give_up, ..Default::default() };

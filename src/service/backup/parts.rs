@@ -31,7 +31,7 @@ use crate::{
 /// The last line begins with this.
 const LAST_LINE: &str = "# end";
 /// The cluster's id follows. Older builds wrote no comments between the first line and the last.
-const CLUSTER: &str = "# cluster ";
+pub(super) const CLUSTER: &str = "# cluster ";
 /// The id of the cut follows, whose moment the rows show.
 const CUT: &str = "# cut ";
 /// [`Metadata`] follows, as JSON.
@@ -48,12 +48,12 @@ const WITHOUT_ETCD: &str = "# without etcd";
 /// The first line of each file of an increment.
 pub const INCREMENT: &str = "# matrixkv increment";
 /// A [`Link`] follows, as JSON.
-const SINCE: &str = "# since ";
+pub(super) const SINCE: &str = "# since ";
 /// The number of keys in the range of an increment's file follows, with those that have not changed.
 const KEYS: &str = "# keys ";
 
 const EXTENSION: &str = ".rows";
-const EXTENSION_OF_INCREMENT: &str = ".changes";
+pub(super) const EXTENSION_OF_INCREMENT: &str = ".changes";
 const LOCK: &str = "lock";
 
 /// The name of a file until it is complete. Slot 0 is for the next file, and the others are for copies
@@ -68,8 +68,8 @@ fn is_unfinished(name: &str) -> bool {
 
 /// The backup on which an increment builds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Link {
-    /// See [`Backup::digest`].
+pub struct Link {
+    /// See [`Backup::digest()`].
     pub digest: u64,
     /// Its folder when the increment was made.
     pub folder: String,
@@ -110,12 +110,21 @@ pub struct Backup {
 
 /// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
 pub(super) fn lock(Place { storage, folder }: &Place) -> Result<Box<dyn Lock>, String> {
-    let is_own = |name: &str| extension_of(name).is_some() || name == LOCK || is_unfinished(name);
-    let locked = storage.lock_folder(&folder.join(LOCK), &is_own);
+    let locked = storage.lock_folder(&folder.join(LOCK), &is_made_by_backup);
     locked.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => format!("another backup into {} is under way", folder.display()),
         _ => error.to_string(),
     })
+}
+
+/// Whether `name` is that of a complete file of a backup.
+pub fn is_file_of_backup(name: &str) -> bool {
+    extension_of(name).is_some()
+}
+
+/// Whether a backup makes a file with this name in its folder.
+pub fn is_made_by_backup(name: &str) -> bool {
+    is_file_of_backup(name) || name == LOCK || is_unfinished(name)
 }
 
 /// The extension of a backup's file; `None` for another file.
@@ -226,6 +235,16 @@ impl Backup {
         self.earlier.iter().chain([self]).map(|backup| backup.folder.as_path()).collect()
     }
 
+    /// The number of its cluster, unless an early build has made it.
+    pub fn cluster(&self) -> Option<u64> {
+        self.cluster
+    }
+
+    /// The hash by which an increment names this backup, once it was opened.
+    pub fn digest(&self) -> u64 {
+        self.digest
+    }
+
     /// The number of files.
     pub fn shards(&self) -> usize {
         self.files.len()
@@ -288,6 +307,10 @@ impl Backup {
 
     /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
     pub(super) fn discard(&mut self) -> io::Result<()> {
+        // In a storage without locks another backup may have continued these files, and reported them as complete.
+        if self.storage.names(&self.folder)?.iter().filter(|name| is_file_of_backup(name)).count() > self.files.len() {
+            return Err(io::Error::other(format!("another backup into {} has added files", self.folder.display())));
+        }
         for path in self.files.iter().rev() {
             self.storage.remove_file(path)?;
         }

@@ -1,0 +1,79 @@
+//! `ctl backups`: lists the backups under a folder or URL, without reading their rows.
+
+use std::path::Path;
+
+use indicatif::BinaryBytes;
+use serde_json::json;
+
+use super::member::{Member, Survey, date};
+use crate::{
+    cli::{
+        ctl::{
+            End,
+            backup::shown,
+            file, show,
+            storage::{Storages, place},
+            usage,
+        },
+        out::{self, print_line},
+    },
+    env::Disk,
+    text::printable,
+    types::ClusterId,
+};
+
+fn state(member: &Member, members: &[Member]) -> &'static str {
+    match &member.verified {
+        _ if member.sequence.is_none() => "manual",
+        None => "incomplete",
+        Some(_) if member.whole_chain(members).is_none() => "damaged",
+        Some(verified) if verified.consistent => "verified",
+        Some(_) => "per-shard",
+    }
+}
+
+pub(in crate::cli::ctl) fn list(disk: &impl Disk, root: &Path) -> End {
+    let root = match place(root) {
+        Ok(root) => root,
+        Err(why) => return usage(&why),
+    };
+    let members = match Survey::of(&Storages::new(disk), &root) {
+        Ok(survey) => survey.members,
+        Err(error) => return file::failed(&error.to_string()),
+    };
+    let mut table = show::table(&["backup", "time", "state", "kind", "keys", "size", "cluster"]);
+    let mut objects = Vec::new();
+    for member in &members {
+        let time = date(member.time);
+        let state = state(member, &members);
+        let kind = if member.is_increment { "increment" } else { "full" };
+        let keys = member.verified.as_ref().map(|verified| verified.keys);
+        objects.push(json!({
+            "name": member.name,
+            "path": root.join(&member.name).to_string_lossy(),
+            "time": time,
+            "state": state,
+            "kind": kind,
+            "keys": keys,
+            "bytes": member.bytes,
+            "cluster-id": member.cluster(),
+        }));
+        table.add_row([
+            printable(&member.name),
+            time,
+            state.into(),
+            kind.into(),
+            keys.map_or_else(String::new, |keys| keys.to_string()),
+            BinaryBytes(member.bytes).to_string(),
+            member.cluster().map_or_else(String::new, |id| ClusterId(id).to_string()),
+        ]);
+    }
+    if out::is_json() {
+        out::print(json!({ "backups": objects }));
+    } else if members.is_empty() {
+        print_line!("no folder under {} has a backup", shown(&root));
+    } else {
+        out::print(table);
+    }
+    End::Done
+}
