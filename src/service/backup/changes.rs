@@ -138,7 +138,7 @@ mod tests {
         let _lock = lock(&place).unwrap();
         let mut backup = Backup::begun(place).unwrap();
         backup.since = base.map(|base| base.link().unwrap());
-        let mut changes = base.map(|base| Changes::new(base));
+        let mut changes = base.map(Changes::new);
         for (number, end) in borders.iter().cloned().chain([Vec::new()]).enumerate() {
             let start = unescape(&backup.end).unwrap();
             let rows: Vec<_> = pairs.range(start..).filter(|(key, _)| end.is_empty() || **key < end).collect();

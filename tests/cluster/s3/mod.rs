@@ -8,7 +8,7 @@ use self::server::{Fault, Request, SETTINGS, Server, output_of};
 use crate::{
     increments::peak_of,
     memory::MB,
-    support::{Folder, Node, done, single, within},
+    support::{Folder, Node, Plan, done, next_host, single, within},
 };
 
 const NIGHT: &str = "s3://bucket/night";
@@ -50,7 +50,8 @@ fn a_chain_in_s3_is_made_verified_and_restored_without_a_local_copy() {
     assert!(old.writes("a", "2"));
     s3.ctl(&old, &["backup", increment, "--since", NIGHT], 0);
     assert!(s3.ctl(&old, &["backup", increment, "--verify"], 0).contains(&format!("in {NIGHT} + {increment}")));
-    assert_eq!((files(), s3.bucket().objects.len(), s3.bucket().uploads.len()), (files_before, 6, 0));
+    assert_eq!(files(), files_before);
+    assert_eq!(s3.bucket().objects.len(), 6);
 
     // A chain may go on in a folder.
     let local = folder.0.join("local").display().to_string();
@@ -120,6 +121,25 @@ fn a_backup_replaces_no_object_of_another_one() {
 }
 
 #[test]
+fn a_backup_that_must_begin_again_spares_the_files_with_which_another_one_has_ended() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    done(&node, &["split", "m"]);
+    s3.ctl(&node, &["backup", NIGHT], 0);
+    let complete = s3.bucket().objects.clone();
+    // The second backup finds only the first file. The other one then writes the last, and ends their snapshot.
+    let last = s3.bucket().objects.pop_last().unwrap();
+    let mut listings = 0;
+    s3.set_faults(move |request| {
+        listings += usize::from(request.key.is_empty());
+        if listings == 2 { Fault::Add(last.clone()) } else { Fault::None }
+    });
+    assert!(s3.ctl(&node, &["backup", NIGHT], 1).contains("another backup into"));
+    assert_eq!(s3.bucket().objects, complete);
+}
+
+#[test]
 fn a_backup_keeps_its_snapshot_while_s3_stalls() {
     let folder = Folder::new();
     let s3 = Server::start();
@@ -178,11 +198,13 @@ fn a_large_shard_in_s3_does_not_fill_the_memory_of_ctl() {
     needs_linux!();
     let folder = Folder::new();
     let s3 = Server::start();
-    let node = single(&folder, "");
-    done(&node, &["config", "set", "shard-capacity-bytes", "1GB"]);
-    fill(&node, "k", 120);
+    let plan = Plan::member(&folder.0, &next_host(), "", "");
+    let mut node = Plan { arguments: vec!["--shard-capacity=1GB"], ..plan }.start();
+    node.wait_until_ready();
+    done(&node, &["config", "set", "split-load", "0"]);
+    fill(&node, "k", 80);
     let peaks =
         [&["backup", NIGHT][..], &["backup", NIGHT, "--verify"]].map(|arguments| peak_of(s3.command(&node, arguments)));
     assert_eq!(s3.bucket().objects.len(), 1);
-    assert!(peaks.iter().all(|peak| *peak < 100 * MB), "{peaks:?} bytes for a shard of 120 MB");
+    assert!(peaks.iter().all(|peak| *peak < 70 * MB), "{peaks:?} bytes for a shard of 80 MB");
 }

@@ -44,6 +44,8 @@ pub enum Fault {
     Delay(Duration),
     /// A listing finds nothing.
     EmptyListing,
+    /// Another client writes this object just before.
+    Add((String, (Vec<u8>, SystemTime))),
 }
 
 type Faults = Box<dyn FnMut(&Request) -> Fault + Send>;
@@ -173,6 +175,9 @@ fn serve_connection(stream: TcpStream, bucket: &Mutex<Bucket>) -> io::Result<()>
         let mut locked = bucket.lock().unwrap();
         locked.requests += 1;
         let fault = locked.faults.as_mut().map_or(Fault::None, |faults| faults(&request));
+        if let Fault::Add((key, object)) = &fault {
+            locked.objects.insert(key.clone(), object.clone());
+        }
         let Answer { status, body } = match fault {
             Fault::Refuse(status, code) => error(&request, status, code),
             Fault::EmptyListing => Bucket::default().list(&request),
