@@ -6,7 +6,7 @@ use clap::Args;
 use indicatif::BinaryBytes;
 
 use super::{
-    End, file, series,
+    End, file,
     storage::{Storages, place},
     usage,
 };
@@ -73,9 +73,6 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
     let done = async {
         if args.verify {
             return verify(&storages, &args);
-        }
-        if let Some(keep) = args.keep {
-            return series::add(env, nodes, &storages, &args.dir, keep as usize, &args).await;
         }
         let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
         copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await

@@ -281,6 +281,9 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
+        CtlCommand::BackupWith(args @ BackupArgs { keep: Some(keep), .. }) => {
+            series::add(env, nodes, &args, keep).await
+        }
         CtlCommand::BackupWith(args) => backup::backup(env, nodes, args).await,
         CtlCommand::Backup { dir, rate } => {
             backup::backup(env, nodes, BackupArgs { dir, rate, ..Default::default() }).await

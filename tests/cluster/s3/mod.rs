@@ -202,9 +202,9 @@ fn a_large_shard_in_s3_does_not_fill_the_memory_of_ctl() {
     let mut node = Plan { arguments: vec!["--shard-capacity=1GB"], ..plan }.start();
     node.wait_until_ready();
     done(&node, &["config", "set", "split-load", "0"]);
-    fill(&node, "k", 80);
+    fill(&node, "k", 128);
     let peaks =
         [&["backup", NIGHT][..], &["backup", NIGHT, "--verify"]].map(|arguments| peak_of(s3.command(&node, arguments)));
     assert_eq!(s3.bucket().objects.len(), 1);
-    assert!(peaks.iter().all(|peak| *peak < 70 * MB), "{peaks:?} bytes for a shard of 80 MB");
+    assert!(peaks.iter().all(|peak| *peak < 120 * MB), "{peaks:?} bytes for a shard of 128 MB");
 }

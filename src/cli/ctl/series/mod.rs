@@ -17,8 +17,11 @@ use std::{
 pub(super) use self::list::list;
 use self::member::{BEGUN, Begun, Member, RUNNING, Survey, VERIFIED, Verified, name_for, sequence_in, write_note};
 use super::{
+    End,
     backup::{BackupArgs, copy, open, shown},
-    storage::Storages,
+    file,
+    storage::{Storages, place},
+    usage,
 };
 use crate::{
     api::export::ExportedMetadata,
@@ -29,8 +32,17 @@ use crate::{
     text::printable,
 };
 
-/// Adds a backup to the series in `root`, and keeps the last `keep`.
-pub(super) async fn add<E: Env>(
+/// Adds a backup to the series that `args` name, and keeps the last `keep`.
+pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, keep: u32) -> End {
+    let root = match place(&args.dir) {
+        Ok(root) => root,
+        Err(why) => return usage(&why),
+    };
+    let done = copy_and_prune(env, nodes, &Storages::new(env.disk()), &root, keep as usize, args).await;
+    done.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+async fn copy_and_prune<E: Env>(
     env: &E,
     nodes: &[String],
     storages: &Storages,
