@@ -13,9 +13,8 @@
 use std::fmt::Write as _;
 
 use super::{
-    pairs::TTL,
+    pairs::{AGED, DELETED, TTL},
     parts::Backup,
-    records::{AGED, DELETED},
     rows::Rows,
 };
 use crate::{

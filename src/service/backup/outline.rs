@@ -7,8 +7,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     lines::Lines,
-    pairs::TTL,
-    records::{AGED, DELETED},
+    pairs::{AGED, DELETED, TTL},
     storage::Storage,
 };
 

@@ -14,6 +14,13 @@ pub const END_OF_ESCAPES: &str = "# end of escaped rows";
 /// A comment that begins with this has the lifetime of the key in the next line.
 pub(super) const TTL: &str = "# ttl ";
 
+/// A comment of an increment that begins with this has a key that is gone.
+pub(super) const DELETED: &str = "# deleted ";
+
+/// A comment of an increment that begins with this has a number of milliseconds and a key. From that key on, up to the
+/// next such comment or the end of the file, the TTLs of unchanged keys are shorter by that time.
+pub(super) const AGED: &str = "# aged ";
+
 /// The content of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {

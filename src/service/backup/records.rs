@@ -5,18 +5,11 @@ use std::path::Path;
 
 use super::{
     lines::Lines,
-    pairs::{Entry, PairReader},
+    pairs::{AGED, DELETED, Entry, PairReader},
     parts::damaged,
     storage::Storage,
 };
 use crate::http::rows::unescape;
-
-/// A comment of an increment that begins with this has a key that is gone.
-pub(super) const DELETED: &str = "# deleted ";
-
-/// A comment of an increment that begins with this has a number of milliseconds and a key. From that key on, up to the
-/// next such comment or the end of the file, the TTLs of unchanged keys are shorter by that time.
-pub(super) const AGED: &str = "# aged ";
 
 /// A line of a file.
 pub(super) enum Record<'a> {

@@ -25,7 +25,7 @@ struct Level<'a> {
     records: Option<Records<'a>>,
     /// The next record with its key, if it has been read.
     head: Option<(Vec<u8>, Record<'a>)>,
-    /// See [`AGED`](super::records::AGED).
+    /// See [`AGED`](super::pairs::AGED).
     aged: i64,
 }
 
