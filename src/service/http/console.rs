@@ -44,7 +44,10 @@ const SCRIPT: &str = concat!(
     include_str!("ui/charts.js"),
     include_str!("ui/timeline.js"),
     include_str!("ui/nodes.js"),
+    include_str!("ui/status.js"),
+    include_str!("ui/operators.js"),
     include_str!("ui/watch.js"),
+    include_str!("ui/edit.js"),
     include_str!("ui/top.js"),
     include_str!("ui/keyspaces.js"),
     include_str!("ui/app.js")
