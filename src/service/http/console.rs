@@ -22,6 +22,7 @@ use crate::{
     api::{
         cluster::{Shards, Stores},
         status::Status,
+        timeline::TimelineEvent,
     },
     env::{Env, within},
     front::{Admin, Front, Viewer},
@@ -31,8 +32,8 @@ use crate::{
 
 /// The time between two looks at the cluster.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The page gets the latest events of the timeline, and gets them again whenever there is a new one.
-const EVENTS_SENT: usize = 300;
+/// The page gets the latest events of each kind, and gets them again whenever there is a new one.
+const EVENTS_OF_KIND_SENT: usize = 50;
 /// The page runs its own script only, and talks to its own node only.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -140,9 +141,22 @@ async fn load<E: Env>(front: &Viewer<E>, sent: &mut Sent, cursor: &mut Telemetry
     let mut text = event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // Collecting the timeline has copied the latest samples too.
     text += &event("samples", &Samples::take(&front.metrics.telemetry, front.env.now(), cursor));
-    timeline.events.drain(..timeline.events.len().saturating_sub(EVENTS_SENT));
+    keep_latest_of_each_kind(&mut timeline.events);
     add(&mut text, sent, "timeline", &timeline);
     text
+}
+
+/// With one limit for all kinds, the repairs and elections after a node's death would displace that death.
+fn keep_latest_of_each_kind(events: &mut Vec<TimelineEvent>) {
+    let mut later: BTreeMap<String, usize> = BTreeMap::new();
+    for event in events.iter() {
+        *later.entry(event.kind.clone()).or_default() += 1;
+    }
+    events.retain(|event| {
+        let later = later.get_mut(&event.kind).expect("each kind is counted");
+        *later -= 1;
+        *later < EVENTS_OF_KIND_SENT
+    });
 }
 
 /// Events for all that has changed. Begins with a comment, so that the text is never empty.
@@ -177,4 +191,20 @@ fn add(text: &mut String, sent: &mut Sent, name: &'static str, content: &impl Se
 fn event(name: &str, content: &impl Serialize) -> String {
     let content = serde_json::to_string(content).expect("our answers are JSON");
     format!("event: {name}\ndata: {content}\n\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_moves_displaces_only_older_moves() {
+        let event = |at_ms, kind: &str| TimelineEvent { at_ms, kind: kind.into(), what: String::new(), nodes: vec![] };
+        let mut events = vec![event(0, "node")];
+        events.extend((1..=1000).map(|at_ms| event(at_ms, "move")));
+        keep_latest_of_each_kind(&mut events);
+        let mut kept = vec![0];
+        kept.extend(1001 - EVENTS_OF_KIND_SENT as u64..=1000);
+        assert_eq!(Vec::from_iter(events.iter().map(|event| event.at_ms)), kept);
+    }
 }
