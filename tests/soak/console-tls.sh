@@ -27,11 +27,14 @@ pk12util -d "sql:$certificates" -i alice.p12 -W ""
 take_any='{"profile.content_settings.exceptions.auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}}}'
 open_browser "https://$(http 0)/ui/" "$take_any"
 within 20 "with a certificate the console opens" shows "#link" "live from $(http 0)"
+view keys
 type "#key" k1
 type "#value" "a written value"
 click "button[name=set]"
 within 10 "a key is written" shows "#answer" "k1 is written"
+view nodes
 within 10 "the charts have the node's requests" shows "#legend" "/s"
+view shards
 within 10 "the shard has a size" shows "#shards" " 17 B"
 
 MATRIXKV_TOKEN=$(ctl "$(http 0)" -o json user add root --role admin | jq -r .token)
@@ -39,7 +42,13 @@ export MATRIXKV_TOKEN
 token=$(ctl "$(http 0)" -o json user add alice --role viewer --read alice/ | jq -r '.token | @uri')
 # The browser keeps the login of the first address, as it keeps one that was typed.
 for login in "alice:$token@" ""; do driver POST "$session/url" "{\"url\": \"https://$login$(http 0)/ui/\"}" >/dev/null; done
-type "#prefix" alice/
+ctl "$(http 0)" set alice/first 1
+view keys
+lists_only() { [ "$(text "#entries")" = "$1" ]; }
+within 10 "a user sees only the folder that it may read" lists_only alice/
+type "#browsed" alice/
+click "#browse button"
+within 10 "a user lists its prefix" shows "#entries" first
 click "button[name=watch]"
 within 10 "a user watches its prefix" shows "#watch-state" "live"
 ctl "$(http 0)" set alice/k seen

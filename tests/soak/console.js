@@ -6,13 +6,49 @@ const expect = (what, found, wanted) => (JSON.stringify(found) === JSON.stringif
 const send = (name, data) => events.dispatchEvent(new MessageEvent(name, { data: JSON.stringify(data) }));
 
 // Each chart has both axes, and its lines stay between the first and the last value of its axis.
-function chartFaults() {
-  return [...pictureFaults(), ...all("figure svg").flatMap(chart => {
+function chartFaults(view) {
+  const charts = all("figure svg").filter(chart => chart.checkVisibility());
+  return [...expect("charts", charts.length, { "": 4, nodes: 7 }[view] ?? 0), ...charts.flatMap(chart => {
+    const faults = misplaced(all("text", chart).map(boxOf), boxOf(chart));
+    if (faults.length) return faults;
     const levels = all("text.value", chart).map(boxOf);
     if (levels.length < 3 || all("text.time", chart).length < 3) return [`${chart.id} lacks an axis`];
     const frame = { ...boxOf(chart), left: levels[0].right, top: levels.at(-1).top, bottom: levels[0].bottom };
     return all("path", chart).filter(line => line.getAttribute("d") && !isInside(boxOf(line), frame)).map(line => `${line.textContent} leaves ${chart.id}`);
   })];
+}
+
+// The card of the node `dead` is red and the others are green. No colour that stands for a node is red, amber or green.
+function colourFaults(dead) {
+  const hue = colour => {
+    const [red, green, blue] = colour.match(/[\d.]+/g).map(Number);
+    if (green > red + 40 && green > blue + 30) return "green";
+    return red > blue + 80 ? "red or amber" : "other";
+  };
+  const cards = all("#nodes li");
+  const ofNodes = cards.map(card => hue(getComputedStyle(card.firstChild, "::before").backgroundColor));
+  // On a busy machine, Prophet may rightly find a node slow.
+  const wanted = [0, 1, 2, 3].map(nth => (`node${nth}` === dead || cards[nth].textContent.includes("slow store") ? "red or amber" : "green"));
+  return [
+    ...expect("the cards", cards.map(card => hue(getComputedStyle(card).borderLeftColor)), wanted),
+    ...expect("the colours of the nodes", [...new Set(ofNodes)], ["other"]),
+  ];
+}
+
+// The page does not scroll, and the verdict, each card, each chart and the latest event are in the window and in their sections.
+function screenFaults() {
+  const window = { left: 0, top: 0, right: innerWidth, bottom: innerHeight };
+  const parts = all("#verdict, #nodes li, figure:not(.elsewhere), #timeline li:first-child");
+  const cut = parts.filter(part => !isInside(boxOf(part), window) || !isInside(boxOf(part), boxOf(part.closest("section"))));
+  return [...expect("the height of the page", document.documentElement.scrollHeight, innerHeight), ...cut.map(part => `${quoted(boxOf(part))} is cut`)];
+}
+
+// The overview has a death first, although hundreds of routine events have followed it.
+function floodFaults() {
+  const event = (kind, what) => ({ "at-ms": Date.now(), kind, what, nodes: ["node0"] });
+  const flood = ["move", "election", "repair", "split"].flatMap(kind => Array(50).fill(event(kind, "routine")));
+  send("timeline", { events: [event("node", "node9 does not answer"), ...flood], "missing-nodes": [] });
+  return expect("the events", texts("#timeline span"), ["node9 does not answer"]);
 }
 
 // The rows of the list have the number, range and replicas that `ctl shards` has printed.
@@ -61,24 +97,24 @@ function watchFaults() {
   return expect("rows, changes and long texts", [all("#watched tr").length, all("#changes li").length, long.length], [50, 20, 0]);
 }
 
-// In each table, the text of a heading begins or ends where that of its first cell does.
-function headingFaults() {
+// In each table, the text of a heading begins or ends where that of its first cell does, and has room before the next one.
+function headingFaults(section) {
   const textBox = cell => {
     const range = document.createRange();
     range.selectNodeContents(cell);
     return range.getBoundingClientRect();
   };
-  const tables = all("#top table").filter(table => !table.hidden);
+  const tables = all(`${section} table`).filter(table => !table.hidden);
   if (tables.length === 0) return ["there is no table"];
   return tables.flatMap(table => all("th", table).filter((heading, column) => {
     const [above, below] = [heading, table.tBodies[0].rows[0].cells[column]].map(textBox);
+    if (heading.nextSibling && textBox(heading.nextSibling).left - above.right < 8) return true;
     return Math.abs(above.left - below.left) > 1 && Math.abs(above.right - below.right) > 1;
   }).map(heading => `${heading.textContent} is beside its column`));
 }
 
 // The command that the dead `leader` has taken is followed by its silence and by an election.
 function timelineFaults(leader) {
-  if (document.getElementById("more-events").textContent.startsWith("Show all")) document.getElementById("more-events").click();
   const events = texts("#timeline span");
   const later = events.slice(0, Math.max(0, events.findIndex(text => text.endsWith('split at "q"'))));
   return [new RegExp(`^${leader} .* does not answer$`), /leads Prophet/].filter(wanted => !later.some(text => wanted.test(text))).map(wanted => `no ${wanted}`);

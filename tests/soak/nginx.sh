@@ -62,6 +62,7 @@ visit() { driver POST "$session/url" "{\"url\": \"$1\"}" >/dev/null; }
 # holds EXPRESSION: it is true in the page.
 holds() { finds_none "($1) ? [] : [false]"; }
 within 20 "the console is live" shows "#link" "live from"
+view keys
 type "#key" k
 type "#value" "of the console"
 click "button[name=set]"

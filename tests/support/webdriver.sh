@@ -12,10 +12,16 @@ text() { driver GET "$session/element/$(element "$1")/text"; }
 click() { driver POST "$session/element/$(element "$1")/click" '{}' >/dev/null; }
 type() { driver POST "$session/element/$(element "$1")/value" "$(jq -n --arg text "$2" '{text: $text}')" >/dev/null; }
 shows() { [[ $(text "$1") = *"$2"* ]]; }
-# window WIDTH: the page gets a window of this width.
+# view NAME: follows the link to a view of the console; the overview has an empty name.
+view() {
+    click "#views a[href='#/$1']"
+    within 5 "the view \"$1\" is open" element_exists "#views a[href='#/$1'][aria-current]" >/dev/null
+}
+element_exists() { [ -n "$(element "$1")" ]; }
+# window WIDTH [HEIGHT]: the page gets a window of this size.
 window() {
     driver POST "$session/goog/cdp/execute" "{\"cmd\": \"Emulation.setDeviceMetricsOverride\",
-        \"params\": {\"width\": $1, \"height\": 1300, \"deviceScaleFactor\": 1, \"mobile\": false}}" >/dev/null
+        \"params\": {\"width\": $1, \"height\": ${2:-1300}, \"deviceScaleFactor\": 1, \"mobile\": false}}" >/dev/null
     within 5 "the window is $1 pixels wide" finds_none "innerWidth === $1 ? [] : [innerWidth]"
 }
 # finds_none CHECK [TEXT]: the check, a call of a function in layout.js or in the file $checks, returns an empty list.

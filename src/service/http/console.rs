@@ -40,17 +40,22 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// Each part uses only those before it.
 const SCRIPT: &str = concat!(
     include_str!("ui/text.js"),
+    include_str!("ui/links.js"),
+    include_str!("ui/requests.js"),
     include_str!("ui/shards.js"),
     include_str!("ui/traffic.js"),
     include_str!("ui/charts.js"),
+    include_str!("ui/kinds.js"),
     include_str!("ui/timeline.js"),
     include_str!("ui/nodes.js"),
     include_str!("ui/status.js"),
     include_str!("ui/operators.js"),
     include_str!("ui/watch.js"),
+    include_str!("ui/browser.js"),
     include_str!("ui/edit.js"),
     include_str!("ui/top.js"),
     include_str!("ui/keyspaces.js"),
+    include_str!("ui/views.js"),
     include_str!("ui/app.js")
 );
 

@@ -10,7 +10,7 @@ function listen() {
     status: showStatus,
     stores: takeStores,
     consoles: answer => answer.forEach(([name, address]) => consoles.set(name, address)),
-    shards: answer => { shards = sortShards(answer); showShards(); },
+    shards: answer => { ownStore = answer["store-id"]; shards = sortShards(answer); showShards(); },
     sizes: answer => { sizes = answer; showList(); },
     operators: showOperators,
     top: showTop,
@@ -42,10 +42,6 @@ function expectEvent() {
 }
 
 let events = listen();
+showView();
 showKeyspaces();
-
-// `/ui/#KEY` shows that key.
-if (location.hash.length > 1) {
-  at("key").value = decodeURIComponent(location.hash.slice(1));
-  run("get");
-}
+followKinds();

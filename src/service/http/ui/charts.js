@@ -11,6 +11,7 @@ let nodeTime = 0; // the clock of this page's node at its last event
 let chosenSpan; // without one, the charts take the shortest span that has all samples
 let marks = []; // the events that the charts mark
 let drawnAt = 0;
+const kindLines = []; // the lines of kinds.js
 
 function takeSamples({ now, "is-first": isFirst, limits, runs: news }) {
   if (isFirst) runs.clear();
@@ -82,11 +83,13 @@ function drawCharts() {
   const span = chosenSpan ?? SPANS.find(minutes => nodeTime - oldest <= minutes * MINUTE_MS) ?? SPANS.at(-1);
   for (const button of at("spans").children) button.ariaPressed = Number(button.value) === span;
   const inSpan = all => all.filter(one => one.at >= nodeTime - span * MINUTE_MS);
-  const charted = [...runs.values()].filter(run => run.store === (chosenStore ?? run.store));
-  const nodes = charted.map(({ store, samples }) => ({ store, samples: inSpan(samples) }));
-  const withSum = chosenStore ? nodes : [{ store: CLUSTER, samples: inSpan(clusterSamples()) }, ...nodes];
+  const charted = [...runs.values()].filter(run => run.store === (chosenStore() ?? run.store));
+  const nodes = charted.map(({ store, samples }) => ({ name: nameOf(store), look: { stroke: colourOf(store) }, samples: inSpan(samples) }));
+  const withSum = chosenStore() ? nodes : [{ name: "all nodes", look: { class: CLUSTER }, samples: inSpan(clusterSamples()) }, ...nodes];
+  const kinds = kindLines.map(line => ({ ...line, samples: inSpan(line.samples) }));
   const frame = { span, marks: inSpan(marks) };
   drawChart(at("rate-chart"), frame, withSum, one => one.rate, linearAxis);
+  drawChart(at("kinds-chart"), frame, kinds, one => one.rate, linearAxis);
   drawChart(at("slow-chart"), frame, withSum, one => p99(one)?.ms, logarithmicAxis);
   drawChart(at("errors-chart"), frame, withSum, one => one.errors, linearAxis);
   drawChart(at("cpu-chart"), frame, nodes, one => one.cpu, values => linearAxis(values, " %"));
@@ -103,8 +106,10 @@ function shape(tag, attributes, ...children) {
 
 // The chart is drawn in pixels, so that its labels keep their size in every window.
 function drawChart(chart, { span, marks }, lines, valueOf, axisOf) {
-  const axis = axisOf(lines.flatMap(({ samples }) => samples.map(valueOf)).filter(value => value !== undefined));
   const { width, height } = chart.getBoundingClientRect();
+  // The chart belongs to another view.
+  if (width === 0) return chart.replaceChildren();
+  const axis = axisOf(lines.flatMap(({ samples }) => samples.map(valueOf)).filter(value => value !== undefined));
   const left = 10 + 8 * Math.max(6, ...axis.ticks.map(tick => axis.text(tick).length));
   const [right, top, bottom] = [width - 4, 10, height - 24];
   const x = when => right - (right - left) * Math.max(0, nodeTime - when) / (span * MINUTE_MS);
@@ -122,7 +127,7 @@ function drawChart(chart, { span, marks }, lines, valueOf, axisOf) {
     ];
   });
   const events = marks.map(({ at, text }) => shape("line", { class: "mark", x1: x(at), x2: x(at), y1: top, y2: bottom }, shape("title", {}, text)));
-  const paths = lines.map(({ store, samples }) => {
+  const paths = lines.map(({ name, look, samples }) => {
     const points = samples.map(sample => ({ at: sample.at, value: valueOf(sample) }));
     const steps = points.map(({ at, value }, nth) => {
       if (value === undefined) return "";
@@ -131,8 +136,7 @@ function drawChart(chart, { span, marks }, lines, valueOf, axisOf) {
       // A point without neighbours is a line of no length, of which the round ends are seen.
       return before?.value !== undefined && at - before.at < GAP_MS ? `L${point}` : `M${point}h0`;
     });
-    const look = store === CLUSTER ? { class: CLUSTER } : { stroke: colourOf(store) };
-    return shape("path", { d: steps.join(""), ...look }, shape("title", {}, store === CLUSTER ? "all nodes" : nameOf(store)));
+    return shape("path", { d: steps.join(""), ...look }, shape("title", {}, name));
   });
   chart.replaceChildren(...levels, ...times, ...events, ...paths.filter(path => path.getAttribute("d")));
 }
@@ -142,5 +146,5 @@ at("spans").addEventListener("click", ({ target }) => {
   chosenSpan = Number(target.value);
   drawCharts();
 });
-addEventListener("resize", drawCharts);
-drawCharts();
+// In the overview, the charts take the height that the nodes leave.
+new ResizeObserver(drawCharts).observe(at("rate-chart"));

@@ -25,6 +25,7 @@ async function run(action) {
   try {
     answer.textContent = await (action === "where" ? where(key) : ask(action, key, at("value").value));
     answer.className = "";
+    if (action === "set" || action === "delete") refreshBrowser();
   } catch (error) {
     answer.replaceChildren(...withCode(error.message));
     answer.className = "bad";

@@ -5,15 +5,9 @@ let shards = []; // in the order of their keys
 let sizes = {}; // by the number of the shard; a shard whose leader has not answered has none
 const list = { order: "keys", page: 0 };
 
-// A character for each byte of a key. Keys ascend by their bytes, but strings by UTF-16.
-const encoder = new TextEncoder();
-const sortable = key => (/^[\0-\x7f]*$/.test(key) ? key : Array.from(encoder.encode(key), byte => String.fromCharCode(byte)).join(""));
-// The text of a boundary has lost its bytes that are not UTF-8.
-const boundary = (range, name) => (range[`${name}-base64`] ? atob(range[`${name}-base64`]) : sortable(range[name]));
-
 function sortShards(answer) {
   const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas }) => ({
-    id, range, replicas, start: boundary(range, "start"), end: boundary(range, "end"),
+    id, range, replicas, start: exactBytes(range, "start"), end: exactBytes(range, "end"),
   }));
   return all.sort((a, b) => (a.start < b.start ? -1 : Number(a.start > b.start)));
 }
@@ -117,14 +111,27 @@ function showReplicas(cell, shard) {
   if (cell.textContent !== parts.map(part => part.textContent ?? part).join("")) cell.replaceChildren(...parts);
 }
 
+// The legend of the blocks.
+function showLeaders() {
+  const led = Map.groupBy(shards.filter(leaderOf), leaderOf);
+  at("leaders").replaceChildren(...[...led.keys()].sort((a, b) => byName(nameOf(a), nameOf(b))).map(store =>
+    legendEntry(nameOf(store), colourOf(store), `leads ${led.get(store).length}`)));
+}
+
 function showShards() {
   showBlocks();
+  showLeaders();
   showList();
 }
 
 function changeList(change) {
   Object.assign(list, change);
   showList();
+}
+
+function findShards(text) {
+  at("find").value = text;
+  changeList({ page: 0 });
 }
 
 for (const event of ["mouseover", "focusin"]) {
@@ -135,12 +142,16 @@ for (const event of ["mouseover", "focusin"]) {
 at("keys").addEventListener("click", ({ target }) => {
   if (target.tagName !== "BUTTON") return;
   at("find").value = "";
+  history.replaceState(null, "", linkTo("shards"));
   changeList({ order: "keys", page: Math.floor(target.value / ROWS_IN_PAGE) });
 });
 at("shards").tHead.addEventListener("click", ({ target }) => {
   if (target.tagName === "BUTTON") changeList({ order: target.value, page: 0 });
 });
-at("find").addEventListener("input", () => changeList({ page: 0 }));
+at("find").addEventListener("input", () => {
+  history.replaceState(null, "", linkTo("shards", { find: sortable(at("find").value) }));
+  changeList({ page: 0 });
+});
 at("earlier").addEventListener("click", () => changeList({ page: list.page - 1 }));
 at("later").addEventListener("click", () => changeList({ page: list.page + 1 }));
 

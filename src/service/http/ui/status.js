@@ -2,7 +2,10 @@
 const consoles = new Map(); // the address of each other node that has ever answered, by its name
 
 function showTitle() {
-  document.title = at("away").hidden && at("verdict").className === "good" ? "MatrixKV" : "⚠ MatrixKV";
+  const health = at("away").hidden ? at("verdict").className : "";
+  document.title = `${health === "good" ? "" : "⚠ "}${VIEWS[route.view]} · MatrixKV`;
+  at("health").className = health;
+  setText(at("health"), { good: "healthy", bad: "not healthy" }[health] ?? "unknown");
 }
 
 // All that the page shows comes from one node. Without that node it is old.
@@ -24,6 +27,7 @@ function showStatus(status) {
   at("verdict").className = status.healthy ? "good" : "bad";
   showTitle();
   silentStores = status["silent-store-ids"];
+  problems = status.problems;
   showNodes();
   showShards();
   at("figures").textContent = `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas}`;

@@ -2,12 +2,12 @@
 "use strict";
 
 const at = id => document.getElementById(id);
-const COLOURS = ["#2f7ed8", "#e08214", "#1b9e77", "#9b59b6", "#c2416b", "#7a8b00", "#0e8fa8", "#8c6239"];
+// These tell nodes apart. None is red, amber or green, which mean health.
+const COLOURS = ["#2f6fdb", "#a855d6", "#22b8dd", "#8c6d4f", "#e58fd8", "#64748b", "#9aa5f5", "#6d3fb0"];
 const names = new Map(); // by the number of the store
 const colours = new Map(); // by the name of the node
 
 let silentStores = [];
-let chosenStore; // the store whose node's view is open
 
 const isSilent = store => silentStores.includes(store);
 
@@ -32,8 +32,24 @@ function colourOf(store) {
   return colours.get(name);
 }
 
+function legendEntry(name, colour, text) {
+  const item = make("li", "", make("b", "", name), " ", make("span", "", text));
+  item.style.setProperty("--of", colour);
+  return item;
+}
+
 const ESCAPES = { "\0": "\\0", "\t": "\\t", "\n": "\\n", "\r": "\\r" };
 const printable = text => text.replace(/\p{Cc}/gu, control => ESCAPES[control] ?? `\\u{${control.charCodeAt(0).toString(16)}}`);
+
+// A character for each byte of a key. Keys ascend by their bytes, but strings by UTF-16.
+const encoder = new TextEncoder();
+const sortable = key => (/^[\0-\x7f]*$/.test(key) ? key : Array.from(encoder.encode(key), byte => String.fromCharCode(byte)).join(""));
+// The same for a field of an answer, whose text has lost the bytes that are not UTF-8.
+const exactBytes = (answer, name) => (answer[`${name}-base64`] ? atob(answer[`${name}-base64`]) : sortable(answer[name]));
+const textOf = key => new TextDecoder("utf-8", { ignoreBOM: true }).decode(Uint8Array.from(key, byte => byte.charCodeAt(0)));
+const hexOf = byte => byte.charCodeAt(0).toString(16).padStart(2, "0");
+const escapedBytes = key => key.replace(/[^ -~]/g, byte => `\\x${hexOf(byte)}`);
+const shownKey = key => (sortable(textOf(key)) === key ? printable(textOf(key)) : escapedBytes(key));
 
 const nameOf = store => printable(names.get(store) || `store-${store}`);
 const byName = new Intl.Collator("en", { numeric: true }).compare;

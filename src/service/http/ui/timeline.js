@@ -1,7 +1,8 @@
 // The timeline: the events of all nodes, the latest first.
-const EVENTS_SHOWN = 10;
+const EVENTS_SHOWN = { "": 30, nodes: 30, events: 1000 };
+// A node's death causes many elections, repairs and moves, which would hide it. So they show only on request.
+const HEALTH_KINDS = ["outage", "node", "decision"];
 let timeline = { events: [], "missing-nodes": [] };
-let showsAllEvents = false;
 
 // The day stands only before a time that is not of today.
 function clockTime(ms) {
@@ -10,24 +11,38 @@ function clockTime(ms) {
   return day + date.toLocaleTimeString("en", { hourCycle: "h23" });
 }
 
+// A filter is a kind, "all", or empty for the events of health.
+const passes = (filter, { kind }) => (filter ? filter === "all" || filter === kind : HEALTH_KINDS.includes(kind));
+
+function showFilters(events, chosen) {
+  const filters = ["", "all", ...[...new Set(events.map(event => event.kind))].sort()];
+  const links = at("kinds");
+  while (links.children.length > filters.length) links.lastChild.remove();
+  filters.forEach((filter, nth) => {
+    // Replacing a link would take the focus from it.
+    const link = links.children[nth] ?? links.appendChild(make("a"));
+    link.href = linkTo("events", { kind: filter });
+    link.ariaCurrent = filter === chosen ? "true" : null;
+    setText(link, `${filter || "health"} ${events.filter(event => passes(filter, event)).length}`);
+  });
+}
+
 function showTimeline() {
   const all = timeline.events.map(event => ({ at: event["at-ms"], kind: event.kind, text: named(printable(event.what)), nodes: event.nodes }));
-  const isOfChosen = ({ text }) => text.split(/[\s,:()]+/).includes(nameOf(chosenStore));
-  const events = (chosenStore ? all.filter(isOfChosen) : all).reverse();
-  at("timeline").replaceChildren(...events.slice(0, showsAllEvents ? Infinity : EVENTS_SHOWN).map(({ at, kind, text, nodes }) => {
+  const isOfChosen = ({ text }) => text.split(/[\s,:()]+/).includes(nameOf(chosenStore()));
+  const events = (chosenStore() ? all.filter(isOfChosen) : all).reverse();
+  const filter = (route.view === "events" && route.kind) || "";
+  const shown = events.filter(event => passes(filter, event)).slice(0, EVENTS_SHOWN[route.view] ?? 0);
+  showFilters(all, filter);
+  at("timeline").replaceChildren(...shown.map(({ at, kind, text, nodes }) => {
     const item = make("li", "", make("time", "", clockTime(at)), make("small", "", kind), make("span", "", ...withCode(text)));
     item.title = `Recorded by ${printable(nodes.join(", "))}`;
     return item;
   }));
-  at("more-events").hidden = events.length <= EVENTS_SHOWN;
-  setText(at("more-events"), showsAllEvents ? "Show fewer" : `Show all ${events.length}`);
   const missing = printable(timeline["missing-nodes"].join(", "));
-  setText(at("timeline-missing"), missing && `The latest samples and events of ${missing} may be missing.`);
+  const notes = [shown.length === 0 && "No such event is known.", missing && `The latest samples and events of ${missing} may be missing.`];
+  setText(at("timeline-note"), notes.filter(Boolean).join(" "));
   marks = events.filter(event => event.kind === "node");
   drawCharts();
 }
 
-at("more-events").addEventListener("click", () => {
-  showsAllEvents = !showsAllEvents;
-  showTimeline();
-});

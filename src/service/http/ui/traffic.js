@@ -39,17 +39,12 @@ const amount = count => count.toLocaleString("en", { maximumFractionDigits: 0 })
 
 function showLegend(lines) {
   const figures = one => `${amount(one.rate)}/s${one.rate ? `, p99 ${p99(one).text}` : ""}`;
-  const entry = (name, colour, text) => {
-    const item = make("li", "", make("b", "", name), " ", make("span", "", text));
-    item.style.setProperty("--of", colour);
-    return item;
-  };
   const stores = [...lastCounts.keys()].sort((a, b) => byName(nameOf(a), nameOf(b)));
   const entries = stores.map(store =>
-    entry(nameOf(store), colourOf(store), lines.has(store) ? figures(lines.get(store)) : lastCounts.get(store) ? "…" : "does not answer"));
+    legendEntry(nameOf(store), colourOf(store), lines.has(store) ? figures(lines.get(store)) : lastCounts.get(store) ? "…" : "does not answer"));
   const all = lines.get(CLUSTER);
-  at("legend").replaceChildren(entry("all nodes", "var(--text)", all ? figures(all) : "…"), ...entries);
-  const charted = lines.get(chosenStore ?? CLUSTER);
+  at("legend").replaceChildren(legendEntry("all nodes", "var(--text)", all ? figures(all) : "…"), ...entries);
+  const charted = lines.get(chosenStore() ?? CLUSTER);
   at("rate").textContent = charted ? amount(charted.rate) : "–";
   at("slow").textContent = charted?.rate ? p99(charted).text : "–";
 }

@@ -9,7 +9,6 @@ const RETRY_MS = 1000;
 const WATCH_SILENCE_MS = 12_000;
 let watching; // the AbortController of the present view
 
-const pause = ms => new Promise(resolve => setTimeout(resolve, ms));
 // A slice alone would keep the whole text in memory.
 const shortened = text => printable([...text.slice(0, LETTERS_SHOWN)].join("")) + (text.length > LETTERS_SHOWN ? "…" : "");
 const rangeText = ({ start, end }) => `[${shortened(start)}, ${shortened(end)})`;
@@ -21,14 +20,6 @@ const CHANGES = {
   "delete-range": range => `the keys in ${rangeText(range)} are deleted`,
   "read-again": range => `changes in ${rangeText(range)} may be missing here`,
 };
-
-// The answer to a GET that must succeed. A refusal that another try would meet too has `isFinal`.
-async function fetched(path, signal) {
-  const answer = await fetch(path, { signal });
-  if (answer.ok) return answer;
-  const why = await answer.json().then(body => body.error, () => `status ${answer.status}`);
-  throw Object.assign(new Error(why), { isFinal: answer.status < 500 && answer.status !== 429 });
-}
 
 // Calls `take` with the name and the data of each event. An EventSource would hide why a node has refused.
 async function readEvents(answer, take) {
