@@ -40,11 +40,11 @@ pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
     if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
-/// See [`Checkpoint::rollbacks`]. If a route is missing, no stored number equals it.
-pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> u64 {
+/// See [`Checkpoint::rollbacks`]. `None` if a route is missing.
+pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> Option<u64> {
     let host = mirror.host();
-    let recoveries = host.recoveries(&mirror.rows.head()).zip(host.recoveries(&mirror.rows.lease(id)));
-    recoveries.map_or_else(|| host.random(), |(of_head, of_lease)| host.restored().wrapping_add(of_head + of_lease))
+    let recoveries = host.recoveries(&mirror.rows.head())? + host.recoveries(&mirror.rows.lease(id))?;
+    Some(host.restored().wrapping_add(recoveries))
 }
 
 /// Reads the leases for the new sequencer that `head` names. Each gets its full TTL, unless it has a checkpoint or the
@@ -66,7 +66,13 @@ pub(super) async fn load(mirror: &Mirror, head: &Head, remaining: BTreeMap<i64, 
     let mut leases = Leases::new(clock, now);
     for mut row in granted {
         let id = row.id;
-        row.checkpoint.take_if(|stored| stored.clock != head.lease_clock || stored.rollbacks != rollbacks(mirror, id));
+        row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
+        if row.checkpoint.is_some() {
+            // No keep-alive clears a checkpoint that is taken for void, so a successor must never take it for valid.
+            let rollbacks =
+                rollbacks(mirror, id).ok_or_else(|| Error::unavailable("the shard of a lease is not known"))?;
+            row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
+        }
         let left = remaining.get(&id).copied();
         probe!(Etcd, left.is_none() && row.checkpoint.is_some(), "an etcd lease goes on from its checkpoint");
         planted!(EtcdExpireAtTakeover, let left = Some(Duration::ZERO));

@@ -87,6 +87,8 @@ async fn run(writer: Arc<Writer>) {
 struct Sequencer<'a> {
     writer: &'a Writer,
     committer: Committer<'a>,
+    /// Whether expiries have left no room for any job of the last round. The jobs then get the next one.
+    were_jobs_crowded_out: bool,
 }
 
 impl<'a> Sequencer<'a> {
@@ -100,7 +102,7 @@ impl<'a> Sequencer<'a> {
         // The timers start after the name is written. Until then the predecessor could confirm a later keep-alive.
         let leases = lessor::load(mirror, committer.head(), remaining).await?;
         writer.take_office(committer.head().sequencer, leases);
-        Ok(Sequencer { writer, committer })
+        Ok(Sequencer { writer, committer, were_jobs_crowded_out: false })
     }
 
     /// Works until it must end, and says why.
@@ -157,8 +159,10 @@ impl<'a> Sequencer<'a> {
     async fn round(&mut self, jobs: &mut Jobs, room: Room, now: Instant) -> Result<(), Error> {
         let is_full = room == Room::DiskFull;
         let mut proposal = Proposal::new(self.writer, self.committer.head());
-        let expired = if room == Room::Enough { proposal.expire(now).await } else { Ok(()) };
+        let may_expire = room == Room::Enough && (jobs.batch.is_empty() || !self.were_jobs_crowded_out);
+        let expired = if may_expire { proposal.expire(now).await } else { Ok(()) };
         let mut done = if expired.is_ok() { proposal.evaluate(&jobs.batch).await } else { Vec::new() };
+        self.were_jobs_crowded_out = may_expire && done.is_empty() && !jobs.batch.is_empty();
         jobs.put_back(done.len());
         let Proposal { draft, lease_changes, compacted, .. } = proposal;
         probe!(
@@ -213,7 +217,9 @@ impl<'a> Sequencer<'a> {
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let mirror = &self.writer.mirror;
         self.writer.life().begin_round();
-        let rows = self.writer.life().leases.take_checkpoints(now, CHECKPOINTS_MAX, |id| lessor::rollbacks(mirror, id));
+        // Without a route the checkpoint gets a number with which no successor takes it.
+        let rollbacks = |id| lessor::rollbacks(mirror, id).unwrap_or(u64::MAX);
+        let rows = self.writer.life().leases.take_checkpoints(now, CHECKPOINTS_MAX, rollbacks);
         let writes = rows.iter().map(|row| (mirror.rows.lease(row.id), Edit::Put(row.encode_to_vec().into())));
         let outcome = self.committer.commit(self.committer.next_head(), None, writes.collect(), Space::Free).await;
         if lacks_space(&outcome) {

@@ -151,3 +151,17 @@ fn a_restore_and_a_recovery_ignore_checkpoints() {
         });
     }
 }
+
+#[test]
+fn expiries_that_fill_each_round_take_turns_with_writes() {
+    run_with(with_threshold(SMALL_PARTS), async |cluster| {
+        let client = cluster.client(0);
+        join_all((1..=60).map(|id| client.grant(id, 9))).await;
+        for id in 1..=60 {
+            client.put(&format!("key/{id}"), &"v".repeat(50), id).await.unwrap();
+        }
+        until(cluster, "the first lease ends", || (1..=60).any(|id| !has_row(cluster, &layout().lease(id)))).await;
+        client.put("other", "", 0).await.unwrap();
+        assert!((1..=60).filter(|id| has_row(cluster, &layout().lease(*id))).count() > 50);
+    });
+}
