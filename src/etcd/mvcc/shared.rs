@@ -24,6 +24,9 @@ use crate::{
 /// Reads of the log from the cluster that a node makes at once.
 pub(super) const LOG_READERS: usize = 4;
 
+/// Pages of lists that a node reads at once. More would only wait at the stores, which refuse them after a while.
+const PAGES_MAX: usize = 32;
+
 pub(crate) struct Shared {
     pub host: Box<dyn Host>,
     pub storage: Box<dyn Storage>,
@@ -56,7 +59,9 @@ impl Shared {
             refused_events: 0.into(),
             streams: Arc::new(Semaphore::new(limits.watchers)),
             log_readers: Semaphore::new(LOG_READERS),
-            page_bytes: Arc::new(Semaphore::new((limits.answer_bytes / 4).max(2 * limits.part_bytes))),
+            page_bytes: Arc::new(Semaphore::new(
+                (limits.answer_bytes / 4).clamp(2 * limits.part_bytes, PAGES_MAX * limits.part_bytes),
+            )),
             default_owner: OnceLock::new(),
             repair: Arc::new(Semaphore::new(1)),
             limits,

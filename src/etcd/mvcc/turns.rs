@@ -42,6 +42,7 @@ impl Turns {
 
     /// The turn for a page, if no list waits.
     pub fn try_page(&self) -> Option<PageTurn> {
+        let _next = self.next_list.try_acquire().ok()?;
         self.shared.page_bytes().try_acquire_many_owned(self.shared.limits.part_bytes as u32).ok().map(PageTurn)
     }
 
