@@ -193,7 +193,7 @@ fn other_urls_and_a_dash_are_refused_and_become_no_folder() {
 }
 
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn a_large_shard_in_s3_does_not_fill_the_memory_of_ctl() {
     needs_linux!();
     let folder = Folder::new();
