@@ -30,6 +30,11 @@ pub struct Reads {
 }
 
 impl Check for Reads {
+    /// A new incarnation issues the tokens again, and a local read is answered without having been taken.
+    fn started(&mut self, node: usize) {
+        self.waiting.retain(|(own, _), _| *own != node);
+    }
+
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         match *fact {
             Fact::Committed { shard, index, .. } if self.commit(shard).index < index => {
