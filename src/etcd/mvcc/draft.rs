@@ -216,7 +216,8 @@ impl<'a> Draft<'a> {
     /// Writes the events in memory as a part. No reader looks at it before a log row names it.
     async fn stage(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
-        let (mirror, head) = (self.view.mirror, self.view.head().await?);
+        let mirror = self.view.mirror;
+        let head = self.view.head().await?;
         let key = mirror.rows.part(head.revision, head.commits, self.parts.len());
         self.parts.push(PartBounds::of(&self.events));
         self.event_bytes = 0;

@@ -35,7 +35,8 @@ impl LeasedKeys {
 
     /// Begins to list the keys of each of `leases`, with one pass over the log.
     async fn of_each(draft: &Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
-        let (mirror, head) = (draft.view.mirror, draft.view.head().await?);
+        let mirror = draft.view.mirror;
+        let head = draft.view.head().await?;
         let mut recent: BTreeMap<i64, BTreeSet<Bytes>> = leases.iter().map(|lease| (*lease, BTreeSet::new())).collect();
         let mut attach = |kv: &KeyValue| {
             if let Some(keys) = recent.get_mut(&kv.lease) {
@@ -56,7 +57,8 @@ impl LeasedKeys {
     /// As [`Self::of`] for each of `leases`, whose first keys are read together. A key has one lease, so the lists
     /// stay right while these leases are revoked one after the other.
     pub async fn read_ahead(draft: &mut Draft<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
-        let (mirror, mut lists) = (draft.view.mirror, LeasedKeys::of_each(draft, leases).await?);
+        let mirror = draft.view.mirror;
+        let mut lists = LeasedKeys::of_each(draft, leases).await?;
         try_join_all(lists.iter_mut().map(|list| list.read_attachments(mirror, KEYS_AHEAD))).await?;
         let first_keys = lists.iter().flat_map(|list| list.candidates.iter().take(KEYS_AHEAD).cloned());
         draft.read_ahead(first_keys.collect()).await?;

@@ -74,7 +74,9 @@ pub(crate) async fn run(
     txn: &TxnRequest,
     has_lease: HasLease<'_>,
 ) -> Result<TxnResponse, Error> {
-    let (mirror, mut outcomes, mut chosen) = (draft.view.mirror, Vec::new(), Vec::new());
+    let mirror = draft.view.mirror;
+    let mut outcomes = Vec::new();
+    let mut chosen = Vec::new();
     choose(draft, txn, &mut outcomes, &mut chosen).await?;
     // etcd reports a wrong put before a wrong range.
     for op in &chosen {

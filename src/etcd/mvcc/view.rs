@@ -205,7 +205,8 @@ impl<'a> View<'a> {
         mark: i64,
         head: &Head,
     ) -> Result<(), Error> {
-        let (mirror, after) = (self.mirror, mark.min(revision));
+        let mirror = self.mirror;
+        let after = mark.min(revision);
         let window = KeyRange { start: range.start.clone(), end: page.next.clone().unwrap_or(range.end.clone()) };
         if after >= head.revision || !window.contains(&window.start) {
             return Ok(());

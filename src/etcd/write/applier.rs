@@ -63,7 +63,9 @@ pub(crate) struct Applier<'a> {
 
 impl<'a> Applier<'a> {
     pub fn new(writer: &'a Writer, head: &Head, progress: &'a Progress) -> Applier<'a> {
-        let (name, space, removal_rows) = (head.sequencer, Space::Free, FIRST_REMOVAL_ROWS.min(KEYS.get()));
+        let name = head.sequencer;
+        let space = Space::Free;
+        let removal_rows = FIRST_REMOVAL_ROWS.min(KEYS.get());
         Applier {
             writer,
             mirror: &writer.mirror,

@@ -108,7 +108,8 @@ impl<'a> Committer<'a> {
     /// The head of a commit that changes no key.
     pub fn next_head(&self) -> Head {
         let passed = self.mirror.host().now().since(self.committed_at).as_millis() as u64;
-        let (commits, checkpoint_age) = (self.head.commits + 1, self.head.checkpoint_age + passed);
+        let commits = self.head.commits + 1;
+        let checkpoint_age = self.head.checkpoint_age + passed;
         let mut next = Head { applied: self.progress.applied(), commits, checkpoint_age, ..self.head.clone() };
         let now = self.mirror.host().now();
         next.lease_time = self.writer.life().lease_time(self.head.sequencer, now).unwrap_or(next.lease_time);
@@ -133,7 +134,8 @@ impl<'a> Committer<'a> {
         assert!(next.commits > self.head.commits, "a commit is counted");
         assert!(next.revision >= self.head.revision, "the revision never falls");
         assert!((self.head.applied..=next.revision).contains(&next.applied), "the mark rises, up to the revision");
-        let (rows, next_row) = (&self.mirror.rows, Bytes::from(next.encode_to_vec()));
+        let rows = &self.mirror.rows;
+        let next_row = Bytes::from(next.encode_to_vec());
         let began = self.mirror.host().now();
         let passed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (rows.log(next.revision), Edit::Put(row))));
