@@ -178,3 +178,22 @@ fn history_in_several_shards_is_removed_without_reading_it_again_and_again() {
     let read = bytes_of(&node, "rchar:") - before;
     assert!(read < 3 * HISTORY / 2, "the removal has read {} MB", read / MB);
 }
+
+/// A commit across two shards takes twice the round trips.
+#[test]
+fn no_split_parts_the_head_of_a_keyspace_from_its_log() {
+    let folder = Folder::new();
+    let node = with_etcd(&folder, "");
+    done(&node, &["config", "set", "shard-capacity", "4KB"]);
+    let starts = || {
+        let shards = asked(&node, "/shards")["shards"].as_array().unwrap().clone();
+        let starts = shards.iter().filter_map(|shard| shard["range"]["start-base64"].as_str());
+        Vec::from_iter(starts.map(|start| BASE64_STANDARD.decode(start).unwrap()))
+    };
+    // The last row of the log is larger than a shard, so the middle of its shard is the row behind it.
+    Client::connect(&node, None).put("k", vec![7; 16 << 10]).unwrap();
+    let head = matrixkv::etcd_layer::rows::Rows::of("").head();
+    assert!(matrixkv::types::is_etcd_head(&head));
+    within("the shard of the log has ended behind the head", || starts().iter().any(|start| **start >= *head));
+    assert!(!starts().contains(&head.to_vec()));
+}

@@ -16,6 +16,14 @@ pub fn newest<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
     newest.into_values().collect()
 }
 
+/// Whether `key` is that of the head of an etcd keyspace. Each commit writes the head and a new row right before it. With a
+/// shard boundary between the two, every commit would need twice the round trips, for as long as the keyspace is busy.
+#[doc(hidden)]
+pub fn is_etcd_head(key: &[u8]) -> bool {
+    let Some(rest) = key.strip_prefix(&[0xff; 17]).and_then(|rest| rest.strip_prefix(b"s")) else { return false };
+    rest.strip_suffix(b"\0m").is_some_and(|name| !name.contains(&0))
+}
+
 /// Shards whose ranges do not overlap.
 #[derive(Debug)]
 pub struct Layout {

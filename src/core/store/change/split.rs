@@ -29,7 +29,7 @@ use crate::{
         route,
     },
     threshold::{Threshold, threshold},
-    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
+    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId, is_etcd_head},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
@@ -126,15 +126,15 @@ impl Scan {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
             // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
-            let is_anchor = row.is_anchor(&key);
-            if !is_anchor && stop(self) {
+            let may_be_boundary = !row.is_anchor(&key) && !is_etcd_head(&key);
+            if may_be_boundary && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);
             }
             invariant!(!budget.is_over(), "a split reads more rows than its turn may");
             self.sums = self.sums.plus(sums);
             budget.take(key.len() + bytes);
-            if !is_anchor {
+            if may_be_boundary {
                 self.keys += 1;
                 self.last.clone_from(&key);
             }
@@ -218,6 +218,9 @@ impl Splits {
             return Err(Refusal::Invalid(format!(
                 "key: {shard} begins there already, so there is nothing to split off"
             )));
+        }
+        if !pins && is_etcd_head(&key) {
+            return Err(Refusal::Invalid("key: the head of an etcd keyspace stays in the shard of its log".into()));
         }
         if self.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
