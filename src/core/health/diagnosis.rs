@@ -28,6 +28,8 @@ pub struct Diagnosis {
     long_holds: Vec<LongHold>,
     /// The keys that get most requests of a busy shard, the hottest first.
     pub hot_keys: Vec<HotKey>,
+    /// The end of the last backup in seconds since 1970, if Prophet has named one.
+    pub last_backup: Option<u64>,
 }
 
 impl RollCall {
@@ -39,6 +41,7 @@ impl RollCall {
             by_heartbeats: None,
             long_holds: Vec::new(),
             hot_keys: Vec::new(),
+            last_backup: None,
         }
     }
 }

@@ -377,7 +377,7 @@ impl Observed {
 
     fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
         let Contact::Silent(silence) = store.contact else { return None };
-        let (id, replicas, name) = (store.info.id.0, store.replicas, store.info.full_name());
+        let (replicas, name) = (store.replicas, store.info.full_name());
         let replaced = match self.leader {
             Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
             _ if self.shards.unavailable.missing.contains(&store.info.id) => {
@@ -400,7 +400,9 @@ impl Observed {
                 (Severity::Notice, "this node knows of no replica there, but only Prophet would know of all".into())
             }
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
-            (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down) => (Severity::Risk, replaced),
+            (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down | StoreState::Draining) => {
+                (Severity::Risk, replaced)
+            }
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
         Some(Problem {
@@ -410,10 +412,22 @@ impl Observed {
             since_ms: silence.map(millis),
             under_way,
             remedy: format!(
-                "start it again, or repair its connections; if it is not to come back, `matrixkv ctl remove-store {id}` \
-                 once it is empty"
+                "start it again, or repair its connections; if it is not to come back, {}",
+                self.retirement(store)
             ),
         })
+    }
+
+    /// The steps that are left to take a dead store out of the cluster.
+    fn retirement(&self, store: &ObservedStore) -> String {
+        let id = store.info.id.0;
+        let remove = format!("`matrixkv ctl remove-store {id}`");
+        if store.replicas == 0 {
+            return remove;
+        }
+        // A drain waits for the replacement of its replicas, which needs a store that has none of that shard.
+        let add = if self.usable().count() < self.shards.wanted { "add a node as in docs/operations.md, " } else { "" };
+        format!("{add}`matrixkv ctl drain {id}`, and then {remove}")
     }
 
     fn member(&self, name: &str, contact: Contact) -> Option<Problem> {
@@ -496,8 +510,11 @@ fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Optio
     })
 }
 
-fn draining(ObservedStore { info, replicas, .. }: &ObservedStore) -> Option<Problem> {
+fn draining(ObservedStore { info, replicas, contact, .. }: &ObservedStore) -> Option<Problem> {
     let (under_way, remedy) = match replicas {
+        0 if *contact != Contact::Answers => {
+            ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
+        }
         0 => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {0}`, or `matrixkv ctl undrain {0}`", info.id.0))
         }
@@ -666,6 +683,21 @@ mod tests {
         let health = observed([Contact::Answers, Contact::Answers, Contact::Answers, SILENT(99)], acts()).health();
         assert_eq!(findings(&health), [(Severity::Notice, "node3 (store-4) does not answer")]);
         assert!(health.is_healthy());
+    }
+
+    #[test]
+    fn the_remedy_for_a_dead_store_has_the_steps_that_are_left() {
+        let remedy = |cluster: &Observed| {
+            let problems = cluster.health().problems;
+            let silent = problems.iter().find(|problem| problem.code == ProblemCode::NodeSilent).unwrap();
+            silent.remedy.split_once("come back, ").unwrap().1.to_owned()
+        };
+        let mut cluster = observed([SILENT(9), Contact::Answers, Contact::Answers, Contact::Answers], acts());
+        assert_eq!(remedy(&cluster), "`matrixkv ctl drain 1`, and then `matrixkv ctl remove-store 1`");
+        cluster.stores.remove(&StoreId(4));
+        assert!(remedy(&cluster).starts_with("add a node"));
+        cluster.stores.get_mut(&StoreId(1)).unwrap().replicas = 0;
+        assert_eq!(remedy(&cluster), "`matrixkv ctl remove-store 1`");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     types::{ShardId, StoreId},
-    wire::{Checkup, Note, Problem, ProblemCode, Severity},
+    wire::{Checkup, Note, Problem, ProblemCode, Severity, StoreState},
 };
 
 /// A certificate is named so long before it expires.
@@ -131,17 +131,39 @@ impl RollCall {
         apart.chain(joining).collect()
     }
 
-    /// A healthy cluster can lose any one node, unless its administrator has chosen otherwise.
+    /// The loss of one node would stop something, and an administrator has chosen that.
     fn single_points(&self) -> Option<Problem> {
         let (replicas, members) = (self.settings.as_ref()?.max_replicas, self.members.len());
-        let what = if replicas < REDUNDANT {
-            format!("max-replicas is {replicas}, so the loss of one node stops its shards")
+        let (what, remedy) = if replicas < REDUNDANT {
+            (format!("max-replicas is {replicas}, so the loss of one node stops its shards"), String::new())
         } else if members < REDUNDANT && self.stores.len() >= REDUNDANT {
-            format!("Prophet has fewer than {REDUNDANT} members, so the loss of one of them stops all repairs")
+            let what =
+                format!("Prophet has fewer than {REDUNDANT} members, so the loss of one of them stops all repairs");
+            (what, self.way_to_another_member())
         } else {
             return None;
         };
-        Some(problem(ProblemCode::SinglePoint, Severity::Notice, what, ""))
+        Some(problem(ProblemCode::SinglePoint, Severity::Notice, what, &remedy))
+    }
+
+    /// Names a node that can become a member of Prophet, with the list of peers that makes it one.
+    fn way_to_another_member(&self) -> String {
+        let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
+        let mut peers: Vec<_> = self.members.iter().map(|(member, ..)| host(&member.peer_address)).collect();
+        let is_member = |name: &str| self.members.iter().any(|(member, ..)| member.name == name);
+        let mut stores = self.stores.values().map(|(info, _)| info);
+        let Some(store) =
+            stores.rfind(|info| self.answers(info.id) && info.state == StoreState::Up && !is_member(&info.name))
+        else {
+            return "start a new node whose --peers has its own host and those of the members".into();
+        };
+        peers.push(host(&store.raft_address));
+        format!(
+            "restart {} with its data folder and with `--peers {}`, so that it becomes a member. Give the other nodes \
+             that list for their next start",
+            store.name,
+            peers.join(",")
+        )
     }
 }
 

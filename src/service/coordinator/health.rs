@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all, join3, join4};
+use futures_util::future::{BoxFuture, join_all, join4};
 
 use super::verify::Verifier;
 use crate::{
@@ -44,9 +44,11 @@ impl<E: Env> HealthChecker<E> {
             let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
             let has_prophet = overseen.is_ok();
             let call = self.call_all(overseen.map(|(oversight, _)| oversight));
-            let (call, long_holds, hot_keys) = join3(call, self.long_holds(), self.hot_keys(has_prophet)).await;
+            let (call, long_holds, hot_keys, last_backup) =
+                join4(call, self.long_holds(), self.hot_keys(has_prophet), self.last_backup(has_prophet)).await;
             let mut diagnosis = call.diagnose();
             diagnosis.hot_keys = hot_keys;
+            diagnosis.last_backup = last_backup;
             diagnosis.add_long_holds(long_holds);
             for pause in LOOK_AGAIN {
                 let stores = diagnosis.to_ask_again();
@@ -153,13 +155,22 @@ impl<E: Env> HealthChecker<E> {
         self.router.rpc().patience(PEER_PATIENCE)
     }
 
-    async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
-        if !has_prophet || !self.router.knows(ClusterVersion::REPAIRS) {
-            return Vec::new();
+    /// Asks Prophet for a part of the diagnosis that clusters have since `version`, and that may stay out.
+    async fn ask_for_part(
+        &self,
+        has_prophet: bool,
+        version: ClusterVersion,
+        request: ProphetRequest,
+    ) -> Option<ProphetReply> {
+        if !has_prophet || !self.router.knows(version) {
+            return None;
         }
-        let question = self.router.prophet().ask(ProphetRequest::SlowStores(None));
-        match within(self.router.env(), self.peer_patience(), question).await {
-            Some(Ok(ProphetReply::SlowStores(slow))) => slow,
+        within(self.router.env(), self.peer_patience(), self.router.prophet().ask(request)).await?.ok()
+    }
+
+    async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
+        match self.ask_for_part(has_prophet, ClusterVersion::REPAIRS, ProphetRequest::SlowStores(None)).await {
+            Some(ProphetReply::SlowStores(slow)) => slow,
             _ => Vec::new(),
         }
     }
@@ -178,13 +189,16 @@ impl<E: Env> HealthChecker<E> {
     }
 
     async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
-        if !has_prophet || !self.router.knows(ClusterVersion::RANGES) {
-            return Vec::new();
-        }
-        match within(self.router.env(), self.peer_patience(), self.router.prophet().ask(ProphetRequest::HotKeys)).await
-        {
-            Some(Ok(ProphetReply::HotKeys(keys))) => keys,
+        match self.ask_for_part(has_prophet, ClusterVersion::RANGES, ProphetRequest::HotKeys).await {
+            Some(ProphetReply::HotKeys(keys)) => keys,
             _ => Vec::new(),
+        }
+    }
+
+    async fn last_backup(&self, has_prophet: bool) -> Option<u64> {
+        match self.ask_for_part(has_prophet, ClusterVersion::LAST_BACKUP, ProphetRequest::LastBackup).await {
+            Some(ProphetReply::LastBackup(time)) => time,
+            _ => None,
         }
     }
 

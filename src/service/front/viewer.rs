@@ -16,7 +16,7 @@ use crate::{
     restore::Restore,
     router::{ClusterStatus, KnownOperators},
     types::{ReplicaId, Role, ShardId, ShardRoute},
-    wire::{DiskReport, DiskRequest, StoreInfo},
+    wire::{DiskReport, DiskRequest, StoreInfo, StoreState},
 };
 
 /// A caller that may look at the cluster.
@@ -40,7 +40,17 @@ impl<E: Env> Viewer<E> {
 
     /// The cluster: from Prophet if it answers soon, otherwise as it was last known.
     pub async fn cluster_status(&self) -> ClusterStatus {
-        self.0.router.status().await
+        let mut status = self.0.router.status().await;
+        // The counts of a store are those of its last heartbeat, which never changes for a dead one.
+        for store in &mut status.stores {
+            // Prophet takes a while to miss a store, and a drain is over sooner.
+            let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);
+            if store.is_silent() || store.state.is_gone() || is_drained_dead {
+                let held = status.routes.iter().filter(|route| route.shard.peer_on(store.id).is_some());
+                (store.shard_count, store.leader_count) = (held.count() as u64, 0);
+            }
+        }
+        status
     }
 
     /// The shards with a replica on this node, and the replicas out of service.

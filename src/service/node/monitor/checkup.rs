@@ -100,8 +100,15 @@ pub(in crate::node) async fn survey<E: Env>(context: Arc<Context<E>>, discovered
     let checker = HealthChecker::new(context.router.clone());
     loop {
         let leads = discovered.borrow().is_led_by(context.identity.get().node);
-        let health = if leads { Some(checker.diagnose().await.health()) } else { None };
-        context.metrics.cluster(health.as_ref());
+        if leads {
+            let diagnosis = checker.diagnose().await;
+            context.metrics.cluster(Some(&diagnosis.health()));
+            if let Some(time) = diagnosis.last_backup {
+                context.metrics.last_backup(time);
+            }
+        } else {
+            context.metrics.cluster(None);
+        }
         context.env.sleep(SURVEY_EVERY).await;
     }
 }
