@@ -113,7 +113,7 @@ impl Tls {
         Ok(Tls { files: Arc::new(files), clients_need_certificate, hosts, present: Arc::new(RwLock::new(present)) })
     }
 
-    /// Asks for HTTP/2 in each handshake, as servers of gRPC demand. [`Self::keep_fresh`] would undo that.
+    /// Asks for HTTP/2 in each handshake, as servers of gRPC demand.
     #[doc(hidden)]
     pub fn for_http2(self) -> Tls {
         Arc::make_mut(&mut self.present.write().expect("no holder panics").dial).alpn_protocols = vec![b"h2".into()];
@@ -131,17 +131,23 @@ impl Tls {
                 let date = cause::date(end);
                 log::error!("a certificate of this node's chain has expired at {date}: replace its file");
             }
-            if changed(&self.files) == self.present().changed {
-                continue;
+            self.reload_if_changed();
+        }
+    }
+
+    fn reload_if_changed(&self) {
+        if changed(&self.files) == self.present().changed {
+            return;
+        }
+        match self.read_again() {
+            Ok(mut new) => {
+                let mut present = self.present.write().expect("no holder panics");
+                Arc::make_mut(&mut new.dial).alpn_protocols.clone_from(&present.dial.alpn_protocols);
+                *present = new;
+                log::info!(ca = %self.files.ca.display(), "new connections use the new certificate");
             }
-            match self.read_again() {
-                Ok(present) => {
-                    *self.present.write().expect("no holder panics") = present;
-                    log::info!(ca = %self.files.ca.display(), "new connections use the new certificate");
-                }
-                // They may be half written, or become valid later. So they are read again at the next look.
-                Err(error) => log::warn!("the old certificate stays in use: {error}"),
-            }
+            // They may be half written, or become valid later. So they are read again at the next look.
+            Err(error) => log::warn!("the old certificate stays in use: {error}"),
         }
     }
 
@@ -163,6 +169,10 @@ impl Tls {
 
     /// Dials: the other side must have a certificate for the host of `address`.
     pub(super) async fn connect(&self, address: &str, tcp: Tcp) -> io::Result<TlsStream<Tcp>> {
+        // A client has no task that looks at its files. It dials seldom, since it keeps its connections.
+        if self.hosts.is_none() {
+            self.reload_if_changed();
+        }
         let host = host_of(address);
         let unfit = |_| io::Error::other(format!("{host:?} is no name that a TLS certificate can have"));
         let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
