@@ -69,6 +69,20 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires within two weeks, or has expired"
           remedy: "Replace its files; the node reads them without a restart."
+      - alert: MatrixKVBackupOld
+        expr: time() - (max(matrixkv_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup is more than 26 hours old"
+          remedy: "Look into the output of the job that runs `matrixkv ctl backup`."
+      - alert: MatrixKVNoBackup
+        expr: max(matrixkv_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has run for 26 hours without a backup"
+          remedy: "Run `matrixkv ctl backup --keep N` every night."
       - alert: MatrixKVMemoryOverLimit
         expr: process_resident_memory_bytes > 1.25 * matrixkv_memory_limit_bytes and matrixkv_memory_limit_bytes > 0
         for: 5m

@@ -69,3 +69,33 @@ tests:
             exp_annotations:
               summary: "node1:8080 has 5% of its disk left"
               remedy: "Give the disk more space, delete keys, or add a node."
+  # Only some nodes know of a backup.
+  - interval: 1m
+    input_series:
+      - series: 'matrixkv_last_backup_timestamp_seconds{instance="node0:8080"}'
+        values: "0x1700"
+      - series: 'matrixkv_last_backup_timestamp_seconds{instance="node1:8080"}'
+        values: "0 0 120x1700"
+    alert_rule_test:
+      - { eval_time: 26h, alertname: MatrixKVBackupOld, exp_alerts: [] }
+      - { eval_time: 27h, alertname: MatrixKVNoBackup, exp_alerts: [] }
+      - eval_time: 27h
+        alertname: MatrixKVBackupOld
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The last backup is more than 26 hours old"
+              remedy: "Look into the output of the job that runs `matrixkv ctl backup`."
+  - interval: 1m
+    input_series:
+      - series: 'matrixkv_last_backup_timestamp_seconds{instance="node0:8080"}'
+        values: "0x1700"
+    alert_rule_test:
+      - { eval_time: 27h, alertname: MatrixKVBackupOld, exp_alerts: [] }
+      - eval_time: 27h
+        alertname: MatrixKVNoBackup
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The cluster has run for 26 hours without a backup"
+              remedy: "Run `matrixkv ctl backup --keep N` every night."

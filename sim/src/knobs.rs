@@ -50,6 +50,9 @@ const REDIS: u16 = 7;
 /// The port of etcd's API is so far from the HTTP port.
 const ETCD: u16 = 8;
 
+/// The port for monitoring is so far from the HTTP port, beyond the ports to which a node can move.
+const MONITOR: u16 = 1000;
+
 /// A down-time that no run sees the end of.
 pub const LONG_DOWN_TIME: Duration = Duration::from_secs(1800);
 
@@ -619,6 +622,11 @@ pub fn redis_address(http: &str) -> String {
 /// Where the node serves etcd's API whose HTTP address this is.
 pub fn etcd_address(http: &str) -> String {
     address_behind(http, ETCD)
+}
+
+/// Where the node has its port for monitoring whose HTTP address this is. It is open in clusters with users.
+pub(crate) fn monitor_address(http: &str) -> String {
+    address_behind(http, MONITOR)
 }
 
 fn address_behind(http: &str, ports: u16) -> String {

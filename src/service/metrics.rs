@@ -1,6 +1,7 @@
 //! The metrics of a node, for Prometheus. No label has a value for each shard, key or client.
 
 mod keyspaces;
+mod process;
 mod strain;
 pub(crate) mod telemetry;
 mod usage;
@@ -8,7 +9,10 @@ mod usage;
 use std::time::Duration;
 
 use prometheus_client::{
-    encoding::{EncodeLabelSet, text::encode},
+    encoding::{
+        EncodeLabelSet,
+        text::{encode, encode_eof, encode_registry},
+    },
     metrics::{
         counter::Counter,
         family::Family,
@@ -19,9 +23,10 @@ use prometheus_client::{
 };
 use strum::IntoEnumIterator;
 
-pub(crate) use self::strain::Samples;
-use self::{keyspaces::KeyspaceGauges, strain::Strain, telemetry::Telemetry, usage::Usage};
+use self::{keyspaces::KeyspaceGauges, process::ProcessGauges, strain::Strain, telemetry::Telemetry, usage::Usage};
+pub(crate) use self::{process::Scrape, strain::Samples};
 use crate::{
+    mutex::lock,
     types::{DiskFact, Fact, ShardId},
     wire::{Health, Severity, SlowCause},
 };
@@ -77,6 +82,15 @@ pub(crate) enum RedisEvent {
     PortClosed,
 }
 
+/// The callers of a port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// Those of the API, which has the cluster's certificates and tokens.
+    Clients,
+    /// Those of the port for monitoring, who must learn no name of a key or of a user.
+    Anyone,
+}
+
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
@@ -94,10 +108,12 @@ pub struct Metrics {
     pub(crate) usage: Usage,
     pub(crate) telemetry: Telemetry,
     pub(crate) keyspaces: KeyspaceGauges,
+    process: ProcessGauges,
     registry: Registry,
+    /// The metrics whose labels name users.
+    private_registry: Registry,
     slow: Family<CauseLabel, Gauge>,
     requests: Times,
-    in_flight: Gauge,
     commits: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
@@ -117,10 +133,8 @@ pub struct Metrics {
     replicas: States,
     disk_capacity: Gauge,
     disk_available: Gauge,
-    memory_limit: Gauge,
-    memory: Gauge,
-    certificate_end: Gauge,
-    prophet_silence: Gauge<f64, std::sync::atomic::AtomicU64>,
+    stored_bytes: Gauge,
+    last_backup: Gauge,
     cluster_shards: States,
     cluster_stores: States,
     cluster_problems: Family<SeverityLabel, Gauge>,
@@ -149,10 +163,11 @@ impl Default for Metrics {
             usage: Usage::default(),
             telemetry: Telemetry::default(),
             keyspaces: KeyspaceGauges::default(),
+            process: ProcessGauges::default(),
             registry: Registry::default(),
+            private_registry: Registry::with_prefix("matrixkv"),
             slow: Family::default(),
             requests: Times::new_with_constructor(times),
-            in_flight: Gauge::default(),
             commits: times(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
@@ -172,10 +187,8 @@ impl Default for Metrics {
             replicas: States::default(),
             disk_capacity: Gauge::default(),
             disk_available: Gauge::default(),
-            memory_limit: Gauge::default(),
-            memory: Gauge::default(),
-            certificate_end: Gauge::default(),
-            prophet_silence: Gauge::default(),
+            stored_bytes: Gauge::default(),
+            last_backup: Gauge::default(),
             cluster_shards: States::default(),
             cluster_stores: States::default(),
             cluster_problems: Family::default(),
@@ -195,13 +208,12 @@ impl Default for Metrics {
 
 impl Metrics {
     fn register(&mut self) {
-        let process = "Memory of the process that is in RAM";
-        self.registry.register_with_unit("process_resident_memory", process, Unit::Bytes, self.memory.clone());
+        self.process.register(&mut self.registry);
+        self.keyspaces.register(&mut self.private_registry);
         let all = self.registry.sub_registry_with_prefix("matrixkv");
         let seconds = || Unit::Seconds;
         let bytes = || Unit::Bytes;
         all.register_with_unit("request_duration", "Time of a client's request", seconds(), self.requests.clone());
-        all.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
         all.register_with_unit(
             "commit_duration",
             "Time of a commit to disk, sync included",
@@ -238,19 +250,10 @@ impl Metrics {
             bytes(),
             self.disk_available.clone(),
         );
-        all.register_with_unit("memory_limit", "limits.memory-max", bytes(), self.memory_limit.clone());
-        all.register_with_unit(
-            "certificate_expiry_timestamp",
-            "When the first certificate of this node's chain expires; zero without TLS",
-            seconds(),
-            self.certificate_end.clone(),
-        );
-        all.register_with_unit(
-            "prophet_silence",
-            "Time since Prophet answered this node",
-            seconds(),
-            self.prophet_silence.clone(),
-        );
+        all.register_with_unit("stored", "Keys and values in this node's replicas", bytes(), self.stored_bytes.clone());
+        let backup =
+            "When the last backup was completed that this node has heard of, as Prophet's leader does; else zero";
+        all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup.clone());
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
         all.register("cluster_stores", "Stores of the cluster; only on Prophet's leader", self.cluster_stores.clone());
         let problems = "Problems that `ctl status` shows; only on Prophet's leader";
@@ -269,7 +272,6 @@ impl Metrics {
         for event in RedisEvent::iter() {
             self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc_by(0);
         }
-        self.keyspaces.register(all);
         all.register("watchers", "Watches that are open on this node", self.watchers.clone());
         all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
         all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_agains.clone());
@@ -421,6 +423,16 @@ impl Metrics {
         set(&self.replicas, [("leader", leaders), ("follower", followers), ("quarantined", quarantined)]);
     }
 
+    /// The store reports the bytes in its replicas.
+    pub(crate) fn stored_bytes(&self, bytes: u64) {
+        self.stored_bytes.set(bytes as i64);
+    }
+
+    /// The last backup was completed at this second since 1970.
+    pub(crate) fn last_backup(&self, time: u64) {
+        self.last_backup.set(time as i64);
+    }
+
     /// The store reports its disk.
     pub fn disk(&self, capacity: u64, available: u64) {
         self.disk_capacity.set(capacity as i64);
@@ -455,30 +467,17 @@ impl Metrics {
     }
 
     /// The metrics as text, with the values that are read when Prometheus asks.
-    pub fn text(&self, now: &Scrape) -> String {
-        self.in_flight.set(now.in_flight as i64);
-        self.memory.set(now.memory as i64);
-        self.certificate_end.set(now.certificate_end.unwrap_or_default().as_secs() as i64);
-        self.memory_limit.set(now.memory_limit as i64);
-        self.prophet_silence.set(now.prophet_silence.as_secs_f64());
+    pub(crate) fn text(&self, now: &Scrape, audience: Audience) -> String {
+        let _scraping = lock(&self.process.scraping);
+        self.process.set(now);
         let mut text = String::new();
-        encode(&mut text, &self.registry).expect("a string takes all text");
+        encode_registry(&mut text, &self.registry).expect("a string takes all text");
+        if audience == Audience::Clients {
+            encode_registry(&mut text, &self.private_registry).expect("a string takes all text");
+        }
+        encode_eof(&mut text).expect("a string takes all text");
         text
     }
-}
-
-/// Values that are read when Prometheus asks.
-pub struct Scrape {
-    /// Requests of clients under way.
-    pub in_flight: usize,
-    /// Bytes of the process in RAM.
-    pub memory: u64,
-    /// The earliest end of a certificate in this node's chain, as time since 1970.
-    pub certificate_end: Option<Duration>,
-    /// `limits.memory-max`.
-    pub memory_limit: u64,
-    /// The time since Prophet answered this node.
-    pub prophet_silence: Duration,
 }
 
 fn set<const STATES: usize>(family: &States, states: [(&'static str, u64); STATES]) {

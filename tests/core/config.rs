@@ -34,6 +34,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("etcd.auto-compaction-retention", r#""5m""#),
     ("etcd.lease-checkpoints", "true"),
     ("etcd.reported-version", r#""3.6.0""#),
+    ("monitor.addr", r#""127.0.0.1:9464""#),
     ("security.ca-path", r#""b.pem""#),
     ("security.cert-path", r#""b.pem""#),
     ("security.key-path", r#""b.pem""#),

@@ -48,7 +48,7 @@ impl World {
             .reporter()
             .event(self.now(), format!("node{node} starts with the folder that was given up"));
         let mut config = self.config(node);
-        (config.redis_addr, config.etcd_addr) = (None, None);
+        (config.redis_addr, config.etcd_addr, config.monitor_addr) = (None, None, None);
         let options = NodeOptions { config, http_address: self.hidden_address(node), build: ClusterVersion::BUILD };
         let (seed, net, trace) = (self.0.knobs.seed, self.0.net.clone(), self.0.trace.clone());
         let setup = SimEnvSetup { node, seed, disk, net, trace, facts: Arc::new(|_: &_| {}) };

@@ -67,6 +67,10 @@ impl World {
     /// The configuration with which `node` would start now.
     pub fn config(&self, node: usize) -> Config {
         let mut config = self.0.knobs.config(node, &|node| self.place(node));
+        if self.0.knobs.has_users {
+            let Place { bind, port, .. } = self.place(node);
+            config.monitor_addr = Some(crate::knobs::monitor_address(&format!("{bind}:{port}")));
+        }
         if !self.nodes()[node].may_found {
             config.prophet.embed_etcd.initial_cluster_state = "existing".into();
         }

@@ -92,6 +92,9 @@ impl Config {
             let advertised = self.etcd_advertise_addr.as_deref().unwrap_or_default();
             services.push(service("etcd.addr", bound, "etcd.advertise-addr", advertised));
         }
+        if let Some(bound) = &self.monitor_addr {
+            services.push(service("monitor.addr", bound, "", ""));
+        }
         services
     }
 
@@ -105,7 +108,8 @@ impl Config {
         }
         // With certificates the ports between nodes are closed.
         let is_for_clients = |key: &str| ["redis.addr", "etcd.addr", "prophet.embed-etcd.client-urls"].contains(&key);
-        let bound = self.bound_addresses().into_iter();
+        // The port for monitoring shows no data, and takes no token.
+        let bound = self.bound_addresses().into_iter().filter(|(key, _)| *key != "monitor.addr");
         let bound = bound.filter(|(key, _)| !has_tls || is_for_clients(key)).chain([("--addr", http_address)]);
         let open = bound.filter(|(_, address)| !is_loopback(bare_address(address))).map(|(key, _)| key);
         let ports = open.collect::<Vec<_>>().join(", ");

@@ -131,6 +131,8 @@ configuration! {
         etcd_lease_checkpoints: bool = "etcd.lease-checkpoints", Value("false"), Flag;
         /// the version of etcd that clients are told, for a program that demands a later one
         etcd_version: String = "etcd.reported-version", Value(r#""3.5.30""#), Name;
+        /// listen address for `/health`, `/ready` and `/metrics` without TLS and tokens; they show no key and no user
+        monitor_addr: Option<String> = "monitor.addr", Found("none, and that port is off"), Address;
     }
     sections {
         /// Section `[security]`.

@@ -113,6 +113,12 @@ pub trait Env: Clone + Send + Sync + 'static {
         self.listen(address)
     }
 
+    /// As [`Self::listen`], without TLS even where all other ports have it.
+    #[allow(clippy::disallowed_methods, reason = "it is the default of a world that knows no protocols")]
+    fn listen_without_tls(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
+        self.listen(address)
+    }
+
     /// The common name in the verified certificate of the caller, once a byte was read from `stream`.
     fn certified_name(_stream: &Self::Stream) -> Option<String> {
         None

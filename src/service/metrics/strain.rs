@@ -24,6 +24,11 @@ impl Samples {
         self.0.push_front((now, delay));
     }
 
+    /// The last one, however old it is.
+    pub fn latest(&self) -> Option<Duration> {
+        self.0.front().map(|(_, delay)| *delay)
+    }
+
     /// `None` if there are too few.
     pub fn median(&self, now: Instant) -> Option<Duration> {
         let recent = self.0.iter().filter(|(at, _)| now.since(*at) <= SAMPLE_AGE_MAX);

@@ -144,14 +144,9 @@ impl<E: Env> Node<E> {
         log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         let api_port = open(&env, Protocol::Http, &http_address).await?;
         config.http_address = Some(http_address.clone());
-        let redis_port = match &config.redis_addr {
-            Some(address) => Some(open(&env, Protocol::Redis, address).await?),
-            None => None,
-        };
-        let etcd_port = match &config.etcd_addr {
-            Some(address) => Some(open(&env, Protocol::Etcd, address).await?),
-            None => None,
-        };
+        let redis_port = open_if_set(&env, Protocol::Redis, config.redis_addr.as_deref()).await?;
+        let etcd_port = open_if_set(&env, Protocol::Etcd, config.etcd_addr.as_deref()).await?;
+        let monitor_port = open_if_set(&env, Protocol::Monitor, config.monitor_addr.as_deref()).await?;
         let (network, events) =
             env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
         let network = Restricted::new(network);
@@ -172,7 +167,9 @@ impl<E: Env> Node<E> {
             router.node().refuse_writes(forming::NOT_JOINED);
         }
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
-        let access = Arc::new(Access::new(&config.security, folder.known_users()).of(router.node().clone()));
+        let clock = env.clone();
+        let access = Access::new(&config.security, folder.known_users());
+        let access = Arc::new(access.of(router.node().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
         let services = Services::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.issuers.clone();
@@ -290,6 +287,10 @@ impl<E: Env> Node<E> {
             metrics: context.metrics.clone(),
             stop: stop.clone(),
         };
+        if let Some(port) = monitor_port {
+            let (owner, routes) = (owner.clone(), http::monitor(front.clone()));
+            context.env.spawn("monitoring", async move { port.serve_routes(&owner, routes).await });
+        }
         let (done, served) = mpsc::channel(1);
         let config = context.config.clone();
         let served_layer = layer.clone();
@@ -311,7 +312,9 @@ impl<E: Env> Node<E> {
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });
-        context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), http_address));
+        let scheme = if context.config.security.ca_path.is_some() { "https" } else { "http" };
+        let console = format!("{scheme}://{}/ui/", context.config.console_address().unwrap_or(http_address));
+        context.env.spawn("first ready", log_when_ready(context.env.clone(), context.router.clone(), console));
         Ok(Node { context, store, prophet, disk_state, served, discovered, layer })
     }
 
@@ -394,17 +397,22 @@ async fn serve_discovery<E: Env>(
 }
 
 /// Logs that the node is ready.
-async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
+async fn log_when_ready<E: Env>(env: E, router: Router<E>, console: String) {
     let began = env.now();
     let is_stray = || router.node().check_peers().is_some_and(|check| check.is_needed);
     while router.ready().is_err() || router.node().why_no_writes().is_some() || is_stray() {
         env.sleep(LOOK_WHETHER_READY).await;
     }
-    log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));
+    log::info!(console, "ready after {:.1?}", env.now().since(began));
 }
 
 async fn open<E: Env>(env: &E, protocol: Protocol, address: &str) -> Result<Port<E>, NodeError> {
     Port::open(env, protocol, address).await.map_err(|error| NodeError::Start(error.to_string()))
+}
+
+async fn open_if_set<E: Env>(env: &E, protocol: Protocol, address: Option<&str>) -> Result<Option<Port<E>>, NodeError> {
+    let Some(address) = address else { return Ok(None) };
+    open(env, protocol, address).await.map(Some)
 }
 
 /// The URLs at which members of Prophet are looked for: on a member, its own.

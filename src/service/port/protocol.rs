@@ -23,6 +23,8 @@ pub(crate) enum Protocol {
     Etcd,
     /// Prophet's client URL and the fault hook, which speak HTTP.
     Tool,
+    /// Health, readiness and metrics over HTTP without TLS.
+    Monitor,
 }
 
 impl Protocol {
@@ -32,6 +34,7 @@ impl Protocol {
             Protocol::Http | Protocol::Tool => true,
             Protocol::Redis => config.redis_addr.is_some(),
             Protocol::Etcd => config.etcd_addr.is_some(),
+            Protocol::Monitor => config.monitor_addr.is_some(),
         }
     }
 
@@ -39,7 +42,7 @@ impl Protocol {
     pub(super) fn own_limit(self) -> Option<usize> {
         match self {
             Protocol::Http | Protocol::Redis | Protocol::Etcd => None,
-            Protocol::Tool => Some(TOOL_CONNECTIONS),
+            Protocol::Tool | Protocol::Monitor => Some(TOOL_CONNECTIONS),
         }
     }
 
@@ -47,7 +50,7 @@ impl Protocol {
     pub(super) fn spare_connections(self) -> usize {
         match self {
             Protocol::Http => 32,
-            Protocol::Etcd | Protocol::Tool => 16,
+            Protocol::Etcd | Protocol::Tool | Protocol::Monitor => 16,
             Protocol::Redis => 0,
         }
     }
@@ -56,7 +59,7 @@ impl Protocol {
     /// the time from the header `Keep-Alive`. Those of Redis and etcd would send their next write across the close.
     pub(super) fn closes_idle_connections(self) -> bool {
         match self {
-            Protocol::Http | Protocol::Tool => true,
+            Protocol::Http | Protocol::Tool | Protocol::Monitor => true,
             Protocol::Redis | Protocol::Etcd => false,
         }
     }
@@ -73,6 +76,7 @@ impl Protocol {
             Protocol::Http | Protocol::Tool => env.listen(address).await,
             Protocol::Redis => env.listen_to_redis(address).await,
             Protocol::Etcd => env.listen_to_etcd(address).await,
+            Protocol::Monitor => env.listen_without_tls(address).await,
         }
     }
 }

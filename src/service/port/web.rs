@@ -37,6 +37,12 @@ impl<E: Env> Port<E> {
         within(&env, LAST_EVENTS, streams.recv()).await;
     }
 
+    /// As [`Self::serve_http`], with the same cheap `routes` for all connections.
+    pub async fn serve_routes(self, owner: &PortOwner, routes: Router) {
+        let routes: Arc<dyn AnyHandler> = Arc::new(routes);
+        self.serve_http(owner, |_| Erased(routes.clone())).await;
+    }
+
     /// As [`Self::serve_http`], with HTTP/2 for the clients that begin with it.
     pub async fn serve_grpc(
         self,
@@ -86,6 +92,5 @@ pub async fn serve_tool<E: Env>(
 ) -> io::Result<impl Future<Output = ()> + Send + use<E>> {
     let port = Port::open(env, Protocol::Tool, address).await?;
     let owner = PortOwner { limits, status: Arc::default(), metrics: Arc::default(), stop };
-    let routes: Arc<dyn AnyHandler> = Arc::new(routes);
-    Ok(async move { port.serve_http(&owner, |_| Erased(routes.clone())).await })
+    Ok(async move { port.serve_routes(&owner, routes).await })
 }

@@ -65,8 +65,21 @@ impl<E: Env> Router<E> {
         lock(&self.state).pings.0.get(&store)?.round_trips.median(self.env.now())
     }
 
+    /// The round trip to each peer that answers, with its name. The peers that are not measured all the time are pinged
+    /// now, for the next call.
+    pub(crate) fn round_trips(&self) -> Vec<(String, Duration)> {
+        let mut peers: Vec<_> = self.address_book().stores.values().cloned().collect();
+        peers.retain(|info| !info.state.is_gone() && !self.is_silent(info.id));
+        let latest = |store| lock(&self.state).pings.0.get(&store)?.round_trips.latest();
+        let measured = peers.into_iter().filter_map(|info| {
+            let time = self.round_trip(info.id).or_else(|| latest(info.id))?;
+            Some((info.name, time))
+        });
+        measured.collect()
+    }
+
     /// Whether `store` has left pings unanswered for as long as its leaders would last. Each call keeps them going.
-    pub(super) fn is_silent(&self, store: StoreId) -> bool {
+    pub(crate) fn is_silent(&self, store: StoreId) -> bool {
         self.begin_ping(store);
         let patience = self.election_timeout + 2 * self.round_trip(store).unwrap_or_default();
         let unanswered = lock(&self.state).pings.0.get(&store).and_then(|pinged| pinged.unanswered);

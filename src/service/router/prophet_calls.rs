@@ -21,7 +21,7 @@ impl<E: Env> Router<E> {
     /// Sends a request to Prophet's leader.
     pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
         // Settings and operators pass: the cluster may need them to become replicated.
-        if matches!(request, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_)) {
+        if request.changes_users() {
             self.demand_writable()?;
         }
         judge(self.prophet.ask(request).await)
@@ -42,6 +42,12 @@ impl<E: Env> Router<E> {
     pub(crate) async fn users(&self) -> Result<Option<Vec<User>>, Error> {
         let pick = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
         self.call_prophet(ProphetRequest::Users { known: None }, pick).await
+    }
+
+    /// The stamp of a policy that has all changes that were decided before this call.
+    pub(crate) async fn policy_stamp(&self) -> Result<u64, Error> {
+        let pick = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.stamp) } else { None };
+        self.call_prophet(ProphetRequest::Policy { known: 0 }, pick).await
     }
 
     pub(crate) async fn settings(&self) -> Result<ClusterSettings, Error> {

@@ -234,6 +234,10 @@ impl Env for RealEnv {
         self.bind(address, Protocol::Etcd).await
     }
 
+    async fn listen_without_tls(&self, address: &str) -> io::Result<RealListener> {
+        RealListener::bind(address, Protocol::Http, None, self.inner.is_protected).await
+    }
+
     fn certified_name(stream: &RealStream) -> Option<String> {
         stream.certified_name()
     }
