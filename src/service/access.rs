@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, RwLock, RwLockReadGuard},
+    time::Duration,
 };
 
 use ring::digest::{SHA256, digest};
@@ -31,13 +32,17 @@ pub struct Access {
     known: RwLock<Option<Arc<Users>>>,
     /// It has the reason why the users are not known yet.
     node: Arc<NodeStatus>,
+    /// Gives the time since 1970, by which old tokens end.
+    clock: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The list may have changed.
     pub stale: Notify,
 }
 
-/// The users by their tokens' hashes.
-#[derive(Default)]
-struct Users(BTreeMap<[u8; 32], Arc<User>>);
+struct Users {
+    by_name: BTreeMap<String, Arc<User>>,
+    /// By the hashes of their tokens. An old token has its end too.
+    by_token: BTreeMap<[u8; 32], (Arc<User>, Option<Duration>)>,
+}
 
 /// The sender of a request.
 #[derive(Clone, Debug)]
@@ -92,12 +97,13 @@ impl Access {
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
         let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure || !config.token_auth;
         let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
-        Access { wants_tokens: config.token_auth, is_open, known, node: Arc::default(), stale: Notify::new() }
+        let clock = Box::new(|| Duration::MAX);
+        Access { wants_tokens: config.token_auth, is_open, known, node: Arc::default(), clock, stale: Notify::new() }
     }
 
-    /// For the node with this status.
-    pub(crate) fn of(self, node: Arc<NodeStatus>) -> Access {
-        Access { node, ..self }
+    /// For the node with this status and this wall clock.
+    pub(crate) fn of(self, node: Arc<NodeStatus>, clock: impl Fn() -> Duration + Send + Sync + 'static) -> Access {
+        Access { node, clock: Box::new(clock), ..self }
     }
 
     /// The reason why the node has not joined its cluster, until it has.
@@ -112,17 +118,12 @@ impl Access {
 
     /// All users; `None` if this node has not heard of them yet.
     pub fn users(&self) -> Option<Vec<User>> {
-        let known = self.known();
-        let users = known.as_ref()?.0.values().map(|user| User::clone(user));
-        let mut users: Vec<_> = users.collect();
-        users.sort_by(|a, b| a.name.cmp(&b.name));
-        Some(users)
+        Some(self.known().as_ref()?.by_name.values().map(|user| User::clone(user)).collect())
     }
 
     /// Whether this node knows that the user `name` is as `user`, or that there is none.
     pub fn knows(&self, name: &str, user: Option<&User>) -> bool {
-        let found = |users: &Arc<Users>| users.0.values().find(|user| user.name == name).map(|user| &**user) == user;
-        self.known().as_ref().is_some_and(found)
+        self.known().as_ref().is_some_and(|users| users.by_name.get(name).map(|user| &**user) == user)
     }
 
     fn known(&self) -> RwLockReadGuard<'_, Option<Arc<Users>>> {
@@ -138,22 +139,39 @@ impl Access {
     pub(crate) fn identify(&self, token: Option<&Token>) -> Caller {
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly(self.node.why_not_joined()) };
-        let user = token.map(|token| match &token.hash {
-            Some(hash) => users.0.get(hash).filter(|user| token.is_of(user)),
-            None => users.0.values().find(|user| token.name.as_ref() == Some(&user.name)),
-        });
-        match user {
-            _ if users.0.is_empty() && self.is_open => Caller::Anonymous,
-            Some(Some(user)) => Caller::User(user.clone()),
-            Some(None) => Caller::Stranger("no user has this token"),
-            None => Caller::Stranger("a user's token is needed"),
+        if users.by_name.is_empty() && self.is_open {
+            return Caller::Anonymous;
+        }
+        let Some(token) = token else { return Caller::Stranger("a user's token is needed") };
+        let found = match &token.hash {
+            Some(hash) => {
+                users.by_token.get(hash).filter(|(user, _)| token.is_of(user)).map(|(user, end)| (user, *end))
+            }
+            None => token.name.as_ref().and_then(|name| users.by_name.get(name)).map(|user| (user, None)),
+        };
+        match found {
+            None => Caller::Stranger("no user has this token"),
+            Some((_, Some(end))) if (self.clock)() >= end => {
+                probe!(Users, "an old token has ended");
+                Caller::Stranger("this token was rotated, and its time is over")
+            }
+            Some((user, end)) => {
+                probe!(Users, end.is_some(), "an old token is still valid");
+                Caller::User(user.clone())
+            }
         }
     }
 }
 
 impl Users {
-    fn new(users: Vec<User>) -> Users {
-        Users(users.into_iter().map(|user| (user.token_hash, Arc::new(user))).collect())
+    fn new(all: Vec<User>) -> Users {
+        let mut users = Users { by_name: BTreeMap::new(), by_token: BTreeMap::new() };
+        for user in all.into_iter().map(Arc::new) {
+            users.by_token.extend(user.old_tokens().map(|old| (old.hash, (user.clone(), Some(old.end)))));
+            users.by_token.insert(user.token_hash, (user.clone(), None));
+            users.by_name.insert(user.name.clone(), user);
+        }
+        users
     }
 }
 
@@ -170,7 +188,12 @@ impl Caller {
 
     /// Whether the caller has this role.
     pub fn demand(&self, role: Role) -> Result<(), Error> {
-        self.check(|user| user.role >= role, || format!("this needs the role {role:?}").to_lowercase())
+        self.check(|user| user.has_role(role), || format!("this needs the role {role:?}").to_lowercase())
+    }
+
+    /// Whether the caller may make a backup.
+    pub(crate) fn demand_backups(&self) -> Result<(), Error> {
+        self.check(User::may_back_up, || "this needs the role admin, or the right to back up".into())
     }
 
     /// Whether the caller may send `op`.

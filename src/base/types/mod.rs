@@ -12,13 +12,14 @@ mod shard;
 mod sort_key;
 mod time;
 mod user;
+mod user_edit;
 mod version;
 
 pub use attempts::Attempts;
 pub use epoch::Epoch;
 pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
-pub use layout::{Layout, newest};
+pub use layout::{Layout, is_etcd_head, newest};
 pub use range::{KeyRange, brief};
 #[doc(hidden)]
 pub use range_index::{RangeIndex, Topic};
@@ -26,5 +27,7 @@ pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;
 pub use time::{Instant, Steady};
-pub use user::{Grant, Role, User};
+pub use user::{Grant, OldToken, Role, User};
+#[doc(hidden)]
+pub use user_edit::{Rights, UserEdit};
 pub use version::ClusterVersion;

@@ -1,5 +1,7 @@
 //! Users, and what they may do.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -40,9 +42,24 @@ pub struct Grant {
     pub may_write: bool,
 }
 
-/// The prefix of a grant that names a keyspace of etcd's API begins with this. No command can give such a prefix of keys,
+/// A grant whose prefix begins with this byte is a mark, and gives no keys. No command can give such a prefix of keys,
 /// since it is no UTF-8. So rows and messages with users keep their format.
+const MARK: u8 = 0xff;
+/// The name of a keyspace of etcd's API follows.
 const KEYSPACE: &[u8] = b"\xffkeyspace:";
+const BACKUP: &[u8] = b"\xffbackup";
+/// The hash of an [`OldToken`] follows, and then its end in milliseconds.
+const OLD_TOKEN: &[u8] = b"\xffold-token:";
+
+/// A token that a rotation has replaced, and that stays valid for a while.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OldToken {
+    /// Its SHA-256.
+    pub hash: [u8; 32],
+    /// The time since 1970 from which it is refused.
+    pub end: Duration,
+}
 
 impl Grant {
     /// Gives its user the keyspace of the user `name` in place of its own, and no keys.
@@ -51,8 +68,28 @@ impl Grant {
         Grant { prefix: [KEYSPACE, name.as_bytes()].concat().into(), may_write: false }
     }
 
+    /// The right to back up. A backup shows all keys and the state of the cluster, so its user may read those too.
+    #[doc(hidden)]
+    pub fn of_backups() -> Grant {
+        Grant { prefix: Bytes::from_static(BACKUP), may_write: false }
+    }
+
+    pub(super) fn of_old_token(OldToken { hash, end }: OldToken) -> Grant {
+        let millis = u64::try_from(end.as_millis()).unwrap_or(u64::MAX);
+        Grant { prefix: [OLD_TOKEN, &hash, &millis.to_be_bytes()].concat().into(), may_write: false }
+    }
+
     fn keyspace(&self) -> Option<&str> {
         str::from_utf8(self.prefix.strip_prefix(KEYSPACE)?).ok()
+    }
+
+    pub(super) fn is_of_backups(&self) -> bool {
+        self.prefix == BACKUP
+    }
+
+    pub(super) fn old_token(&self) -> Option<OldToken> {
+        let (hash, millis) = self.prefix.strip_prefix(OLD_TOKEN)?.split_first_chunk()?;
+        Some(OldToken { hash: *hash, end: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
     }
 }
 
@@ -77,7 +114,45 @@ impl User {
     /// Its grants of keys.
     #[doc(hidden)]
     pub fn key_grants(&self) -> impl Iterator<Item = &Grant> {
-        self.grants.iter().filter(|grant| grant.keyspace().is_none())
+        self.grants.iter().filter(|grant| grant.prefix.first() != Some(&MARK))
+    }
+
+    /// The tokens that it had before its last rotations. Some of them may have ended.
+    #[doc(hidden)]
+    pub fn old_tokens(&self) -> impl Iterator<Item = OldToken> {
+        self.grants.iter().filter_map(Grant::old_token)
+    }
+
+    /// The hashes of its token and of its old ones.
+    #[doc(hidden)]
+    pub fn token_hashes(&self) -> impl Iterator<Item = [u8; 32]> {
+        self.old_tokens().map(|old| old.hash).chain([self.token_hash])
+    }
+
+    /// Whether it was given the right to back up. An administrator needs none.
+    #[doc(hidden)]
+    pub fn has_backup_right(&self) -> bool {
+        self.grants.iter().any(Grant::is_of_backups)
+    }
+
+    /// Whether it may read all keys, and the users with the hashes of their tokens.
+    #[doc(hidden)]
+    pub fn may_back_up(&self) -> bool {
+        self.role == Role::Admin || self.has_backup_right()
+    }
+
+    /// Whether it may use the routes of `role`.
+    #[doc(hidden)]
+    pub fn has_role(&self, role: Role) -> bool {
+        self.role >= role || role == Role::Viewer && self.has_backup_right()
+    }
+
+    /// Whether `other` is the same user with the same rights, whatever its tokens are.
+    #[doc(hidden)]
+    pub fn has_rights_of(&self, other: &User) -> bool {
+        let is_right = |grant: &&Grant| grant.old_token().is_none();
+        let has_grants = self.grants.iter().filter(is_right).eq(other.grants.iter().filter(is_right));
+        self.name == other.name && self.role == other.role && has_grants
     }
 
     /// Tells two lists of users apart.
@@ -87,7 +162,7 @@ impl User {
 
     /// Whether the user may read `key`.
     pub fn may_read(&self, key: &[u8]) -> bool {
-        self.role == Role::Admin || self.key_grants().any(|grant| key.starts_with(&grant.prefix))
+        self.may_back_up() || self.key_grants().any(|grant| key.starts_with(&grant.prefix))
     }
 
     /// Whether the user may write `key`.
@@ -98,7 +173,7 @@ impl User {
 
     /// The parts of `range` that the user may read, ascending.
     pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
-        if self.role == Role::Admin {
+        if self.may_back_up() {
             return vec![range.clone()];
         }
         let prefixes = || self.key_grants().map(|grant| &grant.prefix);

@@ -100,6 +100,11 @@ impl ClusterVersion {
     /// A candidate for a lock writes its key again before it leads, if a later call with its lease has written that.
     pub const ETCD_CLAIMS: ClusterVersion = ClusterVersion(16);
 
+    /// Rotations of tokens, grants and revocations, the right to back up, and `wire::Request::KnowsPolicy`.
+    pub const USER_EDITS: ClusterVersion = ClusterVersion(16);
+    /// Prophet keeps the time of the last backup: `wire::ProphetRequest::NoteBackup` and `LastBackup`.
+    pub const LAST_BACKUP: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }

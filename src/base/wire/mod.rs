@@ -278,6 +278,9 @@ pub enum Request {
     Telemetry(TelemetryCursor),
     /// To any node: its part in a restore from snapshots. Since [`crate::types::ClusterVersion::RESTORES`].
     Restore(Box<RestoreQuestion>),
+    /// To a store: whether its node goes by the [`Policy`] with this stamp, or by a later one. If not, it asks Prophet
+    /// at once. Since [`crate::types::ClusterVersion::USER_EDITS`].
+    KnowsPolicy(u64),
 }
 
 impl Request {
@@ -365,4 +368,6 @@ pub enum Response {
     Telemetry(Box<TelemetryPage>),
     /// To [`Request::Restore`].
     Restore(RestoreAnswer),
+    /// To [`Request::KnowsPolicy`].
+    KnowsPolicy(bool),
 }

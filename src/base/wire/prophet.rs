@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::ClusterSettings,
-    types::{ClusterId, ClusterVersion, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
+    types::{ClusterId, ClusterVersion, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User, UserEdit},
 };
 
 use super::{Activity, BorderOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
@@ -152,14 +152,24 @@ pub enum ProphetRequest {
     HotKeys,
     /// The stores that are slow. A store adds its own condition. Since [`ClusterVersion::REPAIRS`].
     SlowStores(Option<super::Condition>),
+    /// Changes the user of that name. Since [`ClusterVersion::USER_EDITS`].
+    EditUser(String, UserEdit),
+    /// A backup was completed at this second since 1970. Since [`ClusterVersion::LAST_BACKUP`], as is the next one.
+    NoteBackup(u64),
+    /// The time of the last backup.
+    LastBackup,
 }
 
 impl ProphetRequest {
     /// Whether it is a command of an administrator. It must not be sent twice, since another administrator may have
     /// decided otherwise meanwhile.
     pub fn changes_cluster(&self) -> bool {
-        let changes_users = matches!(self, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_));
-        changes_users || matches!(self, ProphetRequest::Admin(_) | ProphetRequest::SetSetting { .. })
+        self.changes_users() || matches!(self, ProphetRequest::Admin(_) | ProphetRequest::SetSetting { .. })
+    }
+
+    /// Whether it is such a command about a user.
+    pub fn changes_users(&self) -> bool {
+        matches!(self, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_) | ProphetRequest::EditUser(..))
     }
 }
 
@@ -270,6 +280,8 @@ pub enum ProphetReply {
     HotKeys(Vec<HotKey>),
     /// To [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
+    /// To [`ProphetRequest::LastBackup`]: seconds since 1970, if a backup was noted.
+    LastBackup(Option<u64>),
 }
 
 /// The answer to a store's heartbeat.

@@ -44,6 +44,7 @@ impl Body {
                 | Request::Inventory
                 | Request::Traffic
                 | Request::KnowsIssuer(_)
+                | Request::KnowsPolicy(_)
                 | Request::ScanCursor(_)
                 | Request::Works(_)
                 | Request::Disk(_)
@@ -58,7 +59,7 @@ impl Body {
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
-                Response::Telemetry(_) => true,
+                Response::Telemetry(_) | Response::KnowsPolicy(_) => true,
                 Response::Restore(answer) => restore_answer(answer),
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),

@@ -1,17 +1,20 @@
 //! `ctl user`: users and their tokens. A token is made here, and the cluster gets its hash alone.
 
+use std::time::Duration;
+
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
-use super::{End, ask, print_answer, print_done, show};
+use super::{End, ask, decode, operate::refused, print_answer, print_done, show, waiting::look};
 use crate::{
     api::{
         keyspaces::{Keyspace, Keyspaces},
-        users::{Change, Role},
+        users::{Change, Rights, Role, User, UserChanged, Users},
     },
-    cli::out,
+    cli::{out, values},
+    client::http::{Answer, RequestError},
     env::Env,
     front::hash_digits,
     text::printable,
@@ -23,7 +26,8 @@ const TOKEN_BYTES: usize = 32;
 /// The commands about users.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Add a user or replace its token, and print the token. The first user must be an administrator
+    /// Add a user, and print its token. An existing user gets a new token and only these rights, and its old tokens end
+    /// at once. The first user must be an administrator
     Add {
         /// Its name.
         name: String,
@@ -40,14 +44,60 @@ pub enum UserCommand {
         /// allows writing the whole keyspace
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
+        /// Allow `ctl backup`. The user can then read all keys and the state of the cluster, and still changes nothing
+        #[arg(long)]
+        backup: bool,
     },
+    /// Give a user a new token, and print it. The user keeps its rights, and its old token for a while
+    Rotate {
+        /// Its name.
+        name: String,
+        /// All earlier tokens of the user end after this time at the latest; 0 ends them at once
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+        keep_old: Duration,
+    },
+    /// Give a user more rights. It keeps its token
+    Grant(RightsArgs),
+    /// Take rights from a user, as `user list` shows them. It keeps its token
+    Revoke(RightsArgs),
     /// Show all users
     List,
-    /// Remove a user
+    /// Remove a user, with all its tokens
     Remove {
         /// Its name.
         name: String,
     },
+}
+
+/// The options of `grant` and `revoke`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("rights").required(true).multiple(true))]
+pub struct RightsArgs {
+    /// The name of the user
+    name: String,
+    /// Reading the keys that begin with PREFIX; can be repeated
+    #[arg(long, value_name = "PREFIX", group = "rights")]
+    read: Vec<String>,
+    /// Reading and writing the keys that begin with PREFIX; can be repeated
+    #[arg(long, value_name = "PREFIX", group = "rights")]
+    write: Vec<String>,
+    /// A role. A user that loses one has the role client afterwards
+    #[arg(long, value_enum, group = "rights")]
+    role: Option<RoleArg>,
+    /// The right to back up
+    #[arg(long, group = "rights")]
+    backup: bool,
+}
+
+impl RightsArgs {
+    fn rights(&self) -> Rights {
+        Rights {
+            role: self.role.map(Role::from),
+            read: self.read.clone(),
+            write: self.write.clone(),
+            backup: self.backup,
+        }
+    }
 }
 
 /// A role.
@@ -62,42 +112,133 @@ pub enum RoleArg {
     Admin,
 }
 
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Role {
+        match role {
+            RoleArg::Client => Role::Client,
+            RoleArg::Viewer => Role::Viewer,
+            RoleArg::Admin => Role::Admin,
+        }
+    }
+}
+
 pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand) -> End {
     match command {
         UserCommand::List => print_answer(ask(env, nodes, "GET", "/users", &[]).await, show::users),
         UserCommand::Remove { name } => {
             let done = format!("{name} is removed");
-            print_done(ask(env, nodes, "POST", "/users", show::json(Change::Remove { name }).as_bytes()).await, done)
+            print_done(send(env, nodes, Change::Remove { name }).await, done)
         }
-        UserCommand::Add { name, read, write, role, keyspace } => {
-            let Some(token) = new_token() else {
-                eprintln!("matrixkv: the system gives no random numbers");
-                return End::NotDone;
-            };
-            let role = match role {
-                RoleArg::Client => Role::Client,
-                RoleArg::Viewer => Role::Viewer,
-                RoleArg::Admin => Role::Admin,
-            };
-            let is_lone_reader = keyspace.is_none() && write.is_empty() && !read.is_empty() && role != Role::Admin;
-            if is_lone_reader || keyspace.is_some() {
-                warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
-            }
-            let token_hash = hash_digits(token.as_bytes());
-            let put = Change::Put { name: name.clone(), token_hash, role, read, write, keyspace };
-            let answer = ask(env, nodes, "POST", "/users", show::json(put).as_bytes()).await;
-            let status = answer.as_ref().ok().map(|answer| answer.status);
-            if status == Some(200) && out::is_json() {
-                out::print(json!({ "name": name, "token": token }));
-                return End::Done;
-            }
-            let end =
-                print_done(answer, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
-            if end == End::Unknown {
-                eprintln!("matrixkv: if `ctl user list` shows {name}, its token is {token}");
-            }
-            end
+        UserCommand::Add { name, read, write, role, keyspace, backup } => {
+            let user = User { name, role: role.into(), read, write, keyspace, backup, old_tokens_end: None };
+            add(env, nodes, user).await
         }
+        UserCommand::Rotate { name, keep_old } => {
+            let rotate = |token_hash| Change::Rotate {
+                name: name.clone(),
+                token_hash,
+                keep_old: format!("{}ms", keep_old.as_millis()),
+            };
+            issue_token(env, nodes, &name, rotate).await
+        }
+        UserCommand::Grant(args) => {
+            let answer = send(env, nodes, Change::Grant { name: args.name.clone(), rights: args.rights() }).await;
+            print_rights(answer, find(env, nodes, &args.name).await)
+        }
+        UserCommand::Revoke(args) => {
+            let answer = send(env, nodes, Change::Revoke { name: args.name.clone(), rights: args.rights() }).await;
+            let user = find(env, nodes, &args.name).await;
+            if let (Ok(Answer { status: 200, .. }), Some(user)) = (&answer, &user) {
+                for (right, _) in rights_held(&args.rights(), user).into_iter().filter(|(_, is_held)| *is_held) {
+                    eprintln!("matrixkv: warning: the other rights of {} still include {right}", user.name);
+                }
+            }
+            print_rights(answer, user)
+        }
+    }
+}
+
+async fn add<E: Env>(env: &E, nodes: &[String], user: User) -> End {
+    let User { name, role, read, write, keyspace, backup, .. } = user.clone();
+    let is_lone_reader = keyspace.is_none() && write.is_empty() && !read.is_empty() && role != Role::Admin;
+    if is_lone_reader || keyspace.is_some() {
+        warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
+    }
+    let before = find(env, nodes, &name).await;
+    let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, backup };
+    let end = issue_token(env, nodes, &user.name, put).await;
+    if let Some(User { name, role, read, write, backup, .. }) = before.filter(|_| end != End::NotDone) {
+        let had = Rights { role: Some(role), read, write, backup };
+        for (right, _) in rights_held(&had, &user).into_iter().filter(|(_, is_held)| !is_held) {
+            eprintln!(
+                "matrixkv: warning: {name} loses {right}; `user rotate` would keep it, and `user grant` gives it back"
+            );
+        }
+    }
+    end
+}
+
+/// Each of `rights` as its option, with whether `user` has it by any of its own.
+fn rights_held(rights: &Rights, user: &User) -> Vec<(String, bool)> {
+    let is_admin = user.role == Role::Admin;
+    let covers = |prefixes: &[String], prefix: &str| prefixes.iter().any(|outer| prefix.starts_with(outer));
+    let may_write = |prefix: &str| is_admin || covers(&user.write, prefix);
+    let may_read = |prefix: &str| may_write(prefix) || user.backup || covers(&user.read, prefix);
+    let mut held = Vec::new();
+    match rights.role {
+        Some(Role::Admin) => held.push(("--role admin".into(), is_admin)),
+        Some(Role::Viewer) => held.push(("--role viewer".into(), user.role != Role::Client || user.backup)),
+        Some(Role::Client) | None => {}
+    }
+    held.extend(rights.read.iter().map(|prefix| (format!("--read {prefix:?}"), may_read(prefix))));
+    held.extend(rights.write.iter().map(|prefix| (format!("--write {prefix:?}"), may_write(prefix))));
+    if rights.backup {
+        held.push(("--backup".into(), is_admin || user.backup));
+    }
+    held
+}
+
+/// The user `name`, if there is one and the list can be read.
+async fn find<E: Env>(env: &E, nodes: &[String], name: &str) -> Option<User> {
+    let Users { users, .. } = look(env, nodes, "/users").await.ok()?;
+    users.into_iter().find(|user| user.name == name)
+}
+
+/// Sends a change, and names the nodes that do not know it yet.
+async fn send<E: Env>(env: &E, nodes: &[String], change: Change) -> Result<Answer, RequestError> {
+    let answer = ask(env, nodes, "POST", "/users", show::json(change).as_bytes()).await;
+    if let Ok(Answer { status: 200, body, .. }) = &answer
+        && let Ok(UserChanged { nodes, .. }) = decode(body)
+    {
+        let late: Vec<_> = nodes.iter().filter(|node| !node.knows).map(|node| printable(&node.name)).collect();
+        if !late.is_empty() {
+            let late = late.join(", ");
+            eprintln!("matrixkv: warning: these nodes keep the old users until they reach Prophet again: {late}");
+        }
+    }
+    answer
+}
+
+/// Makes a token for the user `name`, and sends the `change` with its hash. Prints the token unless that is refused.
+async fn issue_token<E: Env>(env: &E, nodes: &[String], name: &str, change: impl FnOnce(String) -> Change) -> End {
+    let Some(token) = new_token() else { return refused("the system gives no random numbers") };
+    let answer = send(env, nodes, change(hash_digits(token.as_bytes()))).await;
+    if out::is_json() && matches!(answer, Ok(Answer { status: 200, .. })) {
+        out::print(json!({ "name": name, "token": token }));
+        return End::Done;
+    }
+    let end = print_done(answer, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
+    if end == End::Unknown {
+        eprintln!("matrixkv: if the command has taken effect for {name}, its token is {token}");
+    }
+    end
+}
+
+/// Prints the end of a change of rights, with the `user` as it is now.
+fn print_rights(answer: Result<Answer, RequestError>, user: Option<User>) -> End {
+    match user {
+        Some(user) => print_done(answer, show::users(Users { users: vec![user], error: String::new() })),
+        None => print_done(answer, "the rights are changed".to_owned()),
     }
 }
 

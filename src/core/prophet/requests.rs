@@ -74,6 +74,13 @@ impl Prophet {
             },
             ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
             ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
+            ProphetRequest::EditUser(name, edit) => {
+                return self.propose_since(ClusterVersion::USER_EDITS, ticket, &Command::EditUser(name, edit));
+            }
+            ProphetRequest::NoteBackup(time) => {
+                return self.propose_since(ClusterVersion::LAST_BACKUP, ticket, &Command::NoteBackup(time));
+            }
+            ProphetRequest::LastBackup => ProphetReply::LastBackup(self.meta()?.last_backup()),
             ProphetRequest::Health => ProphetReply::Health(self.survey().expect("checked by request")),
             ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),
             ProphetRequest::LogEnd
@@ -87,6 +94,14 @@ impl Prophet {
     fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
         if self.meta()?.version() < ClusterVersion::USERS {
             return Some(ProphetReply::Refused("some nodes run a build that knows no users".into()));
+        }
+        self.propose_for_admin(ticket, command)
+    }
+
+    /// As [`Self::propose_for_admin`], for a command that members can read only from `version` on.
+    fn propose_since(&mut self, version: ClusterVersion, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+        if self.meta()?.version() < version {
+            return Some(ProphetReply::Refused(format!("this command needs {version}")));
         }
         self.propose_for_admin(ticket, command)
     }

@@ -96,6 +96,7 @@ impl Store {
             leaderless: self.leaderless(),
             without: self.recoveries.sought().iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,
+            stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
             capacity: self.disk_space.capacity,
             available: self.disk_space.beyond(self.config.disk_reserve),
             heartbeat: self.store_heartbeat_interval(),

@@ -327,6 +327,8 @@ pub struct StoreStats {
     pub shard_count: u64,
     /// The number of leaders.
     pub leader_count: u64,
+    /// Bytes of the keys and values in all replicas.
+    pub stored_bytes: u64,
     /// Replicas out of service. The replica id is zero where the row cannot be read.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// Replicas with data that know no leader.

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::users::Role;
 
-/// With this header an administrator's `/export`, `/scan` and `/txn` reach the rows of the etcd layer. A write reserves
-/// their range first. Older nodes ignore it.
+/// With this header `/export`, and an administrator's `/scan` and `/txn`, reach the rows of the etcd layer. A write
+/// reserves their range first. Older nodes ignore it.
 pub const ETCD_ROWS: (&str, &str) = ("etcd-rows", "true");
 
 /// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
@@ -84,4 +84,16 @@ pub struct ExportedUser {
     /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
+    /// Whether it has the right to back up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
+}
+
+/// News of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum BackupCommand {
+    /// A backup has just been completed.
+    Done {},
 }

@@ -33,6 +33,9 @@ pub struct Status {
     /// The keys that get most requests of a busy shard, so that no split can spread them.
     #[serde(default)]
     pub hot_keys: Vec<HotKey>,
+    /// The second since 1970 at which the last backup was completed. It is missing if Prophet names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<u64>,
     /// The answer to the parameter `can-stop`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_stop: Option<CanStop>,

@@ -27,6 +27,12 @@ pub struct User {
     /// The user whose keyspace of etcd's API it has in place of its own, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
+    /// Whether it has the right to back up. That includes the role viewer, and reading all keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
+    /// The second since 1970 at which the last of its old tokens ends, or has ended.
+    #[serde(default, rename = "old-tokens-end", skip_serializing_if = "Option::is_none")]
+    pub old_tokens_end: Option<u64>,
 }
 
 /// The routes that a user may use. Each role has those of the roles before it.
@@ -68,10 +74,79 @@ pub enum Change {
         /// The user whose keyspace of etcd's API it has in place of its own, or `default`. It needs cluster version 15.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         keyspace: Option<String>,
+        /// Whether it has the right to back up. It needs cluster version 16, as do the last three commands.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        backup: bool,
     },
     /// Removes a user.
     Remove {
         /// The name of the user.
         name: String,
     },
+    /// Gives a user a new token, and keeps its rights.
+    Rotate {
+        /// The name of the user.
+        name: String,
+        /// The SHA-256 of the new token, in hexadecimal digits.
+        #[serde(rename = "token-sha256")]
+        #[cfg_attr(test, schemars(pattern("^[0-9a-fA-F]{64}$")))]
+        token_hash: String,
+        /// The time after which its earlier tokens end at the latest, such as `1h` or `0s`.
+        #[serde(rename = "keep-old")]
+        keep_old: String,
+    },
+    /// Adds rights to those of a user, and keeps its token.
+    Grant {
+        /// The name of the user.
+        name: String,
+        /// The rights to add.
+        rights: Rights,
+    },
+    /// Takes rights from a user, and keeps its token. It is refused unless the user was given each of them.
+    Revoke {
+        /// The name of the user.
+        name: String,
+        /// The rights to take. A user that loses a role has the role client afterwards.
+        rights: Rights,
+    },
+}
+
+/// Some rights of a user.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Rights {
+    /// A role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
+    /// Prefixes of keys to read.
+    #[serde(default)]
+    pub read: Vec<String>,
+    /// Prefixes of keys to read and write.
+    #[serde(default)]
+    pub write: Vec<String>,
+    /// The right to back up.
+    #[serde(default)]
+    pub backup: bool,
+}
+
+/// A change of the users that is decided.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct UserChanged {
+    /// Empty.
+    pub error: String,
+    /// All nodes. Before cluster version 16 it is missing, and nodes hear of the change within five seconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeKnowledge>,
+}
+
+/// Whether a node knows a change of the users.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct NodeKnowledge {
+    /// The name of the node.
+    pub name: String,
+    /// False if it has not confirmed that in time. It learns of the change when it next reaches Prophet.
+    pub knows: bool,
 }

@@ -82,8 +82,8 @@ impl<E: Env> Administrator<E> {
 
     /// Adds a user that the cluster lacks.
     async fn add_user(&self, user: &ExportedUser) -> Result<Result<(), String>, Failure> {
-        let ExportedUser { name, token_hash, role, read, write, keyspace } = user.clone();
-        let put = Change::Put { name, token_hash, role, read, write, keyspace };
+        let ExportedUser { name, token_hash, role, read, write, keyspace, backup } = user.clone();
+        let put = Change::Put { name, token_hash, role, read, write, keyspace, backup };
         self.command("/users", put, |answer| lists_user(answer, &user.name) == Some(true)).await
     }
 
@@ -99,6 +99,7 @@ impl<E: Env> Administrator<E> {
             read: vec![],
             write: vec![],
             keyspace: None,
+            backup: false,
         };
         self.add_user(&user).await.map_err(|failure| match failure {
             // Without the token, a late command would lock all clients out.

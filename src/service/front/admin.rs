@@ -1,26 +1,18 @@
 //! The commands of a caller with the role admin. Each one that changes the cluster is logged and put on the timeline.
 
-use std::{ops::Deref, time::Duration};
+use std::ops::Deref;
 
 use bytes::Bytes;
 
 use super::{Front, viewer::Viewer};
 use crate::{
-    api::keyspaces::Keyspace,
-    config::ClusterSettings,
     coordinator::verify::Verifier,
-    env::{Env, within},
-    error::{Cause, Error},
-    etcd_layer::rows,
+    env::Env,
+    error::Error,
     planted,
-    types::{ClusterVersion, Role, StoreId, User},
-    wire::{AdminRequest, CutId, DiskReport, DiskRequest, Exported, HeldView, Op, ProphetRequest, StoreInfo},
+    types::{Role, StoreId},
+    wire::{AdminRequest, DiskReport, DiskRequest, Op, ProphetRequest, StoreInfo},
 };
-
-/// The interval at which this node is asked whether it knows of a change.
-const POLL: Duration = Duration::from_millis(10);
-/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
-const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A caller that may change the cluster.
 pub(crate) struct Admin<E: Env>(Viewer<E>);
@@ -31,14 +23,6 @@ impl<E: Env> Deref for Admin<E> {
     fn deref(&self) -> &Viewer<E> {
         &self.0
     }
-}
-
-/// The users and the settings of a cluster.
-pub(crate) struct ClusterMetadata {
-    pub users: Vec<User>,
-    pub settings: ClusterSettings,
-    /// Whether Prophet has just said so. Otherwise they are as this node has heard them last.
-    pub is_fresh: bool,
 }
 
 impl<E: Env> Admin<E> {
@@ -79,92 +63,6 @@ impl<E: Env> Admin<E> {
         // This node keeps the change for a recovery of Prophet.
         self.access.stale.notify_one();
         Ok(())
-    }
-
-    pub async fn users(&self) -> Result<Vec<User>, Error> {
-        Ok(self.router.users().await?.unwrap_or_default())
-    }
-
-    /// Puts or removes the user `name`, and waits until this node knows it. Other nodes hear of it within seconds.
-    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<(), Error> {
-        if let Some(user) = &user {
-            self.check_keyspace(user).await?;
-        }
-        self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
-        let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
-        self.router.command_prophet(request).await?;
-        self.access.stale.notify_one();
-        let known = async {
-            while !self.access.knows(&name, user.as_ref()) {
-                self.env.sleep(POLL).await;
-            }
-        };
-        within(&self.env, self.limits.request_deadline, known).await;
-        Ok(())
-    }
-
-    /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
-    async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
-        if user.keyspace().is_some() {
-            return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
-        }
-        if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
-            return Ok(());
-        }
-        let (name, users) = (&user.name, self.users().await?);
-        if let Some(known) = users.iter().find(|known| known.name == *name) {
-            return match known.keyspace().filter(|keyspace| keyspace != name) {
-                None => Ok(()),
-                Some(keyspace) => Err(Error::invalid(format!(
-                    "{name} has the keyspace {keyspace}: keep it with --keyspace {keyspace}, or leave it with --keyspace {name}"
-                ))),
-            };
-        }
-        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace() == Some(keyspace));
-        let mut sharer = sharer_of(name);
-        if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
-            && self.router.get(rows::default_owner()).await?.is_some_and(|owner| owner == *name)
-        {
-            sharer = Some(of_default);
-        }
-        sharer.map_or(Ok(()), |User { name: other, .. }| {
-            Err(Error::invalid(format!(
-                "{other} uses the keyspace of {name}: add {name} with --keyspace {name} to share it"
-            )))
-        })
-    }
-
-    /// A page of the shard that has `from`, from a view of that shard or from a cut of all shards.
-    pub async fn export_page(
-        &self,
-        from: Bytes,
-        view: Option<HeldView>,
-        cut: Option<CutId>,
-        bytes_max: u32,
-    ) -> Result<Exported, Error> {
-        if from.is_empty() && view.is_none() {
-            self.audit(&"export all keys");
-        }
-        match cut {
-            Some(cut) => self.export_in(cut, from, bytes_max).await,
-            None => self.export(from, view, bytes_max).await,
-        }
-    }
-
-    /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
-    pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
-        let asking = async { (self.router.users().await, self.router.settings().await) };
-        let (users, settings, is_fresh) = match within(&self.env, PROPHET_PATIENCE, asking).await {
-            Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
-            _ => (self.access.users(), self.router.known_settings(), false),
-        };
-        let Some((users, settings)) = users.zip(settings) else {
-            return Err(Error::new(
-                Cause::NoProphet,
-                "Prophet does not answer, and this node has not heard the settings",
-            ));
-        };
-        Ok(ClusterMetadata { users, settings, is_fresh })
     }
 
     /// If Prophet has lost its majority with the nodes of these names, a member that is left goes on alone.

@@ -18,13 +18,13 @@ impl<E: Env> Front<E> {
     /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
     pub async fn cut(&self) -> Result<CutId, Error> {
         self.caller.demand(Role::Client)?;
-        let is_admin = self.caller.demand(Role::Admin).is_ok();
+        let may_back_up = self.caller.demand_backups().is_ok();
         // A backup must not copy keyspaces that a restore from snapshots has torn.
         let is_restored = self.router.address_book().restored() != 0;
-        if is_admin && is_restored && self.router.is_reserved().await? {
+        if may_back_up && is_restored && self.router.is_reserved().await? {
             self.wait_for_keyspaces().await?;
         }
-        self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), is_admin)).await
+        self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
     }
 
     /// Ends a cut, so that the stores free its views. Only an administrator ends the cut of another user.

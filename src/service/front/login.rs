@@ -32,11 +32,11 @@ impl<E: Env> Front<E> {
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 
-    /// Whether the same login would still give the same user.
+    /// Whether the same login would still give the same user with the same rights.
     pub(crate) fn is_login_current(&self) -> bool {
         match (&self.caller, &self.caller_of_login(self.token.as_ref())) {
             (Caller::Anonymous, Caller::Anonymous) => true,
-            (Caller::User(before), Caller::User(now)) => before == now,
+            (Caller::User(before), Caller::User(now)) => before.has_rights_of(now),
             _ => false,
         }
     }

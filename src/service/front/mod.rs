@@ -1,6 +1,7 @@
 //! The only way from a client protocol to the cluster. A [`Front`] stands for one caller: it checks the rights of each
 //! request, admits it within the limits, and measures it. Its router is private, so no protocol can pass these checks.
-//! Routes for administrators get a [`Viewer`] or an [`Admin`], which only a caller with that role can make.
+//! Routes for administrators get a [`Viewer`], an [`Exporter`] or an [`Admin`], which only a caller with
+//! that right can make.
 //!
 //! Invariant: bodies, answers and requests in flight are limited before they take memory, for all protocols together
 //! (test `some_requests_stay_under_the_cap`).
@@ -8,6 +9,7 @@
 mod admin;
 mod clients;
 mod cuts;
+mod exporter;
 mod hint;
 mod layer;
 mod login;
@@ -18,9 +20,11 @@ mod reservation;
 mod reserved;
 mod subject;
 mod txn;
+mod users;
 mod viewer;
 
 pub(crate) use admin::Admin;
+pub(crate) use exporter::Exporter;
 pub(crate) use login::FirstUsers;
 pub(crate) use requests::Services;
 pub use requests::{Front, InFlight, Overloaded};

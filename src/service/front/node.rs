@@ -1,6 +1,6 @@
 //! The facts about this node that any caller may learn. None of them shows a key.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use super::Front;
 use crate::{
     env::{Channel, Env},
+    metrics::{Audience, Scrape},
     status::{Check, State},
     types::{ClusterId, ClusterVersion, StoreId},
     wire::{Request, Response},
@@ -80,6 +81,23 @@ impl<E: Env> Front<E> {
             }
         }
         checks
+    }
+
+    /// The metrics of the node as text.
+    pub(crate) fn metrics_text(&self, audience: Audience) -> String {
+        if audience == Audience::Clients {
+            self.metrics.keyspaces.set(&self.own_keyspaces());
+        }
+        let now = Scrape {
+            in_flight: self.in_flight.load(Ordering::Relaxed),
+            memory: self.env.memory(),
+            cpu_time: self.env.process_cpu_time(),
+            certificate_end: self.env.certificate_end(),
+            memory_limit: self.limits.memory_max.unwrap_or_default(),
+            prophet_silence: self.router.prophet_silence(),
+            round_trips: self.router.round_trips(),
+        };
+        self.metrics.text(&now, audience)
     }
 
     /// Asks the stores that may have issued a cursor of Redis's `SCAN` for its key. A scan from that key checks rights.

@@ -27,7 +27,7 @@ use crate::{
     etcd_layer::{Layer, rows::is_reserved_key},
     gauge::gauge,
     log,
-    metrics::{Metrics, RedisEvent, Scrape},
+    metrics::{Metrics, RedisEvent},
     planted,
     probe::probe,
     router::{self, Answer, Router, Scanned},
@@ -79,7 +79,7 @@ pub struct Parts<E: Env> {
     pub(super) reserving: tokio::sync::Mutex<()>,
     /// The layer has a front itself, so it is set afterwards.
     pub(super) layer: OnceLock<Weak<Layer>>,
-    in_flight: AtomicUsize,
+    pub(super) in_flight: AtomicUsize,
     clients: Clients,
 }
 
@@ -353,18 +353,6 @@ impl<E: Env> Front<E> {
 
     fn send(&self, op: Op) -> impl Future<Output = Result<Answer, Error>> {
         self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.send_for(self.origin(), op))
-    }
-
-    /// The metrics of the node as text.
-    pub fn metrics_text(&self) -> String {
-        self.metrics.keyspaces.set(&self.own_keyspaces());
-        self.metrics.text(&Scrape {
-            in_flight: self.in_flight.load(Ordering::Relaxed),
-            memory: self.env.memory(),
-            certificate_end: self.env.certificate_end(),
-            memory_limit: self.limits.memory_max.unwrap_or_default(),
-            prophet_silence: self.router.prophet_silence(),
-        })
     }
 
     /// Counts a request as in flight, unless too many are.

@@ -25,9 +25,14 @@ fn has_reached(page: &Scanned) -> bool {
 }
 
 impl<E: Env> Front<E> {
-    /// Lets an administrator's tool scan and export the range, and run transactions in it.
-    pub(crate) fn for_etcd_rows(mut self) -> Result<Front<E>, Error> {
-        self.caller.demand(Role::Admin)?;
+    /// Lets an administrator's tool scan and export the range, and run transactions in it. An export needs only the
+    /// right to back up.
+    pub(crate) fn for_etcd_rows(mut self, is_export: bool) -> Result<Front<E>, Error> {
+        if is_export {
+            self.caller.demand_backups()?;
+        } else {
+            self.caller.demand(Role::Admin)?;
+        }
         self.has_etcd_rows = true;
         Ok(self)
     }

@@ -5,7 +5,7 @@ use axum::{
     extract::Request,
     http::{HeaderMap, Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
-    response::{IntoResponse, Redirect, Response},
+    response::{Redirect, Response},
 };
 
 use super::{
@@ -14,7 +14,7 @@ use super::{
     authorized::{Authorized, authorize, unauthorized},
     batch, console, cuts,
     event_source::{self, EventSource},
-    export, json_keys, kv, operate, parse, ranges, recovery,
+    export, json_keys, kv, monitor, operate, parse, ranges, recovery,
     request::unknown,
     restored,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
@@ -25,11 +25,12 @@ use crate::{
         OPENAPI,
         cluster::{Prophet, Shards, Stores},
         keyspaces::Keyspaces,
-        status::{Alive, Ready, Status, Version},
+        status::{Status, Version},
     },
     env::Env,
     error::{Cause, Error},
     front::{Front, Viewer},
+    metrics::Audience,
     port::{Handler, Port, PortOwner},
     probe::probe_each,
 };
@@ -148,6 +149,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/cuts": POST cuts::begin::<E>, DELETE cuts::end::<E>;
         "/export": GET export::export::<E>, POST export::export_from_body::<E>;
         "/export/metadata": GET export::metadata::<E>;
+        "/backups": POST export::note_backup::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;
         "/presplit": POST ranges::presplit::<E>;
@@ -165,7 +167,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;
         "/stores": GET stores::<E>;
-        "/health": GET health;
+        "/health": GET monitor::health;
         "/ready": GET ready::<E>;
         "/metrics": GET metrics_text::<E>;
         "/version": GET version;
@@ -226,18 +228,8 @@ async fn prophet<E: Env>(front: Viewer<E>) -> Response {
     json(StatusCode::OK, &Prophet::new(&front.cluster_status().await))
 }
 
-async fn health() -> Response {
-    json(StatusCode::OK, &Alive { status: "ok", error: "" })
-}
-
 async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: HeaderMap) -> Response {
-    let parse::Readiness { is_verbose, is_strict } = match parse::readiness(&uri) {
-        Ok(asked) => asked,
-        Err(error) => return plain_error(&error),
-    };
-    let checks = front.readiness(is_strict).await;
-    let (status, ready) = Ready::new(&checks, &front.status.state(), is_verbose);
-    let mut answer = json(status, &ready);
+    let mut answer = monitor::readiness(&front, &uri, Audience::Clients).await;
     if wants_hint(&headers) {
         add_hint(&mut answer, front.route_hint(None));
     }
@@ -245,8 +237,7 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri, headers: Head
 }
 
 async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], front.metrics_text()).into_response()
+    monitor::metrics_text(&front, Audience::Clients)
 }
 
 async fn version<E: Env>(Authorized(front): Authorized<E>) -> Response {

@@ -18,7 +18,7 @@ use crate::{
     client::KEY_PATH,
     env::Env,
     error::Error,
-    front::{Admin, Front, Viewer},
+    front::{Admin, Exporter, Front, Viewer},
     types::Role,
 };
 
@@ -47,6 +47,15 @@ impl<E: Env> FromRequestParts<Front<E>> for Viewer<E> {
     }
 }
 
+impl<E: Env> FromRequestParts<Front<E>> for Exporter<E> {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
+        let Authorized(front) = Authorized::from_request_parts(request, front).await?;
+        Exporter::new(front).map_err(|failure| unauthorized(&failure.into()))
+    }
+}
+
 impl<E: Env> FromRequestParts<Front<E>> for Admin<E> {
     type Rejection = Response;
 
@@ -61,17 +70,21 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
     if !is_read(&request.method) && is_of_another_site(&request.headers) {
         return Err(Error::denied("a page of another site may change nothing here").into());
     }
-    let Some(role) = role(&request.method, request.uri.path()) else { return Ok(front.clone()) };
+    let path = request.uri.path();
+    let Some(need) = need(&request.method, path) else { return Ok(front.clone()) };
     let front = front.for_token(token(&request.headers).as_ref());
-    front.caller().demand(role)?;
+    match need {
+        Need::Role(role) => front.caller().demand(role)?,
+        Need::Backups => front.caller().demand_backups()?,
+    }
     head::check(request, &front.limits)?;
-    if !matches!(request.uri.path(), "/export" | "/scan" | "/txn") {
+    if !matches!(path, "/export" | "/scan" | "/txn") {
         return Ok(front);
     }
     let (name, valid) = ETCD_ROWS;
     match request.headers.get(name) {
         None => Ok(front),
-        Some(value) if value == valid => Ok(front.for_etcd_rows()?),
+        Some(value) if value == valid => Ok(front.for_etcd_rows(path == "/export")?),
         Some(_) => Err(ApiError::bad("", format!("{name}: {valid} is valid"))),
     }
 }
@@ -109,18 +122,26 @@ fn is_of_another_site(headers: &HeaderMap) -> bool {
     text("origin").is_some_and(is_other_host) && !headers.contains_key(SAME_ORIGIN)
 }
 
-/// The role that a request needs; `None` if every client may send it. The keys of a client's request are checked later.
-fn role(method: &Method, path: &str) -> Option<Role> {
-    match path {
+/// The right that a route needs.
+enum Need {
+    Role(Role),
+    Backups,
+}
+
+/// `None` if every client may send the request. The keys of a client's request are checked later.
+fn need(method: &Method, path: &str) -> Option<Need> {
+    let role = match path {
         // Load balancers have no token, and any client asks whether the cluster has sessions.
-        "/health" | "/ready" | "/version" => None,
-        "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
-        "/watch" | "/delete-range" | "/batch" => Some(Role::Client),
-        path if path.starts_with(KEY_PATH) => Some(Role::Client),
-        "/split" | "/presplit" | "/merge" | "/export" | "/export/metadata" | "/users" | "/top" => Some(Role::Admin),
-        _ if is_read(method) => Some(Role::Viewer),
-        _ => Some(Role::Admin),
-    }
+        "/health" | "/ready" | "/version" => return None,
+        "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
+        "/watch" | "/delete-range" | "/batch" => Role::Client,
+        path if path.starts_with(KEY_PATH) => Role::Client,
+        "/export" | "/export/metadata" | "/backups" => return Some(Need::Backups),
+        "/split" | "/presplit" | "/merge" | "/users" | "/top" => Role::Admin,
+        _ if is_read(method) => Role::Viewer,
+        _ => Role::Admin,
+    };
+    Some(Need::Role(role))
 }
 
 /// `Authorization: Bearer TOKEN`, or `Basic` with the user's name and the token as password.

@@ -9,19 +9,22 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
-    answers::{json, plain_error, refused},
-    bodies::read_body,
+    answers::{done, json, plain_error, refused},
+    bodies::{read_body, read_json},
     error::ApiError,
     escaped::{Escaped, Form},
     parse,
     rows::{escape, unescape},
 };
 use crate::{
-    api::{export::ExportedMetadata, users},
+    api::{
+        export::{BackupCommand, ExportedMetadata},
+        users,
+    },
     budget::Full,
     env::Env,
-    front::{Admin, Front},
-    types::{Incarnation, StoreId, User},
+    front::{Exporter, Front},
+    types::{ClusterVersion, Incarnation, StoreId, User},
     wire::{CutId, Exported, HeldView},
 };
 
@@ -32,9 +35,9 @@ pub const BYTES_MAX: u32 = crate::budget::PAGE_BYTES_MAX;
 
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
-        let users::User { name, role, read, write, keyspace } = user.into();
+        let users::User { name, role, read, write, keyspace, backup, .. } = user.into();
         let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        ExportedUser { name, token_hash, role, read, write, keyspace }
+        ExportedUser { name, token_hash, role, read, write, keyspace, backup }
     }
 }
 
@@ -74,19 +77,19 @@ struct Asked {
 }
 
 /// `GET /export?from=&view=&cut=&bytes=`.
-pub(super) async fn export<E: Env>(front: Admin<E>, uri: Uri) -> Response {
+pub(super) async fn export<E: Env>(front: Exporter<E>, uri: Uri) -> Response {
     page(&front, asked(&uri, Bytes::new(), &front)).await
 }
 
 /// `POST /export?view=&cut=&bytes=`, for a first key that is too long for a URL: the body is that key.
-pub(super) async fn export_from_body<E: Env>(front: Admin<E>, uri: Uri, body: Body) -> Response {
+pub(super) async fn export_from_body<E: Env>(front: Exporter<E>, uri: Uri, body: Body) -> Response {
     match read_body(&front, body).await {
         Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
         Err(error) => plain_error(&error),
     }
 }
 
-async fn page<E: Env>(front: &Admin<E>, asked: Result<Asked, ApiError>) -> Response {
+async fn page<E: Env>(front: &Exporter<E>, asked: Result<Asked, ApiError>) -> Response {
     let Asked { from, view, cut, bytes_max } = match asked {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
@@ -118,7 +121,7 @@ fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> 
 }
 
 /// `GET /export/metadata`.
-pub(super) async fn metadata<E: Env>(front: Admin<E>) -> Result<Response, ApiError> {
+pub(super) async fn metadata<E: Env>(front: Exporter<E>) -> Result<Response, ApiError> {
     let known = front.metadata().await?;
     let users = known.users.iter().map(ExportedUser::from).collect();
     let settings =
@@ -126,6 +129,16 @@ pub(super) async fn metadata<E: Env>(front: Admin<E>) -> Result<Response, ApiErr
     let metadata = Metadata { cluster_id: front.cluster().0, fresh: known.is_fresh, users, settings };
     // This answer has its fields in the order of the alphabet.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
+}
+
+/// `POST /backups`.
+pub(super) async fn note_backup<E: Env>(front: Exporter<E>, body: Body) -> Result<Response, ApiError> {
+    let BackupCommand::Done {} = read_json(&front, body, "the body is not a command").await?;
+    if front.lacks(ClusterVersion::LAST_BACKUP) {
+        return Err(ApiError::needs_version("some nodes run a build without /backups, or hold the upgrade open"));
+    }
+    front.note_backup().await?;
+    Ok(done())
 }
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {

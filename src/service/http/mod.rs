@@ -1,4 +1,4 @@
-//! HTTP: the API, and Prophet's client URL. [`crate::port`] has their connections.
+//! HTTP: the API, the port for monitoring, and Prophet's client URL. [`crate::port`] has their connections.
 //!
 //! Invariants:
 //! - each answer to a data request says whether it is done, did not happen, or may have happened (check L,
@@ -23,6 +23,7 @@ mod event_source;
 pub mod export;
 mod json_keys;
 pub mod kv;
+mod monitor;
 mod operate;
 mod parse;
 mod ranges;
@@ -47,5 +48,6 @@ mod write;
 pub(crate) use api::serve;
 pub use discovery::discovery;
 pub use error::ApiError;
+pub(crate) use monitor::monitor;
 
 pub use crate::client::http as client;

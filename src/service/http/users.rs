@@ -1,20 +1,23 @@
 //! `/users`: the users of the cluster, for administrators.
 
+use std::time::Duration;
+
 use axum::{body::Body, http::StatusCode, response::Response};
 use strum::VariantNames;
 
-use super::{
-    answers::{done, json},
-    bodies::read_json,
-    error::ApiError,
-};
+use super::{answers::json, bodies::read_json, error::ApiError};
 use crate::{
-    api::users::{self, Change, Users},
+    api::users::{self, Change, UserChanged, Users},
+    config::read_duration,
     env::Env,
     front::Admin,
     probe::probe_each,
-    types::{Grant, Role, User},
+    types::{Grant, Rights, Role, User, UserEdit},
 };
+
+const DAY_SECONDS: u64 = 86_400;
+/// The longest time for which a rotation keeps an old token.
+const KEEP_OLD_MAX: Duration = Duration::from_secs(366 * DAY_SECONDS);
 
 impl From<&User> for users::User {
     fn from(user: &User) -> users::User {
@@ -27,8 +30,15 @@ impl From<&User> for users::User {
             Role::Viewer => users::Role::Viewer,
             Role::Admin => users::Role::Admin,
         };
-        let keyspace = user.keyspace().map(String::from);
-        users::User { name: user.name.clone(), role, read: prefixes(false), write: prefixes(true), keyspace }
+        users::User {
+            name: user.name.clone(),
+            role,
+            read: prefixes(false),
+            write: prefixes(true),
+            keyspace: user.keyspace().map(String::from),
+            backup: user.has_backup_right(),
+            old_tokens_end: user.old_tokens().map(|old| old.end.as_secs()).max(),
+        }
     }
 }
 
@@ -37,36 +47,69 @@ pub(super) async fn show<E: Env>(front: Admin<E>) -> Result<Response, ApiError> 
     Ok(json(StatusCode::OK, &Users { users, error: String::new() }))
 }
 
-/// 200 says that the change is decided, and that this node knows it. Other nodes hear of it within seconds.
+/// 200 says that the change is decided. The answer names the nodes that know it.
 pub(super) async fn change<E: Env>(front: Admin<E>, body: Body) -> Result<Response, ApiError> {
     let change: Change = read_json(&front, body, "the body is not a command").await?;
     let command = <&str>::from(&change);
-    let (name, user) = asked(change).map_err(|why| ApiError::bad("", why))?;
-    front.change_user(name, user).await?;
+    let nodes = match asked(change, front.env.unix_time()).map_err(|why| ApiError::bad("", why))? {
+        Asked::Whole(name, user) => front.change_user(name, user).await?,
+        Asked::Part(name, edit) => front.edit_user(name, edit).await?,
+    };
     probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
-    Ok(done())
+    Ok(json(StatusCode::OK, &UserChanged { error: String::new(), nodes }))
 }
 
-/// The name of a user, and what it is to be; `None` if it is to be removed.
-fn asked(change: Change) -> Result<(String, Option<User>), String> {
-    match change {
-        Change::Remove { name } => Ok((name, None)),
-        Change::Put { name, token_hash, role, read, write, keyspace } => {
+/// A change of the user with this name.
+enum Asked {
+    /// What it is to be; `None` if it is to be removed.
+    Whole(String, Option<User>),
+    Part(String, UserEdit),
+}
+
+fn asked(change: Change, now: Duration) -> Result<Asked, String> {
+    let token = |digits: String| hash(&digits).ok_or("token-sha256: 64 hexadecimal digits are valid");
+    Ok(match change {
+        Change::Remove { name } => Asked::Whole(name, None),
+        Change::Put { name, token_hash, role, read, write, keyspace, backup } => {
             if let Some(wrong) = keyspace.as_ref().filter(|keyspace| !User::is_name(keyspace)) {
                 return Err(format!("the keyspace {wrong:.100?}: {}", User::VALID_NAMES));
             }
-            let token_hash = hash(&token_hash).ok_or("token-sha256: 64 hexadecimal digits are valid")?;
-            let role = match role {
-                users::Role::Client => Role::Client,
-                users::Role::Viewer => Role::Viewer,
-                users::Role::Admin => Role::Admin,
-            };
-            let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
-            let grants = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true)));
-            let grants = grants.chain(keyspace.as_deref().map(Grant::of_keyspace)).collect();
-            Ok((name.clone(), Some(User { name, token_hash, role, grants })))
+            let mut grants = grants(read, write, backup);
+            grants.extend(keyspace.as_deref().map(Grant::of_keyspace));
+            Asked::Whole(name.clone(), Some(User { name, token_hash: token(token_hash)?, role: stored(role), grants }))
         }
+        Change::Rotate { name, token_hash, keep_old } => {
+            let keep_old = read_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
+            if keep_old > KEEP_OLD_MAX {
+                return Err(format!("keep-old: at most {} days are valid", KEEP_OLD_MAX.as_secs() / DAY_SECONDS));
+            }
+            Asked::Part(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
+        }
+        Change::Grant { name, rights } => Asked::Part(name, UserEdit::Grant(some_rights(rights)?)),
+        Change::Revoke { name, rights } => Asked::Part(name, UserEdit::Revoke(some_rights(rights)?)),
+    })
+}
+
+fn some_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, &'static str> {
+    let rights = Rights { role: role.map(stored), grants: grants(read, write, backup) };
+    if rights.role.is_none() && rights.grants.is_empty() {
+        return Err("rights: a role, a prefix to read or write, or backup is needed");
     }
+    Ok(rights)
+}
+
+fn stored(role: users::Role) -> Role {
+    match role {
+        users::Role::Client => Role::Client,
+        users::Role::Viewer => Role::Viewer,
+        users::Role::Admin => Role::Admin,
+    }
+}
+
+fn grants(read: Vec<String>, write: Vec<String>, backup: bool) -> Vec<Grant> {
+    let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
+    let of_keys = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true)));
+    of_keys.chain(backup.then(Grant::of_backups)).collect()
 }
 
 fn hash(digits: &str) -> Option<[u8; 32]> {

@@ -98,6 +98,7 @@ impl Status {
             problems: health.problems.into_iter().map(problem).collect(),
             silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
             hot_keys: diagnosis.hot_keys.iter().map(hot_key).collect(),
+            last_backup: diagnosis.last_backup,
             can_stop: can_stop.transpose()?,
         })
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::ClusterSettings,
-    types::{ReplicaId, Shard, ShardId, StoreId, User},
+    types::{ReplicaId, Shard, ShardId, StoreId, User, UserEdit},
     wire::{MemberInfo, Recovery, StoreInfo, StoreState},
 };
 
@@ -66,6 +66,10 @@ pub enum Command {
     ReplaceMember(ReplicaId),
     /// Every shard has gone on after a restore from snapshots. Since `ClusterVersion::RESTORES`.
     FinishRestore,
+    /// Changes the user of that name. Since `ClusterVersion::USER_EDITS`.
+    EditUser(String, UserEdit),
+    /// A backup was completed at this second since 1970. Since `ClusterVersion::LAST_BACKUP`.
+    NoteBackup(u64),
 }
 
 /// The result of a command.

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use command::{Command, Reply};
 use invariants::Before;
-use rows::MEMBER;
+use rows::{LAST_BACKUP, MEMBER};
 pub(super) use stores::too_old;
 
 use super::{by_store::ByStore, places};
@@ -78,6 +78,8 @@ pub struct MetaMachine {
     restoring: Option<ReplicaId>,
     /// By name.
     users: Vec<User>,
+    /// The end of the last backup, in seconds since 1970.
+    last_backup: Option<u64>,
     /// Shards that never changed, under the store of their only replica.
     new_shards: ByStore,
     /// See [`places::count`].
@@ -121,6 +123,7 @@ impl MetaMachine {
             recoveries: BTreeMap::new(),
             restoring: None,
             users: Vec::new(),
+            last_backup: None,
             new_shards: ByStore::default(),
             places: Vec::new(),
             has_own_settings: false,
@@ -197,6 +200,11 @@ impl MetaMachine {
     /// All users, by name.
     pub fn users(&self) -> &[User] {
         &self.users
+    }
+
+    /// The end of the last backup, in seconds since 1970.
+    pub fn last_backup(&self) -> Option<u64> {
+        self.last_backup
     }
 
     /// Recoveries that no leader of a shard has confirmed yet.
@@ -285,6 +293,12 @@ impl Machine for MetaMachine {
             Command::FinishRestore => self.finish_restore(batch),
             Command::PutUser(user) => self.put_user(user, batch),
             Command::RemoveUser(name) => self.remove_user(&name, batch),
+            Command::EditUser(name, edit) => self.edit_user(&name, edit, batch),
+            // Not the greater of both times: a clock that was far ahead once would silence the alert for good.
+            Command::NoteBackup(time) => {
+                self.last_backup = Some(time);
+                self.put(LAST_BACKUP, 0, &time, batch).map(|()| Reply::Done)
+            }
         }?;
         if !is_frequent {
             self.count_places();

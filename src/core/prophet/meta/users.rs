@@ -3,7 +3,7 @@
 use super::{MetaMachine, Reply, rows::USERS};
 use crate::{
     engine::{Batch, EngineError},
-    types::{Role, User},
+    types::{Role, User, UserEdit},
 };
 
 /// Every node has all users in memory.
@@ -18,7 +18,7 @@ impl MetaMachine {
         }
         let mut users = self.users.clone();
         users.retain(|known| known.name != user.name);
-        if users.iter().any(|known| known.token_hash == user.token_hash) {
+        if users.iter().flat_map(User::token_hashes).any(|hash| hash == user.token_hash) {
             return Ok(Reply::Refused("another user has this token".into()));
         }
         users.push(user);
@@ -26,11 +26,19 @@ impl MetaMachine {
         self.set_users(users, batch)
     }
 
+    pub(super) fn edit_user(&mut self, name: &str, edit: UserEdit, batch: &mut Batch) -> Result<Reply, EngineError> {
+        let Some(user) = self.users.iter().find(|known| known.name == name) else { return Ok(missing(name)) };
+        match user.clone().edited(edit) {
+            Ok(edited) => self.put_user(edited, batch),
+            Err(why) => Ok(Reply::Refused(why)),
+        }
+    }
+
     pub(super) fn remove_user(&mut self, name: &str, batch: &mut Batch) -> Result<Reply, EngineError> {
         let mut users = self.users.clone();
         users.retain(|known| known.name != name);
         if users.len() == self.users.len() {
-            return Ok(Reply::Refused(format!("there is no user {name:?}")));
+            return Ok(missing(name));
         }
         self.set_users(users, batch)
     }
@@ -49,6 +57,10 @@ impl MetaMachine {
     }
 }
 
+fn missing(name: &str) -> Reply {
+    Reply::Refused(format!("there is no user {name:?}"))
+}
+
 fn mistake(user: &User) -> Option<String> {
     let is_named = User::is_name(&user.name);
     if !is_named || user.name == "default" {
@@ -56,6 +68,8 @@ fn mistake(user: &User) -> Option<String> {
         return Some(format!("the name {:?}: {valid}", user.name));
     }
     let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
-    let is_over = is_long || user.grants.len() > GRANTS_MAX;
+    // A user with all its prefixes must still be able to get a new token.
+    let counted = user.grants.len() - user.old_tokens().count() - usize::from(user.has_backup_right());
+    let is_over = is_long || counted > GRANTS_MAX;
     is_over.then(|| format!("{GRANTS_MAX} prefixes of {PREFIX_BYTES_MAX} bytes are valid"))
 }

@@ -7,7 +7,7 @@ use crate::api::{
     Outcome,
     batch::MEDIA_TYPE,
     cluster::{Prophet, Shards, Stores},
-    export::{ExportedMetadata, Page},
+    export::{BackupCommand, ExportedMetadata, Page},
     keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
     keyspaces::Keyspaces,
     operators::{Admin, Explained, Operators},
@@ -19,7 +19,7 @@ use crate::api::{
     top::Top,
     txn::{Transacted, Transaction},
     upgrade::{Upgrade, UpgradeCommand},
-    users::{self, Role, Users},
+    users::{self, Role, UserChanged, Users},
     verify::{Verified, Verify},
     watch::Watch,
 };
@@ -419,11 +419,14 @@ fn settings_and_users(api: &mut Description) {
         read: vec!["prices/".into()],
         write: vec!["orders/".into()],
         keyspace: None,
+        backup: false,
     };
-    api.route("POST /users", "changeUser", "Adds, replaces or removes a user.")
-        .details("The first user must have the role `admin`.")
+    api.route("POST /users", "changeUser", "Adds, replaces or removes a user, or changes its token or its rights.")
+        .details("The first user must have the role `admin`. The answer waits a bounded time for the running nodes.")
+        .needs(Role::Admin)
         .takes(put)
-        .command("The change is decided. Other nodes hear of it within seconds.");
+        .answers::<UserChanged>(200, "The change is decided.")
+        .fails(&[504]);
 }
 
 fn backups(api: &mut Description) {
@@ -436,7 +439,7 @@ fn backups(api: &mut Description) {
             .reaches_etcd_rows()
             .answers::<Page>(200, "A page.")
     }
-    api.group("Backups", "`matrixkv ctl backup` reads these routes.");
+    api.group("Backups", "`matrixkv ctl backup` uses these routes. The right to back up opens them too.");
     let route = api.route("GET /export", "export", "Reads the rows of one shard as of one moment, page by page.");
     export(route.optional("query", "from", text(), "The first key, escaped as in the answers. It chooses the shard."));
     let route = api.route("POST /export", "exportFrom", "Reads such a page from a key that is too long for a URL.");
@@ -444,6 +447,10 @@ fn backups(api: &mut Description) {
     api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
         .needs(Role::Admin)
         .answers::<ExportedMetadata>(200, "The users and settings.");
+    api.route("POST /backups", "noteBackup", "Notes the time of a complete backup, for `/status` and the metrics.")
+        .takes(BackupCommand::Done {})
+        .command("The time is noted.")
+        .answers::<Written>(404, "Some nodes run a build without this route.");
 }
 
 fn node(api: &mut Description) {

@@ -119,7 +119,7 @@ impl<E: Env> CutCoordinator<E> {
                 if self.router.env().now() + wait + pause >= deadline {
                     return Err(Error::new(
                         Cause::Unavailable,
-                        format!("no moment of all shards was found in time: {why}"),
+                        format!("the consistent snapshot of all shards has timed out: {why}"),
                     ));
                 }
                 self.router.env().sleep(wait).await;

@@ -30,7 +30,9 @@ function showStatus(status) {
   problems = status.problems;
   showNodes();
   showShards();
-  at("figures").textContent = `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas}`;
+  const backup = status["last-backup"] ? new Date(1000 * status["last-backup"]).toLocaleString() : "none known";
+  at("figures").textContent =
+    `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas} · last backup: ${backup}`;
   at("problems").replaceChildren(...status.problems.map(problem => {
     const since = problem["since-ms"] === null ? "" : ` (for ${time(problem["since-ms"])})`;
     const parts = make("dl");

@@ -256,6 +256,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Top
             | Request::Telemetry(_)
             | Request::KnowsIssuer(_)
+            | Request::KnowsPolicy(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
             | Request::LongHolds
@@ -314,6 +315,10 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.store, reply_to, poll),
             (Channel::Client, Request::KnowsIssuer(issuer)) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
+            }
+            (Channel::Client, Request::KnowsPolicy(stamp)) => {
+                let response = Response::KnowsPolicy(self.users.knows_policy(stamp));
+                self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Disk(request)) => self.disk_requests.ask(reply_to, request),
             (Channel::Client, Request::Checkup) => self.checkups.ask(reply_to),
@@ -429,6 +434,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::poll(&self.store, ReplyTo::Local(reply), poll),
             Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
+            Request::KnowsPolicy(stamp) => drop(reply.send(Response::KnowsPolicy(self.users.knows_policy(stamp)))),
             Request::Routes => drop(reply.send(self.routes())),
             Request::Disk(request) => self.disk_requests.ask(ReplyTo::Local(reply), request),
             Request::Checkup => self.checkups.ask(ReplyTo::Local(reply)),

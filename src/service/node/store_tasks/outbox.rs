@@ -98,6 +98,7 @@ impl<E: Env> Outbox<E> {
                 let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
                 self.context.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
                 self.context.metrics.disk(capacity, available);
+                self.context.metrics.stored_bytes(stats.stored_bytes);
                 let _ = self.stats_sender.try_send(stats);
                 self.log_elections();
             }

@@ -6,7 +6,10 @@
 //! forget (asserted, check `access`).
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -37,6 +40,8 @@ pub(in crate::node) struct Users<E: Env> {
     access: Arc<Access>,
     /// The decisions of administrators, as Prophet sent them last.
     policy: Mutex<Option<Policy>>,
+    /// The stamp of the policy whose users serve requests. It follows that of `policy` when the disk has the policy.
+    stamp_in_use: AtomicU64,
     /// Held from a question for the policy until its answer is in use, and for each write of the users, so that older
     /// ones never overwrite newer ones.
     question: AsyncMutex<()>,
@@ -45,7 +50,18 @@ pub(in crate::node) struct Users<E: Env> {
 impl<E: Env> Users<E> {
     /// `policy` is that of the data folder.
     pub fn new(context: Arc<Context<E>>, access: Arc<Access>, policy: Option<Policy>) -> Arc<Self> {
-        Arc::new(Users { context, access, policy: Mutex::new(policy), question: AsyncMutex::new(()) })
+        let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.stamp));
+        Arc::new(Users { context, access, policy: Mutex::new(policy), stamp_in_use, question: AsyncMutex::new(()) })
+    }
+
+    /// Whether requests are served by the users of the policy with this stamp, or by later ones. If not, Prophet is
+    /// asked at once.
+    pub fn knows_policy(&self, stamp: u64) -> bool {
+        let knows = self.stamp_in_use.load(Ordering::Acquire) >= stamp;
+        if !knows {
+            self.access.stale.notify_one();
+        }
+        knows
     }
 
     /// The decisions of administrators, if this node has them.
@@ -124,6 +140,7 @@ impl<E: Env> Users<E> {
             self.context.env.observe(&Fact::UsersKnown { hash });
             self.access.learn(users);
         }
+        self.stamp_in_use.store(self.policy().map_or(0, |policy| policy.stamp), Ordering::Release);
         Ok(true)
     }
 

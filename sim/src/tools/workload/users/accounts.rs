@@ -10,13 +10,16 @@ use crate::{check::register::Register, show};
 /// The users that change.
 pub const NAMES: [&str; 3] = ["ann", "ben", "cat"];
 
-/// A user, as one command has put it.
+/// A user, as one command has left it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub token: String,
     pub role: Role,
     pub read: Vec<&'static str>,
     pub write: Vec<&'static str>,
+    pub backs_up: bool,
+    /// The tokens that rotations have kept for longer than the run lasts.
+    pub old_tokens: Vec<String>,
 }
 
 /// The token that a client sends, perhaps with a name.
@@ -38,6 +41,7 @@ pub enum Need {
     Copy(&'static str, &'static str),
     /// The right to write any key at all.
     WriteSome,
+    Backups,
 }
 
 /// The judgement of a node on a request.
@@ -59,8 +63,20 @@ pub struct Accounts {
 }
 
 impl Account {
+    /// A user with no right but those of its role.
+    pub fn new(token: &str, role: Role) -> Account {
+        Account {
+            token: token.into(),
+            role,
+            read: Vec::new(),
+            write: Vec::new(),
+            backs_up: false,
+            old_tokens: Vec::new(),
+        }
+    }
+
     pub fn may_read(&self, key: &str) -> bool {
-        self.may_write(key) || self.read.iter().any(|prefix| key.starts_with(prefix))
+        self.backs_up || self.may_write(key) || self.read.iter().any(|prefix| key.starts_with(prefix))
     }
 
     pub fn may_write(&self, key: &str) -> bool {
@@ -72,7 +88,7 @@ impl Login {
     /// The account, if this login opens it.
     pub fn opens<'a>(&self, account: Option<&'a Account>) -> Option<&'a Account> {
         let is_named = self.name.is_none_or(|name| name == "default" || name == NAMES[self.user]);
-        account.filter(|account| account.token == self.token && is_named)
+        account.filter(|account| (account.token == self.token || account.old_tokens.contains(&self.token)) && is_named)
     }
 
     /// The verdict of a node that knows the user as `account`.
@@ -80,7 +96,8 @@ impl Login {
         let Some(account) = self.opens(account) else { return Verdict::Stranger };
         let is_allowed = match need {
             Need::Role(Role::Client) => true,
-            Need::Role(Role::Viewer) => account.role != Role::Client,
+            Need::Role(Role::Viewer) => account.role != Role::Client || account.backs_up,
+            Need::Backups => account.role == Role::Admin || account.backs_up,
             Need::Role(Role::Admin) => account.role == Role::Admin,
             Need::WriteSome => account.role == Role::Admin || !account.write.is_empty(),
             Need::Read(keys) => keys.iter().all(|key| account.may_read(key)),
@@ -135,7 +152,7 @@ mod tests {
     #[test]
     fn a_node_that_has_refused_a_removed_user_does_not_take_it_again() {
         let at = Duration::from_secs;
-        let account = Account { token: "t".into(), role: Role::Client, read: vec!["a/"], write: vec![] };
+        let account = Account { read: vec!["a/"], ..Account::new("t", Role::Client) };
         let mut accounts = Accounts::new();
         for (second, account) in [(1, Some(account)), (2, None)] {
             let number = accounts.users[0].begin(account, at(second));

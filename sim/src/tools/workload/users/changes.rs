@@ -1,6 +1,7 @@
 //! An administrator adds, changes and removes users while faults go on.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -12,7 +13,10 @@ use matrixkv::{
 };
 use serde_json::{Value, json};
 
-use super::accounts::{Account, Accounts, NAMES};
+use super::{
+    accounts::{Account, Accounts, NAMES},
+    edits,
+};
 use crate::{
     check::{Invariant, register::Fate},
     cluster::{
@@ -25,7 +29,7 @@ use crate::{
 };
 
 /// The prefixes that users may write. Some contain others, and one is a whole key.
-const PREFIXES: [&str; 8] =
+pub(super) const PREFIXES: [&str; 8] =
     ["tenant/", "tenant/a", "tenant/a/", "tenant/a/b/", "tenant/a/x", "tenant/b", "tenant/y", "tenant/\u{e9}"];
 
 /// The longest pause between two changes. A node asks for the users every five seconds.
@@ -47,19 +51,24 @@ pub struct Users {
     accounts: Arc<Mutex<Accounts>>,
 }
 
-pub(super) fn put(name: &str, Account { token, role, read, write }: &Account) -> Call {
-    let hash = hash_digits(token.as_bytes());
-    let body =
-        json!({ "command": "put", "name": name, "token-sha256": hash, "role": role, "read": read, "write": write });
+pub(super) fn put(name: &str, account: &Account) -> Call {
+    let mut body = view(name, account);
+    body["command"] = "put".into();
+    body["token-sha256"] = hash_digits(account.token.as_bytes()).into();
     Call::post("/users", body)
+}
+
+/// A user as `GET /users` shows it, without the end of its old tokens.
+fn view(name: &str, Account { role, read, write, backs_up, .. }: &Account) -> Value {
+    let mut view = json!({ "name": name, "role": role, "read": read, "write": write });
+    if *backs_up {
+        view["backup"] = true.into();
+    }
+    view
 }
 
 pub(super) fn remove(name: &str) -> Call {
     Call::post("/users", json!({ "command": "remove", "name": name }))
-}
-
-fn without_prefixes(token: &str, role: Role) -> Account {
-    Account { token: token.into(), role, read: Vec::new(), write: Vec::new() }
 }
 
 /// The next state of a user. It keeps its token in half of the changes, but a token that was no administrator's never
@@ -73,7 +82,7 @@ fn draw(last: Option<&Account>, new_token: String, rng: &mut Rng) -> Option<Acco
     let mut prefixes = || (0..rng.below(4)).map(|_| pick(rng, &PREFIXES)).collect::<Vec<_>>();
     let (mut read, write) = (prefixes(), prefixes());
     read.extend(rng.chance(0.1).then_some(""));
-    Some(Account { token: kept.map_or(new_token, |last| last.token.clone()), role, read, write })
+    Some(Account { read, write, ..Account::new(kept.map_or(&new_token, |last| &last.token), role) })
 }
 
 impl Users {
@@ -92,13 +101,25 @@ impl Users {
     /// Changes users until `until`.
     pub async fn change_all_the_time(&self, until: Duration) {
         let mut rng = seeded_rng(self.world.knobs().seed, "changes of users");
+        let has_edits = self.world.knobs().all_know(ClusterVersion::USER_EDITS);
+        // An edit with an unknown outcome may arrive after a later command, and leave a state that no command has named.
+        let mut frozen = BTreeSet::new();
         for number in (0..).take_while(|_| self.world.now() < until) {
             let up = self.world.nodes_up();
-            if !up.is_empty() {
-                let user = if number < NAMES.len() { number } else { rng.below(NAMES.len() as u64) as usize };
-                let last = self.accounts().users[user].written().next_back().cloned().flatten();
-                let account = draw(last.as_ref(), format!("token-{number}"), &mut rng);
-                self.change(pick(&mut rng, &up), user, account).await;
+            let user = if number < NAMES.len() { number } else { rng.below(NAMES.len() as u64) as usize };
+            if !up.is_empty() && !frozen.contains(&user) {
+                let (node, name, token) = (pick(&mut rng, &up), NAMES[user], format!("token-{number}"));
+                if let Some(before) = self.certain(user).filter(|_| has_edits && rng.chance(0.6)) {
+                    let (call, after) = edits::draw(name, &before, token, &mut rng);
+                    if self.change(node, user, call, Some(after)).await == Fate::Open {
+                        frozen.insert(user);
+                    }
+                } else {
+                    let last = self.accounts().users[user].written().next_back().cloned().flatten();
+                    let account = draw(last.as_ref(), token, &mut rng);
+                    let call = account.as_ref().map_or_else(|| remove(name), |account| put(name, account));
+                    self.change(node, user, call, account).await;
+                }
                 self.list(pick(&mut rng, &up)).await;
             }
             if number >= NAMES.len() {
@@ -107,9 +128,16 @@ impl Users {
         }
     }
 
-    async fn change(&self, node: usize, user: usize, account: Option<Account>) {
+    /// The state of `user`, if it exists and can have no other one.
+    fn certain(&self, user: usize) -> Option<Account> {
+        let accounts = self.accounts();
+        let mut possible = accounts.users[user].since(self.world.now());
+        possible.next().filter(|_| possible.next().is_none())?.clone()
+    }
+
+    /// Sends a `call` that leaves `user` as `account`.
+    async fn change(&self, node: usize, user: usize, call: Call, account: Option<Account>) -> Fate {
         let (world, began) = (&self.world, self.world.now());
-        let call = account.as_ref().map_or_else(|| remove(NAMES[user]), |account| put(NAMES[user], account));
         let may_be_missing = self.accounts().users[user].since(began).any(Option::is_none);
         let may_exist = self.accounts().users[user].since(began).any(Option::is_some);
         let number = self.accounts().users[user].begin(account.clone(), began);
@@ -124,18 +152,24 @@ impl Users {
         if !is_right {
             self.violation(format!("node{node} answers {call} with {called}"));
         }
-        let Fate::Done(now) = fate else { return };
+        let Fate::Done(now) = fate else { return fate };
         world.record().count("users changed", 1);
         world
             .record()
             .observer
             .reporter()
             .event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
-        // The node answers when it knows the change itself, or at its deadline.
-        if now - began < world.knobs().request_deadline / 2 && !world.may_have_forgotten(node) {
-            let least = accounts.least(node, user, Duration::ZERO);
-            accounts.observe(node, user, least, |known| known == account.as_ref()).expect("the change itself fits");
+        let answer = called.json();
+        let knows = |other: &usize| match answer["nodes"].as_array() {
+            Some(nodes) => nodes.contains(&json!({ "name": format!("node{other}"), "knows": true })),
+            // In an older cluster the node answers when it knows the change itself, or at its deadline.
+            None => *other == node && now - began < world.knobs().request_deadline / 2,
+        };
+        for other in (0..world.knobs().nodes).filter(knows).filter(|other| !world.may_have_forgotten(*other)) {
+            let least = accounts.least(other, user, Duration::ZERO);
+            accounts.observe(other, user, least, |known| known == account.as_ref()).expect("the change itself fits");
         }
+        fate
     }
 
     /// `GET /users` shows each user as it was put. Gives the list.
@@ -144,9 +178,14 @@ impl Users {
         let called = Call::get("/users").to(&self.world, node).await;
         let listed = elements(&called.json()["users"]).to_vec();
         for (name, register) in NAMES.iter().zip(&self.accounts().users).filter(|_| called.status() == Some(200)) {
-            let view = |one: &Account| json!({ "name": name, "role": one.role, "read": one.read, "write": one.write });
-            let shown = listed.iter().find(|user| user["name"] == *name).cloned();
-            if !register.since(began).any(|account| account.as_ref().map(view) == shown) {
+            let mut shown = listed.iter().find(|user| user["name"] == *name).cloned();
+            let has_old_tokens =
+                shown.as_mut().and_then(|user| user.as_object_mut()?.remove("old-tokens-end")).is_some();
+            let is_shown = |account: &Option<Account>| {
+                account.as_ref().map(|one| view(name, one)) == shown
+                    && account.as_ref().is_some_and(|one| !one.old_tokens.is_empty()) == has_old_tokens
+            };
+            if !register.since(began).any(is_shown) {
                 self.violation(format!("{name} was changed, and node{node} answers GET /users with {called}"));
             }
         }
@@ -189,13 +228,17 @@ impl Users {
         if self.world.knobs().all_know(ClusterVersion::RANGES) {
             self.audit_ranges(node).await;
         }
+        if self.world.knobs().all_know(ClusterVersion::USER_EDITS) {
+            self.audit_edits(node).await;
+        }
+        self.audit_monitoring(node).await;
         self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
             self.demand(node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
         }
-        self.demand(node, put("twin", &without_prefixes(TOKEN, Role::Client)), 400).await;
-        self.demand(node, put("viewer", &without_prefixes("console", Role::Viewer)), 200).await;
-        self.demand(node, put(NAME, &without_prefixes(TOKEN, Role::Viewer)), 400).await;
+        self.demand(node, put("twin", &Account::new(TOKEN, Role::Client)), 400).await;
+        self.demand(node, put("viewer", &Account::new("console", Role::Viewer)), 200).await;
+        self.demand(node, put(NAME, &Account::new(TOKEN, Role::Viewer)), 400).await;
         self.demand(node, remove(NAME), 400).await;
         let (world, events) = (&self.world, Call::get("/ui/events"));
         let watching = events.at(world, format!("console@{}", world.http_address(node)), CONSOLE_WITHIN * 3);

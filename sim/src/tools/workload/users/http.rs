@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 27] = [
+const ROUTES: [(&str, &str, Role); 28] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -42,6 +42,7 @@ const ROUTES: [(&str, &str, Role); 27] = [
     ("GET", "/export?bytes=1&from=tenant/b", Role::Admin),
     ("GET", "/export/metadata", Role::Admin),
     ("POST", "/export?bytes=0", Role::Admin),
+    ("POST", "/backups", Role::Admin),
     ("POST", "/import", Role::Client),
     ("POST", "/users", Role::Admin),
     ("POST", "/config", Role::Admin),
@@ -99,8 +100,12 @@ impl Http {
             6..8 => self.scan(tenant, &asking).await,
             _ => {
                 let (method, path, role) = pick(&mut tenant.rng, &ROUTES);
-                // The key of these writes is in the body, which is read only for a user who may write some key.
-                let need = if matches!(path, "/set" | "/import") { Need::WriteSome } else { Need::Role(role) };
+                let need = match path {
+                    // The key of these writes is in the body, which is read only for a user who may write some key.
+                    "/set" | "/import" => Need::WriteSome,
+                    _ if path == "/backups" || path.starts_with("/export") => Need::Backups,
+                    _ => Need::Role(role),
+                };
                 self.judged(tenant, &asking, &Call::new(method, path, ""), &need).await;
             }
         }

@@ -4,7 +4,9 @@
 
 mod accounts;
 mod changes;
+mod edits;
 mod http;
+mod monitoring;
 mod ranges;
 mod redis;
 mod tenant;

@@ -35,7 +35,7 @@ const READABLE: [&str; 4] = ["follow/more/listed", "follow/own/after", "follow/o
 const STEP: Duration = Duration::from_millis(700);
 
 fn account(prefix: &'static str) -> Account {
-    Account { token: NAME.into(), role: Role::Client, read: Vec::new(), write: vec![prefix] }
+    Account { write: vec![prefix], ..Account::new(NAME, Role::Client) }
 }
 
 impl Users {

@@ -1,0 +1,108 @@
+//! Commands that change a part of a user: `rotate`, `grant` and `revoke`. Each comes with the user that it must leave.
+
+use std::time::Duration;
+
+use matrixkv::{
+    front::hash_digits,
+    types::{Rng, Role},
+};
+use serde_json::json;
+
+use super::{
+    accounts::Account,
+    changes::{PREFIXES, Users, put, remove},
+};
+use crate::{
+    cluster::{
+        Cluster, PATIENCE,
+        call::{Call, elements},
+    },
+    knobs::pick,
+};
+
+/// Longer than any run, and than any jump of a clock.
+const FOR_GOOD: &str = "366d";
+/// The limit of docs/security.md.
+const OLD_TOKENS_MAX: usize = 8;
+/// The audit's old token is kept for this time, and must have ended after twice as long.
+const OVERLAP: Duration = Duration::from_secs(1);
+
+fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
+    let hash = hash_digits(token.as_bytes());
+    Call::post("/users", json!({ "command": "rotate", "name": name, "token-sha256": hash, "keep-old": keep_old }))
+}
+
+/// A command about the user `name`, which is `before`, and the user afterwards. No command makes an administrator, since
+/// the clients of other tokens send `FLUSHDB`.
+pub(super) fn draw(name: &str, before: &Account, new_token: String, rng: &mut Rng) -> (Call, Account) {
+    let mut after = before.clone();
+    let change =
+        |command: &str, rights| Call::post("/users", json!({ "command": command, "name": name, "rights": rights }));
+    let call = match rng.below(8) {
+        0 if before.backs_up => {
+            after.backs_up = false;
+            change("revoke", json!({ "backup": true }))
+        }
+        1 if before.role != Role::Client => {
+            after.role = Role::Client;
+            change("revoke", json!({ "role": before.role }))
+        }
+        0..3 if !before.write.is_empty() => {
+            let prefix = pick(rng, &before.write);
+            after.write.retain(|kept| *kept != prefix);
+            change("revoke", json!({ "write": [prefix] }))
+        }
+        0..5 => {
+            let (prefix, backs_up) = (pick(rng, &PREFIXES), rng.chance(0.3));
+            if !after.read.contains(&prefix) {
+                after.read.push(prefix);
+            }
+            after.backs_up |= backs_up;
+            change("grant", json!({ "read": [prefix], "backup": backs_up }))
+        }
+        _ => {
+            let keeps_old = before.old_tokens.len() < OLD_TOKENS_MAX && rng.chance(0.7);
+            after.old_tokens.push(std::mem::replace(&mut after.token, new_token));
+            if !keeps_old {
+                after.old_tokens.clear();
+            }
+            rotate(name, &after.token, if keeps_old { FOR_GOOD } else { "0s" })
+        }
+    };
+    (call, after)
+}
+
+impl Users {
+    /// In a calm cluster all nodes that run take a new token at once, and an old one ends by itself. A user with the
+    /// right to back up can note a backup, which `/status` shows.
+    pub(super) async fn audit_edits(&self, node: usize) {
+        let world = &self.world;
+        self.demand(node, put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }), 200).await;
+        let rotation = rotate("nightly", "new", &format!("{}ms", OVERLAP.as_millis()));
+        let rotated = rotation.to(world, node).await;
+        let knowing = elements(&rotated.json()["nodes"]).iter().filter(|node| node["knows"] == true).count();
+        let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
+        if knowing < nodes.len() {
+            self.violation(format!("{} nodes run, and node{node} answers {rotation} with {rotated}", nodes.len()));
+        }
+        let demand = async |node: usize, token: &str, call: Call, status: u16| {
+            let called = call.at(world, format!("{token}@{}", world.http_address(node)), PATIENCE).await;
+            if called.status() != Some(status) {
+                self.violation(format!(
+                    "node{node} answers {call} for the {token} token with {called} instead of {status}"
+                ));
+            }
+        };
+        for other in nodes {
+            demand(other, "new", Call::get("/metrics"), 200).await;
+        }
+        demand(node, "new", Call::post("/backups", json!({ "command": "done" })), 200).await;
+        let status = Call::get("/status").to(world, node).await;
+        if !status.json()["last-backup"].is_u64() {
+            self.violation(format!("a backup was noted, and node{node} answers GET /status with {status}"));
+        }
+        world.sleep(2 * OVERLAP).await;
+        demand(node, "old", Call::get("/metrics"), 401).await;
+        self.demand(node, remove("nightly"), 200).await;
+    }
+}

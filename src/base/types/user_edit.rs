@@ -1,0 +1,165 @@
+//! Changes of a user that keep the rest of it. Prophet applies them to its own copy, so that two administrators do not
+//! undo each other.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Grant, OldToken, Role, User};
+
+/// Old tokens that one user may have at a time. Every node has them in memory.
+const OLD_TOKENS_MAX: usize = 8;
+
+/// A change of a user. Since [`super::ClusterVersion::USER_EDITS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UserEdit {
+    /// Replaces its token.
+    Rotate {
+        /// SHA-256 of the new token.
+        token_hash: [u8; 32],
+        /// The time since 1970 at the node that took the command.
+        now: Duration,
+        /// All earlier tokens end after this time at the latest.
+        keep_old: Duration,
+    },
+    /// Adds the rights that it lacks.
+    Grant(Rights),
+    /// Takes rights away. It must have each of them.
+    Revoke(Rights),
+}
+
+/// The rights that a command names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    /// A role.
+    pub role: Option<Role>,
+    /// Prefixes, and the right to back up.
+    pub grants: Vec<Grant>,
+}
+
+impl User {
+    /// This user after `edit`, or the reason against that.
+    #[doc(hidden)]
+    pub fn edited(mut self, edit: UserEdit) -> Result<User, String> {
+        match edit {
+            UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,
+            UserEdit::Grant(rights) => self.grant(rights),
+            UserEdit::Revoke(rights) => self.revoke(&rights)?,
+        }
+        Ok(self)
+    }
+
+    fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), String> {
+        let last_end = now.saturating_add(keep_old);
+        let mut kept = Vec::new();
+        for OldToken { hash, end } in self.old_tokens().chain([OldToken { hash: self.token_hash, end: last_end }]) {
+            let end = end.min(last_end);
+            // A command that is repeated finds its token in place.
+            if end > now && hash != token_hash {
+                kept.push(Grant::of_old_token(OldToken { hash, end }));
+            }
+        }
+        if kept.len() > OLD_TOKENS_MAX {
+            return Err(format!(
+                "{} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one ends, or end all with --keep-old 0",
+                self.name
+            ));
+        }
+        self.grants.retain(|grant| grant.old_token().is_none());
+        self.grants.extend(kept);
+        self.token_hash = token_hash;
+        Ok(())
+    }
+
+    fn grant(&mut self, Rights { role, grants }: Rights) {
+        self.role = role.map_or(self.role, |role| role.max(self.role));
+        for grant in grants {
+            if !self.grants.contains(&grant) {
+                self.grants.push(grant);
+            }
+        }
+    }
+
+    fn revoke(&mut self, Rights { role, grants }: &Rights) -> Result<(), String> {
+        // A typing mistake must not look like success, while the right stays.
+        let lacks = |right: &str| {
+            Err(format!("{} was not given {right}; `matrixkv ctl user list` shows its rights", self.name))
+        };
+        if let Some(grant) = grants.iter().find(|grant| !self.grants.contains(grant)) {
+            if grant.is_of_backups() {
+                return lacks("--backup");
+            }
+            let option = if grant.may_write { "--write" } else { "--read" };
+            return lacks(&format!("{option} {:.100?}", String::from_utf8_lossy(&grant.prefix)));
+        }
+        match role {
+            Some(Role::Client) => return Err("every user has the role client; `user remove` takes all away".into()),
+            Some(role) if *role > self.role => return lacks(&format!("--role {role:?}").to_lowercase()),
+            Some(_) => self.role = Role::Client,
+            None => {}
+        }
+        self.grants.retain(|grant| !grants.contains(grant));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prefix(prefix: &'static str, may_write: bool) -> Grant {
+        Grant { prefix: prefix.into(), may_write }
+    }
+
+    fn shop() -> User {
+        User { name: "shop".into(), token_hash: [0; 32], role: Role::Client, grants: vec![prefix("a/", true)] }
+    }
+
+    fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, String> {
+        let [now, keep_old] = [now, keep_old].map(Duration::from_secs);
+        user.edited(UserEdit::Rotate { token_hash: [token; 32], now, keep_old })
+    }
+
+    fn old_ends(user: &User) -> Vec<(u8, u64)> {
+        user.old_tokens().map(|old| (old.hash[0], old.end.as_secs())).collect()
+    }
+
+    #[test]
+    fn a_rotation_keeps_the_rights_and_prolongs_no_old_token() {
+        let first = rotated(shop(), 1, 100, 60).unwrap();
+        assert!(first.has_rights_of(&shop()) && first.key_grants().eq(shop().key_grants()));
+        assert_eq!(rotated(first.clone(), 1, 110, 60).as_ref(), Ok(&first), "a repetition changes nothing");
+        let second = rotated(first, 2, 150, 60).unwrap();
+        assert_eq!(old_ends(&second), [(0, 160), (1, 210)]);
+        assert_eq!(old_ends(&rotated(second.clone(), 3, 170, 10).unwrap()), [(1, 180), (2, 180)]);
+        assert_eq!(old_ends(&rotated(second, 3, 151, 0).unwrap()), []);
+    }
+
+    #[test]
+    fn old_tokens_are_limited_and_can_always_be_ended() {
+        let full = (1..=8).fold(shop(), |user, token| rotated(user, token, 100, 60).unwrap());
+        assert!(rotated(full.clone(), 9, 100, 60).is_err());
+        assert_eq!(old_ends(&rotated(full, 9, 100, 0).unwrap()), []);
+    }
+
+    #[test]
+    fn a_right_that_was_not_given_is_not_revoked() {
+        let rights = |role, grants: &[Grant]| Rights { role, grants: grants.to_vec() };
+        let more = rights(Some(Role::Admin), &[prefix("b/", false), Grant::of_backups()]);
+        let granted = shop().edited(UserEdit::Grant(more.clone())).unwrap();
+        assert_eq!(
+            granted.clone().edited(UserEdit::Grant(rights(Some(Role::Viewer), &more.grants))).as_ref(),
+            Ok(&granted)
+        );
+        assert_eq!(granted.edited(UserEdit::Revoke(more)), Ok(shop()));
+        for missing in [
+            rights(None, &[prefix("a/", true), prefix("a", true)]),
+            rights(None, &[prefix("a/", false)]),
+            rights(None, &[Grant::of_backups()]),
+            rights(Some(Role::Viewer), &[]),
+            rights(Some(Role::Client), &[]),
+        ] {
+            assert!(shop().edited(UserEdit::Revoke(missing.clone())).is_err(), "{missing:?}");
+        }
+    }
+}

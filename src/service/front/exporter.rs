@@ -1,0 +1,88 @@
+//! The requests of a backup, for a caller with the right to make one.
+
+use std::{ops::Deref, time::Duration};
+
+use bytes::Bytes;
+
+use super::Front;
+use crate::{
+    config::ClusterSettings,
+    env::{Env, within},
+    error::{Cause, Error},
+    types::{ClusterVersion, User},
+    wire::{CutId, Exported, HeldView, ProphetRequest},
+};
+
+/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
+const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A caller that may back up.
+pub(crate) struct Exporter<E: Env>(Front<E>);
+
+impl<E: Env> Deref for Exporter<E> {
+    type Target = Front<E>;
+
+    fn deref(&self) -> &Front<E> {
+        &self.0
+    }
+}
+
+/// The users and the settings of a cluster.
+pub(crate) struct ClusterMetadata {
+    pub users: Vec<User>,
+    pub settings: ClusterSettings,
+    /// Whether Prophet has just said so. Otherwise they are as this node has heard them last.
+    pub is_fresh: bool,
+}
+
+impl<E: Env> Exporter<E> {
+    /// Refuses a caller without the right.
+    pub fn new(front: Front<E>) -> Result<Exporter<E>, Error> {
+        front.caller.demand_backups()?;
+        Ok(Exporter(front))
+    }
+
+    /// A page of the shard that has `from`, from a view of that shard or from a cut of all shards.
+    pub async fn export_page(
+        &self,
+        from: Bytes,
+        view: Option<HeldView>,
+        cut: Option<CutId>,
+        bytes_max: u32,
+    ) -> Result<Exported, Error> {
+        if from.is_empty() && view.is_none() {
+            self.audit(&"export all keys");
+        }
+        match cut {
+            Some(cut) => self.export_in(cut, from, bytes_max).await,
+            None => self.export(from, view, bytes_max).await,
+        }
+    }
+
+    /// It needs no Prophet, since a backup matters most when a part of the cluster is lost.
+    pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
+        let asking = async { (self.router.users().await, self.router.settings().await) };
+        let (users, settings, is_fresh) = match within(&self.env, PROPHET_PATIENCE, asking).await {
+            Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
+            _ => (self.access.users(), self.router.known_settings(), false),
+        };
+        let Some((users, settings)) = users.zip(settings) else {
+            return Err(Error::new(
+                Cause::NoProphet,
+                "Prophet does not answer, and this node has not heard the settings",
+            ));
+        };
+        Ok(ClusterMetadata { users, settings, is_fresh })
+    }
+
+    /// Notes that a backup has just been completed.
+    pub async fn note_backup(&self) -> Result<(), Error> {
+        self.router.demand_version(ClusterVersion::LAST_BACKUP)?;
+        self.audit(&"note a complete backup");
+        let time = self.env.unix_time().as_secs();
+        self.router.command_prophet(ProphetRequest::NoteBackup(time)).await?;
+        // Prophet's leader shows it only after its next survey.
+        self.metrics.last_backup(time);
+        Ok(())
+    }
+}

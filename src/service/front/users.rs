@@ -1,0 +1,143 @@
+//! An administrator's changes of users. Each waits a bounded time until the running nodes know it, so that a client can
+//! use its new token at once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+
+use super::Admin;
+use crate::{
+    api::{keyspaces::Keyspace, users::NodeKnowledge},
+    env::{Channel, Env, within},
+    error::Error,
+    etcd_layer::rows,
+    probe::probe,
+    types::{ClusterVersion, Instant, StoreId, User, UserEdit},
+    wire::{ProphetRequest, Request, Response},
+};
+
+/// The interval at which a node is asked whether it knows of a change.
+const POLL: Duration = Duration::from_millis(20);
+/// The time for one such answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl<E: Env> Admin<E> {
+    pub async fn users(&self) -> Result<Vec<User>, Error> {
+        Ok(self.router.users().await?.unwrap_or_default())
+    }
+
+    /// Puts or removes the user `name`. Gives the nodes, each with whether it knows that by now; none in a cluster with
+    /// older builds, where only this node is waited for.
+    pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
+        let deadline = self.env.now() + self.limits.request_deadline;
+        if let Some(user) = &user {
+            // An older build would take the mark of that right for a prefix.
+            if user.has_backup_right() {
+                self.router.demand_version(ClusterVersion::USER_EDITS)?;
+            }
+            self.check_keyspace(user).await?;
+        }
+        self.audit(&format!("{} the user {name}", if user.is_some() { "put" } else { "remove" }));
+        let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
+        self.router.command_prophet(request).await?;
+        if self.router.knows(ClusterVersion::USER_EDITS) {
+            return Ok(self.spread_users(deadline).await);
+        }
+        self.access.stale.notify_one();
+        let known = async {
+            while !self.access.knows(&name, user.as_ref()) {
+                self.env.sleep(POLL).await;
+            }
+        };
+        within(&self.env, self.limits.request_deadline, known).await;
+        Ok(Vec::new())
+    }
+
+    /// Changes a part of the user `name`, and gives the nodes as [`Self::change_user`] does.
+    pub async fn edit_user(&self, name: String, edit: UserEdit) -> Result<Vec<NodeKnowledge>, Error> {
+        let deadline = self.env.now() + self.limits.request_deadline;
+        self.router.demand_version(ClusterVersion::USER_EDITS)?;
+        let action = match edit {
+            UserEdit::Rotate { .. } => "rotate the token of",
+            UserEdit::Grant(_) => "grant rights to",
+            UserEdit::Revoke(_) => "revoke rights of",
+        };
+        self.audit(&format!("{action} the user {name}"));
+        self.router.command_prophet(ProphetRequest::EditUser(name, edit)).await?;
+        Ok(self.spread_users(deadline).await)
+    }
+
+    /// Lets all nodes fetch the users, and waits for them until `deadline`.
+    async fn spread_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
+        let left = || deadline.since(self.env.now());
+        self.access.stale.notify_one();
+        let stamp = async {
+            // The address book may lack a node that has just joined.
+            self.router.status().await;
+            loop {
+                if let Ok(stamp) = self.router.policy_stamp().await {
+                    return stamp;
+                }
+                self.env.sleep(POLL).await;
+            }
+        };
+        let stamp = within(&self.env, left(), stamp).await;
+        // By their addresses, since a node with a new data folder answers in place of its old store.
+        let mut nodes = BTreeMap::new();
+        for store in self.router.address_book().stores.values().filter(|store| !store.state.is_gone()) {
+            nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
+        }
+        let answers = nodes.into_iter().map(async |(address, (store, name))| {
+            let knows = match stamp {
+                Some(stamp) => within(&self.env, left(), self.await_policy(store, &address, stamp)).await == Some(true),
+                None => false,
+            };
+            probe!(Users, !knows, "a change of the users is answered before all nodes know it");
+            NodeKnowledge { name, knows }
+        });
+        join_all(answers).await
+    }
+
+    /// Waits until the node at `address` has the policy with this stamp. False if it does not run.
+    async fn await_policy(&self, store: StoreId, address: &str, stamp: u64) -> bool {
+        let rpc = self.router.rpc();
+        loop {
+            match rpc.call(Channel::Client, address, Request::KnowsPolicy(stamp), rpc.patience(ANSWER_TIMEOUT)).await {
+                Ok(Response::KnowsPolicy(true)) => return true,
+                Err(_) if self.router.is_silent(store) => return false,
+                _ => self.env.sleep(POLL).await,
+            }
+        }
+    }
+
+    /// Refuses a user that would gain or lose a shared keyspace of etcd's API without the command saying so.
+    async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
+        if user.keyspace().is_some() {
+            return self.router.demand_version(ClusterVersion::SHARED_KEYSPACES);
+        }
+        if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
+            return Ok(());
+        }
+        let (name, users) = (&user.name, self.users().await?);
+        if let Some(known) = users.iter().find(|known| known.name == *name) {
+            return match known.keyspace().filter(|keyspace| keyspace != name) {
+                None => Ok(()),
+                Some(keyspace) => Err(Error::invalid(format!(
+                    "{name} has the keyspace {keyspace}: keep it with --keyspace {keyspace}, or leave it with --keyspace {name}"
+                ))),
+            };
+        }
+        let sharer_of = |keyspace: &str| users.iter().find(|other| other.keyspace() == Some(keyspace));
+        let mut sharer = sharer_of(name);
+        if let Some(of_default) = sharer_of(Keyspace::DEFAULT)
+            && self.router.get(rows::default_owner()).await?.is_some_and(|owner| owner == *name)
+        {
+            sharer = Some(of_default);
+        }
+        sharer.map_or(Ok(()), |User { name: other, .. }| {
+            Err(Error::invalid(format!(
+                "{other} uses the keyspace of {name}: add {name} with --keyspace {name} to share it"
+            )))
+        })
+    }
+}
