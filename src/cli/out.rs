@@ -30,6 +30,16 @@ pub fn line(message: Arguments) {
     }
 }
 
+/// As [`line()`], for the result of a command. In JSON the object has these `fields` beside the message.
+pub(super) fn result(message: &str, mut fields: serde_json::Value) {
+    if is_json() {
+        fields["message"] = message.into();
+        print(fields);
+    } else {
+        print(message);
+    }
+}
+
 /// Prints a line. Callers escape the TABs and line ends within keys and values.
 pub fn print(line: impl Display) {
     try_print(line).unwrap_or_else(|error| exit(&error));

@@ -191,7 +191,7 @@ fn shards_have_lost_their_majority() {
     assert!(!done(&nodes[0], &["stores"]).contains("lost"), "the dead store is not given up either");
     let empty = empty.kill();
     assert_output(ask_for(&nodes[0], ask), 1, "go on with the data of one replica");
-    assert_output(ask_for(&nodes[0], ask), 1, "those that read or wrote a key from \"\" to ");
+    assert_output(ask_for(&nodes[0], ask), 1, "those that read or wrote a key ");
     within("they count as silent", || crate::stores::silent(&nodes[0]) == 2);
     assert_output(ask_for(&nodes[0], recover), 0, "every shard can be read and written");
     for n in 0..40 {

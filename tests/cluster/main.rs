@@ -14,6 +14,7 @@ mod batches;
 mod bodies;
 mod bulk;
 mod certificates;
+mod chores;
 mod conditions;
 mod configured;
 mod ctl;

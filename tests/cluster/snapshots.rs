@@ -85,7 +85,7 @@ fn one_snapshot_goes_on_only_when_its_loss_is_accepted() {
     node.wait_for_log("no answer from");
     assert!(ctl(&node, &["status"]).1.contains("ctl restored --without"));
     let (code, out, _) = ctl(&node, &["restored", "--without", &plans[1].host, "--without", &plans[2].host]);
-    assert!(code != 0 && out.contains("the keys from \"\" to \"\" may lack writes"), "{code}: {out}");
+    assert!(code != 0 && out.contains("the keys from the first to the last may lack writes"), "{code}: {out}");
     done(&node, &["restored", "--accept-loss"]);
     done(&node, &["restored", "--accept-loss", "--without", &plans[1].host]);
     within("it serves", || node.reads(&plans[0].host, "v"));

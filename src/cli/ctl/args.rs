@@ -7,6 +7,9 @@ use clap::{Args, Command, Subcommand, ValueEnum};
 use super::{backup::BackupArgs, etcd::EtcdCommand, help, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
 use crate::cli::values;
 
+/// Sets the options of all commands apart from those of one.
+const GLOBAL: &str = "Options of all commands";
+
 /// The options of `ctl`.
 #[derive(Debug, Args)]
 #[command(help_template = help::template(&CtlCommand::augment_subcommands(Command::new("ctl"))))]
@@ -16,22 +19,22 @@ use crate::cli::values;
 pub struct CtlArgs {
     /// Comma-separated HTTP addresses or URLs of nodes; the first reachable one is used. The default is the node on
     /// this machine or in this container
-    #[arg(long, global = true, env = "MATRIXKV_NODES", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_NODES", value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub node: Vec<String>,
     /// CA certificate of the cluster, in PEM, if the nodes use TLS
-    #[arg(long, global = true, env = "MATRIXKV_CA", value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Client certificate, if the nodes require one
-    #[arg(long, global = true, env = "MATRIXKV_CERT", value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
     /// Private key of this certificate
-    #[arg(long = "key", global = true, env = "MATRIXKV_KEY", value_name = "FILE")]
+    #[arg(long = "key", global = true, help_heading = GLOBAL, env = "MATRIXKV_KEY", value_name = "FILE")]
     pub private_key: Option<PathBuf>,
     /// Token of a user, once the cluster has users; file:PATH reads it from a file
-    #[arg(long, global = true, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// Print text, or one JSON object for each line
-    #[arg(short, long, global = true, value_enum, default_value_t)]
+    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, default_value_t)]
     pub output: Output,
     /// The command.
     #[command(subcommand)]
@@ -222,10 +225,10 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 20.0)]
         even: f64,
         /// Seconds during which nothing may move
-        #[arg(long, default_value_t = 10)]
+        #[arg(long, default_value_t = 10, value_parser = values::seconds)]
         calm: u64,
         /// Seconds to wait for the start of that quiet period
-        #[arg(long, default_value_t = 600)]
+        #[arg(long, default_value_t = 600, value_parser = values::seconds)]
         wait: u64,
     },
     /// Write and read random keys, and say how long that takes, also while shards are split. Leaves its keys behind.

@@ -4,15 +4,19 @@ use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use indicatif::BinaryBytes;
+use serde_json::json;
 
 use super::{
-    End, file,
+    End, ask, daily, file, reason,
+    show::json,
     storage::{Storages, place},
-    usage,
+    usage, waiting,
 };
 use crate::{
+    api::export::BackupCommand,
     backup::{Backup, Copied, Moments, Pace, Place, Progress, Storage, back_up_since},
-    cli::out::print_line,
+    cli::out::{self, print_line},
+    client::http::Answer,
     env::Env,
     http::export::BYTES_MAX,
     text::printable,
@@ -41,6 +45,9 @@ pub struct BackupArgs {
     /// With --keep, make up to M increments after each full backup
     #[arg(long, value_name = "M", requires = "keep", value_parser = clap::value_parser!(u32).range(0..500))]
     pub(super) increments: Option<u32>,
+    /// Wait for this time of day in UTC first. In a container that always restarts, this makes a backup every day
+    #[arg(long, value_name = "HH:MM", requires = "keep", value_parser = daily::time_of_day)]
+    pub(super) at: Option<u64>,
     /// Only check the files of the backup in DIR and of its chain, without a cluster; exit code 1 if one is damaged
     #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
     pub(super) verify: bool,
@@ -75,9 +82,22 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
             return verify(&storages, &args);
         }
         let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
-        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await
+        copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await?;
+        note_completion(env, nodes).await;
+        Ok(())
     };
     done.await.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+/// Tells the cluster of a complete backup, for its metric and its console. A failure takes nothing from the backup.
+pub(super) async fn note_completion<E: Env>(env: &E, nodes: &[String]) {
+    let why = match ask(env, nodes, "POST", "/backups", json(BackupCommand::Done {}).as_bytes()).await {
+        // An older cluster keeps no such time.
+        Ok(Answer { status: 200 | 404, .. }) => return,
+        Ok(Answer { status, body, .. }) => reason(status, &body),
+        Err(error) => error.to_string(),
+    };
+    eprintln!("matrixkv: warning: the backup is complete, but the cluster may not have noted its time: {why}");
 }
 
 fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
@@ -85,7 +105,12 @@ fn verify(storages: &Storages, args: &BackupArgs) -> Result<(), String> {
     backup.verify()?;
     backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
     let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
-    print_line!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
+    let message = format!("the backup is sound, and has {} keys in {}", backup.keys(), folders.join(" + "));
+    let consistent = backup.is_of_one_moment();
+    out::result(
+        &message,
+        json!({ "sound": true, "keys": backup.keys(), "consistent": consistent, "folders": folders }),
+    );
     print_keyspaces(&backup);
     Ok(())
 }
@@ -100,9 +125,15 @@ pub(super) async fn copy<E: Env>(
 ) -> Result<(), String> {
     let bar = file::spinner("copying");
     let began = env.now();
+    let mut lines = waiting::Progress::new(began);
     let on_progress = |progress: Progress<'_>| match progress {
         Progress::File(backup) => {
-            bar.set_message(format!("{} keys of {} shards are copied", backup.rows, backup.shards()));
+            let state = format!("{} keys of {} shards are copied", backup.rows, backup.shards());
+            // A log gets lines in place of the spinner.
+            if bar.is_hidden() {
+                lines.report(env.now(), &state);
+            }
+            bar.set_message(state);
             bar.tick();
         }
         Progress::Note(note) => bar.suspend(|| eprintln!("matrixkv: {note}")),
@@ -118,8 +149,13 @@ pub(super) async fn copy<E: Env>(
     let increment = since.map_or_else(String::new, |base| {
         format!(", as {} of changes since {}", BinaryBytes(backup.bytes), shown(base))
     });
-    let bytes = BinaryBytes(bytes);
-    print_line!("{rows} keys of {shards} shards are in {} ({bytes} in {took:.1?}){increment}", folder.display());
+    let (folder, read) = (folder.display().to_string(), BinaryBytes(bytes));
+    let message = format!("{rows} keys of {shards} shards are in {folder} ({read} in {took:.1?}){increment}");
+    let fields = json!({
+        "folder": folder, "keys": rows, "shards": shards, "bytes": backup.bytes, "seconds": took.as_secs_f64(),
+        "consistent": backup.is_of_one_moment(),
+    });
+    out::result(&message, fields);
     print_keyspaces(&backup);
     Ok(())
 }

@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use serde::de::DeserializeOwned;
 
 use super::{
-    ask, decode, reason,
     show::{json, word},
+    waiting::{Unseen, look},
 };
 use crate::{
     api::{
@@ -14,7 +14,6 @@ use crate::{
         operators::Explained,
         status::Status,
     },
-    client::http::Answer,
     env::Env,
 };
 
@@ -67,7 +66,7 @@ impl fmt::Display for Goal {
             Goal::Merged { key } => write!(f, "the shards are merged at {key:?}"),
             Goal::State { store, state } => write!(f, "{store} is {}", word(state)),
             Goal::Served => write!(f, "every shard can be read and written"),
-            Goal::NoMember { name, .. } => write!(f, "{name} is no member of Prophet"),
+            Goal::NoMember { name, .. } => write!(f, "{name} is removed from Prophet"),
         }
     }
 }
@@ -103,18 +102,18 @@ pub(super) struct Asker<'a, E: Env> {
 
 impl<E: Env> Asker<'_, E> {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        match ask(self.env, self.nodes, "GET", path, &[]).await {
-            Ok(Answer { status: 200, body, .. }) => decode(&body),
-            Ok(Answer { status, body, .. }) => Err(reason(status, &body)),
-            Err(error) => Err(error.to_string()),
-        }
+        self.look(path).await.map_err(|unseen| unseen.why)
+    }
+
+    async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<T, Unseen> {
+        look(self.env, self.nodes, path).await
     }
 
     /// `None` if the goal is reached, otherwise the present state.
-    pub async fn reached(&self, goal: &Goal) -> Result<Option<String>, String> {
+    pub async fn reached(&self, goal: &Goal) -> Result<Option<String>, Unseen> {
         match goal {
             Goal::Begins { key } => {
-                let known: Shards = self.get("/shards").await?;
+                let known: Shards = self.look("/shards").await?;
                 let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
@@ -123,7 +122,7 @@ impl<E: Env> Asker<'_, E> {
                 Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
             }
             Goal::Merged { key } => {
-                let known: Shards = self.get("/shards").await?;
+                let known: Shards = self.look("/shards").await?;
                 let is_merged = !has_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
@@ -143,18 +142,18 @@ impl<E: Env> Asker<'_, E> {
             }
             Goal::Empty { store } => self.emptied(store).await,
             Goal::NoMember { member, name } => {
-                let Prophet { members, .. } = self.get("/prophet").await?;
+                let Prophet { members, .. } = self.look("/prophet").await?;
                 Ok(members
                     .iter()
                     .any(|known| known.id == *member)
                     .then(|| format!("{name} is still a member of Prophet")))
             }
             Goal::Served => {
-                if has_gap(&self.get("/shards").await?) {
+                if has_gap(&self.look("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
                 let Status { shards_unavailable: unavailable, shards_leaderless: leaderless, .. } =
-                    self.get("/status").await?;
+                    self.look("/status").await?;
                 let is_served = (unavailable, leaderless) == (0, 0);
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
@@ -165,13 +164,15 @@ impl<E: Env> Asker<'_, E> {
         }
     }
 
-    async fn emptied(&self, store: &Store) -> Result<Option<String>, String> {
+    async fn emptied(&self, store: &Store) -> Result<Option<String>, Unseen> {
         let held = self.shards_on(store).await?.len();
         if held > 0 {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
         // No shard has a replica there any more. The store's heartbeats show replicas that it has not destroyed yet.
-        let is_heard = |info: &cluster::Store| info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down;
+        let is_heard = |info: &cluster::Store| {
+            info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
+        };
         let own = self.info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
@@ -182,28 +183,28 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// The first shard without a leader.
-    pub async fn leaderless(&self) -> Result<Option<u64>, String> {
-        let known: Shards = self.get("/shards").await?;
+    pub async fn leaderless(&self) -> Result<Option<u64>, Unseen> {
+        let known: Shards = self.look("/shards").await?;
         let is_led = |shard: &Shard| shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leader);
         Ok(known.all().iter().find(|shard| !is_led(shard)).map(|shard| shard.shard_id))
     }
 
     /// The shards with a replica on that store.
-    pub async fn shards_on(&self, store: &Store) -> Result<Vec<u64>, String> {
-        let known: Shards = self.get("/shards").await?;
+    pub async fn shards_on(&self, store: &Store) -> Result<Vec<u64>, Unseen> {
+        let known: Shards = self.look("/shards").await?;
         let is_held = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.store_id == store.id);
         Ok(known.all().iter().filter(is_held).map(|shard| shard.shard_id).collect())
     }
 
     /// The store in `/stores`.
-    async fn info(&self, store: &Store) -> Result<Option<cluster::Store>, String> {
-        let Stores { stores, .. } = self.get("/stores").await?;
+    async fn info(&self, store: &Store) -> Result<Option<cluster::Store>, Unseen> {
+        let Stores { stores, .. } = self.look("/stores").await?;
         Ok(stores.into_iter().find(|info| info.store_id == store.id))
     }
 
-    async fn replica(&self, shard: u64, store: &Store) -> Result<Option<Replica>, String> {
-        let known: Shards = self.get("/shards").await?;
-        let found = known.find(shard).ok_or(format!("there is no shard {shard}"))?;
+    async fn replica(&self, shard: u64, store: &Store) -> Result<Option<Replica>, Unseen> {
+        let known: Shards = self.look("/shards").await?;
+        let found = known.find(shard).ok_or_else(|| Unseen::for_now(format!("there is no shard {shard}")))?;
         Ok(found.replicas.iter().find(|replica| replica.store_id == store.id).cloned())
     }
 }

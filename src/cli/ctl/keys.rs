@@ -43,6 +43,7 @@ const VALUE_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Write a key; exit code 1 if a condition does not hold
+    #[command(alias = "put")]
     Set {
         /// The key.
         key: String,

@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod bench;
 mod csv;
+mod daily;
 mod etcd;
 mod file;
 mod goal;
@@ -36,6 +37,7 @@ mod txn;
 mod upgrade;
 mod user;
 mod verify;
+mod waiting;
 mod watch;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -119,6 +121,10 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
 fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
     let tls = tls(ca, cert, key)?;
+    // The token is read after the wait, since its file may be replaced meanwhile.
+    if let CtlCommand::BackupWith(BackupArgs { at: Some(time), .. }) = &args.command {
+        daily::wait_until(*time);
+    }
     let token = args.token.as_deref().map(values::token).transpose()?;
     // A comma may end the list. A list of nothing is refused, or an unset variable would name the node on this machine.
     let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
@@ -132,6 +138,16 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
         let mut nodes = if given.is_empty() && needs_node { vec![own_node(&env).await] } else { given };
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
+        }
+        let waits_for_nodes = matches!(
+            args.command,
+            CtlCommand::Settled { .. } | CtlCommand::BackupWith(_) | CtlCommand::Restored { .. }
+        );
+        if needs_node
+            && waits_for_nodes
+            && let Some(why) = waiting::refused_handshake(&env, &nodes).await
+        {
+            return operate::refused(&why);
         }
         // The runtime polls a future from several places, and each would get its own copy of all commands.
         let command: std::pin::Pin<Box<dyn Future<Output = End>>> = Box::pin(run(&env, &nodes, args.command));
@@ -218,7 +234,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Drain { store, wait } => {
             let order = |store: Store| (Admin::Drain { store: store.id }, Goal::Empty { store });
             let end = wait.asker(env, nodes).about_store(&store, order).await;
-            if let (End::Done, Ok(status)) = (&end, settled::get(env, nodes, "/status").await) {
+            if let (End::Done, Ok(status)) = (&end, waiting::look(env, nodes, "/status").await) {
                 show::zones(&status).for_each(|notice| eprintln!("{notice}"));
             }
             end

@@ -8,6 +8,7 @@ use super::{
     goal::{Asker, Goal, Store},
     print_done, reason,
     show::json,
+    waiting::{Progress, Unseen},
 };
 use crate::{
     api::{
@@ -104,6 +105,7 @@ impl<E: Env> Asker<'_, E> {
     /// `POST /operators`, then waits until `goal` is reached.
     async fn command(&self, command: Admin, goal: Goal) -> End {
         let (body, deadline) = (json(command), self.env.now() + self.patience);
+        let mut progress = Progress::new(self.env.now());
         loop {
             let was_reached = self.is_reached(&goal).await;
             let began = self.env.now();
@@ -111,7 +113,8 @@ impl<E: Env> Asker<'_, E> {
             let delivery = match asked {
                 Ok(Answer { status: 200, .. }) => Delivery::Decided,
                 // Prophet has no leader, or a new one that does not know enough yet.
-                Ok(Answer { status: 503, .. }) if began < deadline => {
+                Ok(Answer { status: 503, body, .. }) if began < deadline => {
+                    progress.report(self.env.now(), &reason(503, &body));
                     self.env.sleep(PAUSE).await;
                     continue;
                 }
@@ -157,9 +160,13 @@ impl<E: Env> Asker<'_, E> {
     pub async fn set_setting(&self, key: &str, value: &str) -> End {
         let body = json(settings::Change { key: key.into(), value: value.into() });
         let deadline = self.env.now() + self.patience;
+        let mut progress = Progress::new(self.env.now());
         loop {
             match ask(self.env, self.nodes, "POST", "/config", body.as_bytes()).await {
-                Ok(Answer { status: 503, .. }) if self.env.now() < deadline => self.env.sleep(PAUSE).await,
+                Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
+                    progress.report(self.env.now(), &reason(503, &body));
+                    self.env.sleep(PAUSE).await;
+                }
                 answer => return print_done(answer, format!("{key} is {value}")),
             }
         }
@@ -219,6 +226,7 @@ impl<E: Env> Asker<'_, E> {
     /// Waits until `goal` is reached, or gives up.
     async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> Looked {
         let mut failures = 0;
+        let mut progress = Progress::new(began);
         loop {
             let why = match self.reached(goal).await {
                 Ok(None) => {
@@ -256,21 +264,26 @@ impl<E: Env> Asker<'_, E> {
                         },
                     }
                 }
-                Err(error) => {
+                Err(Unseen { why, is_final: true }) => {
+                    eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {why}");
+                    return Looked::End(End::Unknown);
+                }
+                Err(Unseen { why, .. }) => {
                     if let Some(shard) = goal.shard()
                         && self.is_gone(shard).await
                     {
                         return Looked::End(missing(&format!("shard {shard} was merged into the one before it")));
                     }
                     failures += 1;
-                    error
+                    why
                 }
             };
             if self.env.now() >= deadline || failures > FAILURES_MAX {
-                eprintln!("matrixkv: not done after {:?}: {why}", self.patience);
+                eprintln!("matrixkv: not done after {}s: {why}", self.env.now().since(began).as_secs());
                 self.print_reason(goal).await;
                 return Looked::End(End::NotDone);
             }
+            progress.report(self.env.now(), &why);
             self.env.sleep(PAUSE).await;
         }
     }

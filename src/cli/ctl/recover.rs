@@ -262,7 +262,12 @@ pub(super) fn keys_of(range: &Range) -> KeyRange {
 
 pub(super) fn span(keys: &KeyRange) -> String {
     let [start, end] = [&keys.start, &keys.end].map(|key| json(String::from_utf8_lossy(key)));
-    format!("from {start} to {end}")
+    match (keys.start.is_empty(), keys.end.is_empty()) {
+        (true, true) => "from the first to the last".into(),
+        (true, false) => format!("before {end}"),
+        (false, true) => format!("from {start} on"),
+        (false, false) => format!("from {start} to {end}"),
+    }
 }
 
 fn print_silent(name: &str) {

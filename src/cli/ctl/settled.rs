@@ -7,8 +7,13 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
-use super::{End, ask};
+use super::{
+    End,
+    operate::refused,
+    waiting::{Progress, Unseen, look as get},
+};
 use crate::{
     api::{
         cluster::{ReplicaRole, Shard, Shards, Store, StoreState, Stores},
@@ -16,8 +21,7 @@ use crate::{
         settings::Settings,
         status::{Problem, Severity, Status},
     },
-    cli::out::print_line,
-    client::http::Answer,
+    cli::out,
     env::Env,
     health::REDUNDANT,
     types::Instant,
@@ -52,43 +56,62 @@ struct Look {
     wrong: Option<String>,
 }
 
+/// The beginning of a time in which nothing has moved.
+struct Calm {
+    since: Instant,
+    begun: u64,
+    shards: usize,
+}
+
 pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -> End {
     let began = env.now();
-    let mut since: Option<(Instant, u64, usize)> = None;
+    let mut progress = Progress::new(began);
+    let mut calm = None;
     loop {
         let now = env.now();
         let wrong = match look(env, nodes, demand).await {
-            Ok(Look { wrong: Some(why), .. }) | Err(why) => Some(why),
-            Ok(Look { shards, stores, begun, .. }) => {
-                let (from, before, shards_before) = *since.get_or_insert((now, begun, shards));
+            Err(Unseen { why, is_final: true }) => return refused(&why),
+            Ok(Look { wrong: Some(why), .. }) | Err(Unseen { why, .. }) => Some(why),
+            Ok(look) => {
+                let calm = calm.get_or_insert(Calm { since: now, begun: look.begun, shards: look.shards });
                 // A merge is no operator.
-                match begun == before && shards >= shards_before {
-                    true if now.since(from) >= demand.calm => {
-                        let took = from.since(began).as_secs_f64();
-                        print_line!(
-                            "{shards} shards on {stores} stores, fully replicated and balanced after {took:.1}s and {begun} operators; \
-                             then nothing moved for {:.0?}",
-                            now.since(from)
-                        );
-                        return End::Done;
-                    }
-                    true => None,
-                    false => Some("something moved".into()),
+                if look.begun != calm.begun || look.shards < calm.shards {
+                    Some("something moved".into())
+                } else if now.since(calm.since) >= demand.calm {
+                    report(&look, calm.since.since(began), now.since(calm.since));
+                    return End::Done;
+                } else {
+                    progress.report(now, &format!("all is well, and nothing may move for {:?}", demand.calm));
+                    None
                 }
             }
         };
         if let Some(why) = wrong {
-            since = None;
+            calm = None;
             if now.since(began) > demand.patience {
-                eprintln!("matrixkv: not settled after {:?}: {why}", demand.patience);
-                return End::NotDone;
+                return refused(&format!("not settled after {:?}: {why}", demand.patience));
             }
+            progress.report(now, &why);
         }
         env.sleep(PAUSE).await;
     }
 }
 
-async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look, String> {
+fn report(Look { shards, stores, begun, .. }: &Look, took: Duration, calm: Duration) {
+    let count = |count: &usize, noun: &str| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
+    let message = format!(
+        "{} on {}, fully replicated and balanced after {:.1}s; then nothing moved for {calm:.0?}",
+        count(shards, "shard"),
+        count(stores, "store"),
+        took.as_secs_f64()
+    );
+    out::result(
+        &message,
+        json!({ "shards": shards, "stores": stores, "operators": begun, "seconds": took.as_secs_f64() }),
+    );
+}
+
+async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look, Unseen> {
     let shards: Shards = get(env, nodes, "/shards").await?;
     let stores: Stores = get(env, nodes, "/stores").await?;
     let operators: Operators = get(env, nodes, "/operators").await?;
@@ -114,16 +137,6 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
 /// The replicas that a cluster wants, or one on each of its stores if those are fewer and can still lose one.
 fn attainable(wanted: usize, stores: usize) -> usize {
     wanted.min(stores.max(REDUNDANT))
-}
-
-pub(super) async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
-    match ask(env, nodes, "GET", path, &[]).await {
-        Ok(Answer { status: 200, body, .. }) => {
-            serde_json::from_slice(&body).map_err(|error| format!("{path}: {error}"))
-        }
-        Ok(Answer { status, .. }) => Err(format!("{path} is answered with {status}")),
-        Err(error) => Err(error.to_string()),
-    }
 }
 
 /// An administrator who waits for fewer replicas than the cluster wants knows of that risk.

@@ -1,6 +1,9 @@
 //! Answers of the API as text for people.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use serde::Serialize;
 
@@ -77,12 +80,13 @@ impl Names {
 }
 
 /// `/status`: one line if the cluster is healthy, otherwise a paragraph for each problem.
-pub(super) fn status(Status { healthy, stores, shards, replicas, problems, .. }: Status) -> Shown {
+pub(super) fn status(Status { healthy, stores, shards, replicas, problems, last_backup, .. }: Status) -> Shown {
     let state = if healthy { "healthy" } else { "NOT healthy" };
     let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
     let mut lines = vec![format!(
         "The cluster is {state} (stores in use: {stores}, shards: {shards}, replicas wanted: {replicas})"
     )];
+    lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", date(time))));
     for problem in problems {
         let since = problem.since_ms.map(|ms| Duration::from_secs(ms / 1000));
         let since = since.map_or_else(String::new, |since| format!(" (for {})", humantime::format_duration(since)));
@@ -204,7 +208,8 @@ pub(super) fn settings(Settings { settings, .. }: Settings) -> Shown {
 
 /// `/stores`.
 pub(super) fn stores(Stores { fresh, stores }: Stores) -> Shown {
-    let mut table = table(&["store", "name", "state", "raft", "client", "shards", "leaders", "free", "last heartbeat"]);
+    let mut table =
+        table(&["store", "name", "state", "raft", "internal RPC", "shards", "leaders", "free", "last heartbeat"]);
     for store in stores {
         table.add_row(vec![
             store.store_id.to_string(),
@@ -245,16 +250,30 @@ pub(super) fn prophet(Prophet { fresh, cluster_id, leader, members }: Prophet) -
 
 /// `/users`.
 pub(super) fn users(Users { users, .. }: Users) -> Shown {
-    let columns = if users.iter().any(|user| user.keyspace.is_some()) { 5 } else { 4 };
-    let mut table = table(&["user", "role", "reads", "writes", "keyspace"][..columns]);
+    let has_keyspaces = users.iter().any(|user| user.keyspace.is_some());
+    let has_old_tokens = users.iter().any(|user| user.old_tokens_end.is_some());
+    let mut header = vec!["user", "role", "reads", "writes"];
+    header.extend(has_keyspaces.then_some("keyspace"));
+    header.extend(has_old_tokens.then_some("end of old token"));
+    let mut table = table(&header);
     let list = |prefixes: &[String]| prefixes.iter().map(json).collect::<Vec<_>>().join(", ");
     for user in users {
-        let keyspace = printable(user.keyspace.as_ref().unwrap_or(&user.name));
-        table.add_row(
-            &[printable(&user.name), word(user.role), list(&user.read), list(&user.write), keyspace][..columns],
-        );
+        let role = word(user.role) + if user.backup { ", backup" } else { "" };
+        let mut row = vec![printable(&user.name), role, list(&user.read), list(&user.write)];
+        if has_keyspaces {
+            row.push(printable(user.keyspace.as_ref().unwrap_or(&user.name)));
+        }
+        row.extend(user.old_tokens_end.map(date));
+        table.add_row(row);
     }
     table.to_string().into()
+}
+
+/// A second since 1970 as a date in UTC.
+fn date(seconds: u64) -> String {
+    // The library cannot write a year with five digits.
+    const LAST: u64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(LAST))).to_string()
 }
 
 /// A value as JSON, so a text with its quotes.

@@ -251,6 +251,7 @@ fn explain(nodes: &[Node], has_usual_redis_port: bool) {
          kill -9 {pid}                                             # kill node0 ...\n  \
          curl 'http://{last}/get?key=k1'                              # ... and read on\n\nstart it again:\n\n  {again}\n\n{etcd}\n\n\
          The demo is insecure: it has no TLS and no users, and listens on loopback only.\n\
+         Its shards split at 1 KB, so that a few keys show how they spread; those of a real cluster hold megabytes.\n\
          {build}Ctrl-C stops the cluster.",
         first = first.address(),
         second = second.address(),

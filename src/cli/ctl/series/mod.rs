@@ -18,7 +18,7 @@ pub(super) use self::list::list;
 use self::member::{BEGUN, Begun, Member, RUNNING, Survey, VERIFIED, Verified, name_for, sequence_in, write_note};
 use super::{
     End,
-    backup::{BackupArgs, copy, open, shown},
+    backup::{BackupArgs, copy, note_completion, open, shown},
     file,
     storage::{Storages, place},
     usage,
@@ -71,6 +71,7 @@ async fn copy_and_prune<E: Env>(
         return Err(why);
     }
     let verified = run.verify()?;
+    note_completion(env, nodes).await;
     if !verified.consistent {
         eprintln!("matrixkv: nothing is pruned, since only a consistent backup counts");
         return Ok(());
