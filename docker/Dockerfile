@@ -17,6 +17,8 @@ COPY --from=build /source/matrixkv.debug /
 FROM ${RUNTIME_IMAGE} AS runtime
 COPY --from=build /source/target/release/matrixkv /usr/local/bin/matrixkv
 COPY --from=build /source/matrixkv-as-user /usr/local/libexec/matrixkv-as-user
+# For backups to S3 over HTTPS.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 RUN chown 10001:10001 /usr/local/libexec/matrixkv-as-user && chmod 6755 /usr/local/libexec/matrixkv-as-user \
     && install -d -o 10001 -g 0 -m 0775 /data/matrixkv
 # Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.

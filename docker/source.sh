@@ -22,6 +22,7 @@ cp "${SIM:-target/release/matrixkv-sim}" "$root/built/matrixkv-sim"
 cc -o "$root/built/matrixkv-as-user" docker/as-user.c
 for tool in sh chmod chown install objcopy strip; do cp "$(command -v $tool)" "$root/bin"; done
 ldd "$root"/{bin,built}/* | awk '/^\t/ && $(NF - 1) ~ /^\// { print $(NF - 1) }' | sort -u | xargs cp --parents -t "$root"
+install -D /dev/null "$root/etc/ssl/certs/ca-certificates.crt"
 cat >"$root/bin/cargo" <<'EOF'
 #!/bin/sh -e
 for file in Cargo.lock .cargo/config.toml .cargo/protobuf-build/lib.rs src/main.rs sim/src/main.rs; do test -f $file; done

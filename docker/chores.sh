@@ -1,0 +1,102 @@
+#!/usr/bin/env bash
+# The chores of docs/containers.md on docker/secure, beside a client that must see no error: a fourth node, a replaced
+# member, new tokens and certificates. Then the loss of all nodes, and a restore of the nightly backup.
+# Exit status 77: no engine answers.
+#   BIN=FILE   the program that the image wraps (default: target/release/matrixkv)
+set -euo pipefail
+cd "$(dirname "$0")/.."
+# shellcheck source=docker/single.sh
+. docker/single.sh
+# shellcheck source=docker/secure/compose.sh
+. docker/secure/compose.sh
+bin=$(realpath "${BIN:-target/release/matrixkv}")
+export IMAGE=$prefix COMPOSE_PROJECT_NAME=$prefix
+BINARY=$bin docker/build.sh >/dev/null || fail "the image"
+mkdir "$work/secure"
+cp docker/secure/*.{sh,yml} "$work/secure"
+cd "$work/secure"
+clean_up() {
+    jobs -p | xargs -r kill
+    compose --profile node3 down -v -t 1
+    docker rmi "$IMAGE"
+    remove_labelled
+} >/dev/null 2>&1
+trap 'clean_up || true' EXIT
+ctl() { compose run --rm -T ctl "$@" 2>>"$work/ctl.log"; }
+must() { ctl "$@" || fail "ctl $*: $(tail -n 5 "$work/ctl.log")"; }
+# Compose before version 2 cannot recreate a container on newer engines.
+restart() { compose rm -sf "$1" && compose up -d "$1"; }
+app() {
+    "$bin" ctl --node 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082,127.0.0.1:8083 --token file:secrets/app/token \
+        --ca secrets/app/ca.crt --cert secrets/app/tls.crt --key secrets/app/tls.key "$@"
+}
+
+./setup.sh || fail "the setup"
+./secret.sh client app
+./secret.sh user app --write app/
+say "three nodes with TLS and users"
+
+write_all_the_time() {
+    for row in $(seq 10000); do
+        [ ! -e "$work/enough" ] || return 0
+        printf 'app/%s\tvalue\n' "$row" | tee -a "$work/written" >"$work/row"
+        app load "$work/row" >"$work/client.log" 2>&1 || return 1
+        # The pause only limits the load.
+        sleep 0.2
+    done
+}
+write_all_the_time &
+writer=$!
+# This client runs through all chores with the files of its start, and holds its lock until the file is there.
+app lock app/leader --ttl 30s -- bash -c "until [ -e '$work/enough' ]; do sleep 1; done" &
+holder=$!
+
+compose up -d node3
+must settled --stores 4 --calm 0
+say "a fourth node"
+
+compose kill node1
+compose rm -f node1
+advises() { [[ $(ctl status) == *"$1"* ]]; }
+within 30 "the status advises a drain" advises "matrixkv ctl drain"
+must drain node1
+must remove-store node1
+must prophet remove node1
+within 30 "the status names the third member" advises "restart node3"
+echo PEERS=node0,node2,node3 >.env
+restart node3
+has_three_members() { [ "$(ctl prophet | grep -c 'voter\|leader')" = 3 ]; }
+within 60 "Prophet has three members" has_three_members
+must settled --stores 3 --calm 0
+say "a dead member is replaced"
+
+for user in app admin backup; do
+    ./secret.sh token "$user"
+    ./secret.sh client "$user"
+done
+for node in node0 node2 node3; do ./secret.sh node "$node"; done
+# The restarts end all connections that began with the old certificates.
+for node in node0 node2; do
+    must status --can-stop "$node"
+    restart "$node"
+    must settled --calm 0
+done
+say "new tokens and certificates"
+
+touch "$work/enough"
+wait "$writer" || fail "the client has seen an error: $(cat "$work/client.log")"
+wait "$holder" || fail "the lock was lost"
+say "the client has written $(wc -l <"$work/written") rows without an error"
+
+BACKUP_AT=$(date -u -d '70 seconds' +%H:%M) restart backup
+node0=$(docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(compose ps -q node0)")
+curl -sf "http://$node0:9464/metrics" | grep '^matrixkv_peer_round_trip_seconds{peer="node3"}' || fail "the metrics"
+within 120 "the nightly backup is made" advises "The last backup was completed"
+compose rm -sf node0 node2 node3
+docker volume rm "$prefix"_node{0,1,2,3}
+rm .env
+compose up -d node0 node1 node2
+must settled --calm 0
+must restore "/data/matrixkv/nightly/$(ctl backups /data/matrixkv/nightly | grep -o '[0-9]\{6\}-[0-9TZ]*-[0-9a-f]*')"
+[ "$(app scan --prefix app/ --all | grep -c 'value$')" = "$(wc -l <"$work/written")" ] || fail "rows are missing"
+say "the nightly backup is restored, with its users"

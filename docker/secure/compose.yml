@@ -1,0 +1,109 @@
+# A cluster with TLS, users and a nightly backup. `./setup.sh` starts it, and docs/containers.md has its chores.
+x-container: &container
+  image: ${IMAGE:-matrixkv}
+  pull_policy: never
+  user: "10001:10001"
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  read_only: true
+
+x-node: &node
+  <<: *container
+  restart: unless-stopped
+  stop_grace_period: 20s
+  healthcheck:
+    test: ["CMD", "/usr/local/bin/matrixkv", "ctl", "health", "--ready", "--strict"]
+    interval: 5s
+    timeout: 5s
+    start_period: 5m
+
+x-cluster: &cluster
+  MATRIXKV_PEERS: ${PEERS:-node0,node1,node2}
+  MATRIXKV_SHUTDOWN_DELAY: 2s
+  MATRIXKV_ETCD_ADDR: "[::]:2379"
+  MATRIXKV_MONITOR_ADDR: "[::]:9464"
+  # Without a limit each node takes up to half of the machine's memory.
+  MATRIXKV_LIMITS_MEMORY_MAX: 1GB
+  MATRIXKV_SECURITY_CA_PATH: /secrets/ca.crt
+  MATRIXKV_SECURITY_CERT_PATH: /secrets/tls.crt
+  MATRIXKV_SECURITY_KEY_PATH: /secrets/tls.key
+
+x-client: &client
+  MATRIXKV_NODES: node0,node1,node2,node3
+  MATRIXKV_CA: /secrets/ca.crt
+  MATRIXKV_CERT: /secrets/tls.crt
+  MATRIXKV_KEY: /secrets/tls.key
+  MATRIXKV_TOKEN: file:/secrets/token
+  # For a BACKUPS of the form s3://BUCKET/PATH. Each is passed on if it is set.
+  AWS_ACCESS_KEY_ID:
+  AWS_SECRET_ACCESS_KEY:
+  AWS_REGION:
+  AWS_ENDPOINT_URL:
+
+services:
+  node0:
+    <<: *node
+    environment: { <<: *cluster, MATRIXKV_HOST: node0 }
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:6379:6379", "127.0.0.1:2379:2379"]
+    volumes: ["node0:/data/matrixkv", "./secrets/node0:/secrets:ro"]
+  node1:
+    <<: *node
+    environment: { <<: *cluster, MATRIXKV_HOST: node1 }
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:6380:6379", "127.0.0.1:2380:2379"]
+    volumes: ["node1:/data/matrixkv", "./secrets/node1:/secrets:ro"]
+  node2:
+    <<: *node
+    environment: { <<: *cluster, MATRIXKV_HOST: node2 }
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:6381:6379", "127.0.0.1:2381:2379"]
+    volumes: ["node2:/data/matrixkv", "./secrets/node2:/secrets:ro"]
+  # A further node needs a service like this one, a volume and a certificate.
+  node3:
+    <<: *node
+    profiles: [node3]
+    environment: { <<: *cluster, MATRIXKV_HOST: node3 }
+    ports: ["127.0.0.1:8083:8080", "127.0.0.1:6382:6379", "127.0.0.1:2382:2379"]
+    volumes: ["node3:/data/matrixkv", "./secrets/node3:/secrets:ro"]
+
+  # The command waits for its time, makes one backup and exits. Docker starts it again for the next night.
+  backup:
+    <<: *container
+    restart: always
+    command: [ctl, backup, "${BACKUPS:-/data/matrixkv/nightly}", --keep, "${KEEP:-7}", --at, "${BACKUP_AT:-02:30}"]
+    healthcheck: { disable: true }
+    environment: *client
+    volumes: ["backups:/data/matrixkv", "./secrets/backup:/secrets:ro"]
+
+  # The administrator: `docker compose run --rm ctl status`.
+  ctl:
+    <<: *container
+    profiles: [ctl]
+    entrypoint: [/usr/local/bin/matrixkv, ctl]
+    healthcheck: { disable: true }
+    environment: *client
+    volumes: ["backups:/data/matrixkv", "./secrets/admin:/secrets:ro"]
+
+  prometheus:
+    image: prom/prometheus
+    profiles: [monitoring]
+    restart: unless-stopped
+    ports: ["127.0.0.1:9090:9090"]
+    volumes:
+      - "./prometheus.yml:/etc/prometheus/prometheus.yml:ro"
+      - "../monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro"
+  grafana:
+    image: grafana/grafana
+    profiles: [monitoring]
+    restart: unless-stopped
+    environment: { GF_AUTH_ANONYMOUS_ENABLED: "true" }
+    ports: ["127.0.0.1:3000:3000"]
+    volumes:
+      - "../monitoring/grafana.yml:/etc/grafana/provisioning/datasources/matrixkv.yml:ro"
+      - "../monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/matrixkv.yml:ro"
+      - "../monitoring/dashboard.json:/var/lib/grafana/dashboards/matrixkv.json:ro"
+
+volumes:
+  node0:
+  node1:
+  node2:
+  node3:
+  backups:

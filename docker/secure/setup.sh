@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Makes the certificates, starts the three nodes of compose.yml, adds the users `admin` and `backup`, and starts the
+# nightly backup. It keeps the secrets that are there, so it can be repeated.
+set -euo pipefail
+cd "$(dirname "$0")"
+# shellcheck source=docker/secure/compose.sh
+. ./compose.sh
+
+for node in node0 node1 node2 node3; do
+    [ -e "secrets/$node/tls.crt" ] || ./secret.sh node "$node"
+done
+for client in admin backup; do
+    [ -e "secrets/$client/tls.crt" ] || ./secret.sh client "$client"
+done
+# A cluster without users takes any token, but `ctl` needs the file.
+[ -e secrets/admin/token ] || install -m 644 /dev/null secrets/admin/token
+compose up -d node0 node1 node2
+compose run --rm -T ctl settled --calm 0
+[ -s secrets/admin/token ] || ./secret.sh user admin --role admin
+[ -s secrets/backup/token ] || ./secret.sh user backup --backup
+compose up -d backup
+compose run --rm -T ctl status
