@@ -3,7 +3,10 @@
 //! A client may continue at any node, which then asks the issuer for the key. If the issuer is gone or has forgotten
 //! it, the scan restarts at the first key: `SCAN` may return a key twice, but must miss none.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Mutex,
+};
 
 use bytes::Bytes;
 
@@ -14,8 +17,10 @@ use crate::{
     types::{ClusterVersion, StoreId},
 };
 
-/// Scans that can be continued. A new one takes the place of the oldest.
+/// Scans that can be continued. A new one takes the place of a stale one, or else of the oldest.
 const CURSORS_MAX: usize = 16_384;
+/// A cursor is stale once its connection has got so many later ones. A long scan thus evicts its own cursors.
+const RECENT_MAX: usize = 8;
 /// Bytes of their keys.
 const BYTES_MAX: usize = 4 << 20;
 /// Without a limit, a scan that alternates between nodes which cannot reach each other would never end.
@@ -64,22 +69,32 @@ pub(super) struct ScanPosition {
 #[derive(Default)]
 struct Table {
     by_serial: BTreeMap<u64, Bytes>,
+    stale: BTreeSet<u64>,
     bytes: usize,
 }
 
+/// The serials of the last cursors of one connection, the oldest first.
+#[derive(Default)]
+pub(super) struct Recent(Mutex<VecDeque<u64>>);
+
 impl Table {
     /// Gives the serial of `key`, which is `first` in an empty table.
-    fn add(&mut self, key: Bytes, first: u64) -> u64 {
+    fn add(&mut self, key: Bytes, first: u64, recent: &Recent) -> u64 {
         let serial = self.by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % SERIALS;
         if serial == 0 {
             // Eviction relies on ascending serials.
             *self = Table::default();
         }
+        let mut recent = lock(&recent.0);
+        if recent.len() == RECENT_MAX {
+            self.stale.extend(recent.pop_front().filter(|oldest| self.by_serial.contains_key(oldest)));
+        }
+        recent.push_back(serial);
         self.bytes += key.len();
         while (self.by_serial.len() >= CURSORS_MAX || self.bytes > BYTES_MAX)
-            && let Some((_, oldest)) = self.by_serial.pop_first()
+            && let Some(evicted) = self.stale.pop_first().or_else(|| self.by_serial.keys().next().copied())
         {
-            self.bytes -= oldest.len();
+            self.bytes -= self.by_serial.remove(&evicted).map_or(0, |key| key.len());
         }
         self.by_serial.insert(serial, key);
         serial
@@ -92,9 +107,14 @@ pub(crate) struct Cursors(Mutex<Table>);
 
 impl Cursors {
     /// A cursor for the scan that resumes at this position.
-    pub(super) fn issue<E: Env>(&self, front: &Front<E>, ScanPosition { key, restarts }: ScanPosition) -> u64 {
+    pub(super) fn issue<E: Env>(
+        &self,
+        front: &Front<E>,
+        ScanPosition { key, restarts }: ScanPosition,
+        recent: &Recent,
+    ) -> u64 {
         // A random start keeps this node from mistaking the cursors of its last incarnation for new ones.
-        let serial = lock(&self.0).add(key, front.random_below(SERIALS));
+        let serial = lock(&self.0).add(key, front.random_below(SERIALS), recent);
         Cursor { restarts, issuer: front.store().0 % ISSUERS, serial }.number()
     }
 
@@ -128,16 +148,26 @@ mod tests {
     #[test]
     fn the_oldest_cursor_makes_place() {
         let mut cursors = Table::default();
-        let first = cursors.add("a".into(), 7);
+        let first = cursors.add("a".into(), 7, &Recent::default());
         assert_eq!(cursors.by_serial[&first], "a");
         for _ in 0..CURSORS_MAX {
-            cursors.add("b".into(), 7);
+            cursors.add("b".into(), 7, &Recent::default());
         }
         assert_eq!((cursors.by_serial.get(&first), cursors.by_serial.len()), (None, CURSORS_MAX));
         for _ in 0..5 {
-            cursors.add(vec![0; BYTES_MAX / 4].into(), 7);
+            cursors.add(vec![0; BYTES_MAX / 4].into(), 7, &Recent::default());
         }
         assert_eq!((cursors.bytes, cursors.by_serial.len()), (BYTES_MAX, 4));
+    }
+
+    #[test]
+    fn a_long_scan_evicts_no_cursor_of_another_connection() {
+        let (mut cursors, busy) = (Table::default(), Recent::default());
+        let slow = cursors.add("a".into(), 7, &Recent::default());
+        for _ in 0..2 * CURSORS_MAX {
+            cursors.add("b".into(), 7, &busy);
+        }
+        assert_eq!((&cursors.by_serial[&slow][..], cursors.by_serial.len()), (&b"a"[..], CURSORS_MAX));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
-    cursors::{Cursors, ScanPosition},
+    cursors::{Cursors, Recent, ScanPosition},
     database::Database,
     empty_key,
     glob::Pattern,
@@ -63,6 +63,7 @@ pub(super) struct Session<E: Env> {
     token: Option<Token>,
     watch: Watch,
     database: Database,
+    cursors: Recent,
     /// Whether the last command was a script that got `UNKNOWN`.
     is_script_in_doubt: bool,
     /// Whether the running command has got `WRONGPASS`, and has yet to count as a failed login.
@@ -93,6 +94,7 @@ impl<E: Env> Session<E> {
             token: None,
             watch: Watch::default(),
             database: Database::default(),
+            cursors: Recent::default(),
             is_script_in_doubt: false,
             is_login_rejected: false,
             is_over: false,
@@ -519,7 +521,9 @@ impl<E: Env> Session<E> {
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
         let mut memory = Share::default();
         batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;
-        let next = next.map_or(0, |key| cursors.issue(&batch.front, ScanPosition { key, restarts: start.restarts }));
+        let next = next.map_or(0, |key| {
+            cursors.issue(&batch.front, ScanPosition { key, restarts: start.restarts }, &self.cursors)
+        });
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
         Ok(Held { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }

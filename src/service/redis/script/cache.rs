@@ -1,7 +1,7 @@
 //! The scripts that this node knows, and the commands that name them.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard},
 };
 
@@ -28,7 +28,7 @@ use crate::{
 
 /// Bytes of a script. Lua's compiler cannot be interrupted, and takes quadratic time for some texts.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
-/// Scripts that a node knows. A new one takes the place of the oldest, which clients load again.
+/// Scripts that a node knows. A new one takes the place of the one with the lowest [`Rank`].
 const SCRIPTS_MAX: usize = 4096;
 /// Bytes of all of them.
 const CACHE_BYTES_MAX: usize = 4 << 20;
@@ -43,9 +43,19 @@ pub struct Scripts {
 
 #[derive(Default)]
 struct Known {
-    by_sha: BTreeMap<String, Bytes>,
-    oldest_first: VecDeque<String>,
+    by_sha: BTreeMap<String, (Bytes, Rank)>,
+    by_rank: BTreeMap<Rank, String>,
     bytes: usize,
+    uses: u64,
+}
+
+/// The claim of a script to stay in the cache.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether a client has loaded it or called it by its hash. Inside `MULTI` or a pipeline such a client cannot load
+    /// it again, while a client of `EVAL` loses nothing.
+    is_named: bool,
+    last_use: u64,
 }
 
 /// The line in which scripts wait for a thread.
@@ -115,7 +125,7 @@ impl Scripts {
             Err(why) => return Ok(Err(why)),
         };
         let found = match name {
-            Name::Eval | Name::EvalRo => self.load(&args[0], batch).await?.map(|sha| (sha, args[0].clone())),
+            Name::Eval | Name::EvalRo => self.load(&args[0], false, batch).await?.map(|sha| (sha, args[0].clone())),
             _ => self.find(&args[0]).ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".to_owned()),
         };
         let may_write = matches!(name, Name::Eval | Name::EvalSha);
@@ -135,7 +145,7 @@ impl Scripts {
     pub async fn command<E: Env>(&self, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Halt> {
         let is_mode = |mode: &Bytes| matches!(&word_of(mode)[..], "SYNC" | "ASYNC");
         Ok(match (&word_of(&args[0])[..], &args[1..]) {
-            ("LOAD", [source]) => self.load(source, batch).await?.map_or_else(Reply::Error, Reply::text),
+            ("LOAD", [source]) => self.load(source, true, batch).await?.map_or_else(Reply::Error, Reply::text),
             ("EXISTS", shas) => {
                 Reply::List(shas.iter().map(|sha| Reply::Number(self.find(sha).is_some().into())).collect())
             }
@@ -149,42 +159,59 @@ impl Scripts {
 
     fn find(&self, sha: &Bytes) -> Option<(String, Bytes)> {
         let sha = word_of(sha).to_ascii_lowercase();
-        let source = self.known().by_sha.get(&sha).cloned();
+        let source = self.known().touch(&sha, true);
         source.map(|source| (sha, source))
     }
 
     /// Keeps a script if it compiles, and gives its name. The inner error is the reply.
-    async fn load<E: Env>(&self, source: &Bytes, batch: &Batch<E>) -> Result<Result<String, String>, Halt> {
+    async fn load<E: Env>(
+        &self,
+        source: &Bytes,
+        is_named: bool,
+        batch: &Batch<E>,
+    ) -> Result<Result<String, String>, Halt> {
         if source.len() > SOURCE_BYTES_MAX {
             return Ok(Err(format!("ERR script: {} bytes; 0 to {SOURCE_BYTES_MAX} are valid", source.len())));
         }
         let sha = sha1_hex(source);
         // Two texts may have one SHA-1. Then the first one keeps the name.
-        if self.known().by_sha.get(&sha) == Some(source) {
+        if self.known().touch(&sha, is_named).as_ref() == Some(source) {
             return Ok(Ok(sha));
         }
         let text = source.clone();
         let compiled = self.turns.run(batch, move |budget| sandbox::compile(&text, &budget)).await?;
         Ok(compiled.map(|()| {
-            self.known().add(&sha, source);
+            self.known().add(&sha, source, is_named);
             sha
         }))
     }
 }
 
 impl Known {
-    fn add(&mut self, sha: &str, source: &Bytes) {
-        if self.by_sha.contains_key(sha) {
+    /// The text of a script, which counts as used now.
+    fn touch(&mut self, sha: &str, is_named: bool) -> Option<Bytes> {
+        let (source, rank) = self.by_sha.get_mut(sha)?;
+        let sha = self.by_rank.remove(rank).expect("each script has a rank");
+        self.uses += 1;
+        *rank = Rank { is_named: rank.is_named || is_named, last_use: self.uses };
+        self.by_rank.insert(*rank, sha);
+        Some(source.clone())
+    }
+
+    fn add(&mut self, sha: &str, source: &Bytes, is_named: bool) {
+        if self.touch(sha, is_named).is_some() {
             return;
         }
         self.bytes += source.len();
         while (self.by_sha.len() >= SCRIPTS_MAX || self.bytes > CACHE_BYTES_MAX)
-            && let Some(oldest) = self.oldest_first.pop_front()
+            && let Some((_, lowest)) = self.by_rank.pop_first()
         {
-            self.bytes -= self.by_sha.remove(&oldest).map_or(0, |source| source.len());
+            self.bytes -= self.by_sha.remove(&lowest).map_or(0, |(source, _)| source.len());
         }
-        self.by_sha.insert(sha.to_owned(), source.clone());
-        self.oldest_first.push_back(sha.to_owned());
+        self.uses += 1;
+        let rank = Rank { is_named, last_use: self.uses };
+        self.by_sha.insert(sha.to_owned(), (source.clone(), rank));
+        self.by_rank.insert(rank, sha.to_owned());
     }
 }
 
@@ -201,10 +228,21 @@ mod tests {
     #[test]
     fn the_oldest_script_makes_place() {
         let mut known = Known::default();
-        (0..=SCRIPTS_MAX).for_each(|number| known.add(&number.to_string(), &"return".into()));
+        (0..=SCRIPTS_MAX).for_each(|number| known.add(&number.to_string(), &"return".into(), true));
         assert_eq!((known.by_sha.len(), known.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
         let long = Bytes::from(vec![b' '; SOURCE_BYTES_MAX]);
-        (0..100).for_each(|number| known.add(&format!("long {number}"), &long));
-        assert_eq!((known.bytes, known.oldest_first.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
+        (0..100).for_each(|number| known.add(&format!("long {number}"), &long, true));
+        assert_eq!((known.bytes, known.by_rank.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
+    }
+
+    #[test]
+    fn a_loaded_script_outlasts_those_of_eval_and_those_that_are_not_used() {
+        let (mut known, source) = (Known::default(), Bytes::from("return"));
+        known.add("loaded", &source, true);
+        (0..2 * SCRIPTS_MAX).for_each(|number| known.add(&format!("evaluated {number}"), &source, false));
+        for number in 0..2 * SCRIPTS_MAX {
+            assert!(known.touch("loaded", true).is_some(), "it is gone after {number} other loads");
+            known.add(&format!("loaded {number}"), &source, true);
+        }
     }
 }
