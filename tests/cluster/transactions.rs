@@ -249,20 +249,30 @@ fn sixty_four_clients_on_one_hot_key_all_finish() {
 
 #[test]
 fn a_hot_first_key_is_not_held_for_ever_after_a_conflict() {
+    demand_few_conflicts("a", "z");
+}
+
+#[test]
+fn a_hot_last_key_is_not_held_either() {
+    demand_few_conflicts("z", "a");
+}
+
+/// Clients add to the key `hot`, each time with a new key that begins with `cold`.
+fn demand_few_conflicts(hot: &str, cold: &str) {
     const CLIENTS: u64 = 16;
     const EACH: u64 = 100;
     let folder = Folder::new();
     let node = &two_shards(&folder);
     let client = |number: u64| {
-        let both = json!({ "then": [add("a", 1), add(&format!("z{number}"), 1)] });
+        let both = json!({ "then": [add(hot, 1), add(&format!("{cold}{number}"), 1)] });
         // A transaction with an id holds all its keys.
         txn(node, &format!("idempotency-key: {number}\r\n"), &both);
         for round in 1..EACH {
-            txn(node, "", &json!({ "then": [add("a", 1), add(&format!("z{number}-{round}"), 1)] }));
+            txn(node, "", &json!({ "then": [add(hot, 1), add(&format!("{cold}{number}-{round}"), 1)] }));
         }
     };
     std::thread::scope(|scope| (0..CLIENTS).for_each(|number| drop(scope.spawn(move || client(number)))));
-    assert!(node.reads("a", &(CLIENTS * EACH).to_string()));
+    assert!(node.reads(hot, &(CLIENTS * EACH).to_string()));
     let mut line = Line::open(&node.plan.address());
     line.send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n");
     let metrics = line.answer().body;

@@ -52,6 +52,7 @@ const TINY: &[(&str, u64)] = &[
     ("flushed-removals", 1),
     ("head-value-bytes", 1),
     ("history-floors", 1),
+    ("hot-key-factor", 0),
     ("known-expiries", 2),
     ("leader-searches", 1),
     ("link-write-bytes", 64),

@@ -105,6 +105,9 @@ impl ClusterVersion {
     /// Prophet keeps the time of the last backup: `wire::ProphetRequest::NoteBackup` and `LastBackup`.
     pub const LAST_BACKUP: ClusterVersion = ClusterVersion(16);
 
+    /// Any shard of a transaction may evaluate and commit it, not only the first: `wire::TxnOp::Commit`.
+    pub const HOT_KEYS: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use super::{
     Activity, Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless,
     MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response,
@@ -144,8 +146,11 @@ fn transaction(op: &TxnOp) -> bool {
         TxnOp::Resolve(holder) | TxnOp::Inquire(holder, _) => number(holder.id.number),
         TxnOp::Commit(holder, program, held) => {
             let keys = program.sorted_uses();
-            let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| *key);
-            later.eq(held.iter().map(|(key, _)| key)) && keys.iter().all(|(key, _)| **key != holder.anchor)
+            // The held keys are the first and the last ones of the program.
+            let is_same = |((key, _), (held, _)): &(&(&Bytes, _), &(Bytes, _))| *key == held;
+            let before = keys.iter().zip(held).take_while(is_same).count();
+            let after = keys[before..].iter().rev().zip(held[before..].iter().rev()).take_while(is_same).count();
+            before + after == held.len() && keys.iter().all(|(key, _)| **key != holder.anchor)
         }
     }
 }

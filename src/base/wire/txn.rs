@@ -138,7 +138,7 @@ pub enum TxnOp {
     Resolve(Holder),
     /// Release the anchors of transactions whose writes are all settled.
     Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
-    /// Hold the anchor and the first keys of a program, evaluate it, and decide, all in one command. The transaction
+    /// Hold the anchor and some adjacent keys of a program, evaluate it, and decide, all in one command. The transaction
     /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
     Commit(Holder, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
     /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
@@ -172,6 +172,9 @@ impl TxnOp {
             }
             TxnOp::Inquire(..) => ClusterVersion::SESSIONS,
             TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
+            TxnOp::Commit(.., held) if held.first().is_some_and(|(first, _)| self.keys().any(|key| key > first)) => {
+                ClusterVersion::HOT_KEYS
+            }
             TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
             TxnOp::Run(..)
             | TxnOp::Look(_)
@@ -219,9 +222,9 @@ impl TxnOp {
 
     /// The keys that it names, without those of its [`Holder`] and those that a commit has found.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let held = if let TxnOp::Commit(.., held) = self { held.first() } else { None };
+        let held = if let TxnOp::Commit(.., held) = self { &held[..] } else { &[] };
         let named = self.program().into_iter().flat_map(Program::named_keys);
-        let named = named.filter(move |key| held.is_none_or(|(first, _)| *key < first));
+        let named = named.filter(move |key| held.binary_search_by_key(key, |(held, _)| held).is_err());
         (0..).map_while(|place| self.listed_key(place)).chain(named)
     }
 

@@ -130,7 +130,7 @@ impl Applying<'_> {
         id.map_or(Ok(None), |id| self.machine.earlier_results(id, &open.row.writes, self.batch))
     }
 
-    /// Evaluates a program, and writes its keys but the last ones, which its transaction has found as `held`.
+    /// Evaluates a program, and writes its keys but those which its transaction has found as `held`.
     fn run(
         &mut self,
         program: &Program,
@@ -139,7 +139,11 @@ impl Applying<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let mut keys = program.sorted_uses();
-        keys.truncate(keys.len().saturating_sub(held.len()));
+        if !held.is_empty() {
+            keys.retain(|(key, _)| held.binary_search_by_key(key, |(held, _)| held).is_err());
+        }
+        let (before, after) =
+            held.split_at(held.partition_point(|(held, _)| keys.first().is_some_and(|(own, _)| held < *own)));
         // A key remembers the plain id, since another try may come through a node that knows an older version.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
         let id = id.map(|id| id.keeping_results(false)).zip(Program::place_of_id(&keys).map(|place| keys[place].0));
@@ -174,7 +178,8 @@ impl Applying<'_> {
             next_version: version,
             change: None,
         });
-        let mut slots: Few<_> = slots.chain(held.iter().map(|(key, seen)| seen.slot(key))).collect();
+        let held_slot = |(key, seen): &(Bytes, Seen)| seen.slot(key);
+        let mut slots: Few<_> = before.iter().map(held_slot).chain(slots).chain(after.iter().map(held_slot)).collect();
         let ran = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(ran) => ran,
             Err(why) => return Ok(Err(Reply::Invalid(why))),
@@ -184,10 +189,10 @@ impl Applying<'_> {
             let replay = if keeps_results { Replay::new(program, &ran) } else { None };
             self.machine.record_try(id, Judged { is_done: ran.is_then, version: None }, replay, self.batch)?;
         }
-        let mut slots = slots.drain(..);
+        let own_slots = slots.drain(before.len()..before.len() + rows.len());
         let (bytes_after, held_bytes) =
             (program.bytes_after(ran.is_then, &keys), held.iter().map(encoded_bytes).sum::<usize>());
-        for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(&mut slots) {
+        for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
@@ -200,11 +205,11 @@ impl Applying<'_> {
         Ok(Ok(if held.is_empty() {
             TxnAnswer::Ran(ran)
         } else {
-            TxnAnswer::Concluded(ran, slots.map(settlement).collect())
+            TxnAnswer::Concluded(ran, slots.into_iter().map(settlement).collect())
         }))
     }
 
-    /// The effect of [`Self::hold`] for the anchor and the first keys, and then that of [`Self::decide`].
+    /// The effect of [`Self::hold`] for the anchor and the keys that are not `held`, and then that of [`Self::decide`].
     fn commit(
         &mut self,
         holder: Holder,

@@ -23,23 +23,23 @@ pub(super) struct ActiveTries {
 
 impl ActiveTries {
     /// As [`Self::issue`], for a try that takes locks. It is active until [`Self::end`].
-    pub fn begin<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Holder {
-        let holder = self.issue(store, keys, anchor_bytes_max);
+    pub fn begin<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Holder {
+        let holder = self.issue(store, keys, place, anchor_bytes_max);
         assert!(self.working.insert(holder.id.number), "the number of a try is issued once");
         holder
     }
 
-    /// Issues an id, and an anchor (primary lock) that follows the first of `keys` and equals none of them.
-    pub fn issue<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Holder {
-        let (first, _) = keys.first().expect("a transaction has a key");
+    /// Issues an id, and an anchor (primary lock) that follows the key at `place`, and equals none of `keys`.
+    pub fn issue<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Holder {
+        let (followed, _) = &keys[place];
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
             invariant!(self.working.last() < Some(&id.number), "the number of try {id} goes back");
             // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its anchors.
             let name = format!("\0!txn.{id}");
-            let kept = first.len().min(anchor_bytes_max.saturating_sub(name.len()));
-            let anchor = Bytes::from([&first[..kept], name.as_bytes()].concat());
+            let kept = followed.len().min(anchor_bytes_max.saturating_sub(name.len()));
+            let anchor = Bytes::from([&followed[..kept], name.as_bytes()].concat());
             if keys.iter().all(|(key, _)| *key != anchor) {
                 break Holder { id, anchor };
             }
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn a_try_is_active_in_its_own_incarnation_until_it_ends() {
         let mut active = ActiveTries::default();
-        let id = active.begin(STORE, &[KEY], 100).id;
+        let id = active.begin(STORE, &[KEY], 0, 100).id;
         assert!(active.contains(STORE, id));
         assert!(!active.contains(StoreId(2), id));
         assert!(!active.contains(STORE, TxnId { incarnation: Incarnation(7), ..id }));
@@ -87,17 +87,17 @@ mod tests {
 
     #[test]
     fn no_text_lies_between_a_key_and_its_anchor() {
-        let anchor = ActiveTries::default().begin(STORE, &[KEY], 100).anchor;
+        let anchor = ActiveTries::default().begin(STORE, &[KEY], 0, 100).anchor;
         assert!(anchor > "k" && anchor < "k\x01", "{anchor:?}");
     }
 
     #[test]
     fn numbers_pass_fences_and_anchors_that_are_keys() {
-        let first_anchor = ActiveTries::default().begin(STORE, &[KEY], 100).anchor;
+        let first_anchor = ActiveTries::default().begin(STORE, &[KEY], 0, 100).anchor;
         let mut active = ActiveTries::default();
-        assert_eq!(active.begin(STORE, &[KEY, (first_anchor, ())], 100).id.number, 2);
+        assert_eq!(active.begin(STORE, &[KEY, (first_anchor, ())], 0, 100).id.number, 2);
         active.pass_fence(9);
         active.pass_fence(4);
-        assert_eq!(active.begin(STORE, &[KEY], 100).id.number, 10);
+        assert_eq!(active.begin(STORE, &[KEY], 0, 100).id.number, 10);
     }
 }

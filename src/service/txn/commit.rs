@@ -70,10 +70,10 @@ pub(super) enum Decision {
 }
 
 impl<E: Env> Transactions<E> {
-    /// Begins a try on these ascending keys. Its anchor follows the first one, within `anchor_bytes_max` bytes.
-    pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
+    /// Begins a try on these ascending keys. Its anchor follows the one at `place`, within `anchor_bytes_max` bytes.
+    pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Try {
         let store = self.router.store();
-        let holder = lock(&self.active).begin(store, keys, anchor_bytes_max);
+        let holder = lock(&self.active).begin(store, keys, place, anchor_bytes_max);
         Try { holder, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
@@ -158,7 +158,7 @@ impl<E: Env> Transactions<E> {
         deadline: Instant,
     ) -> Result<Decision, Error> {
         let store = self.router.store();
-        let holder = lock(&self.active).issue(store, &[(key, ())], anchor_bytes_max);
+        let holder = lock(&self.active).issue(store, &[(key, ())], 0, anchor_bytes_max);
         match self.router.ask_shard(TxnOp::Commit(holder.clone(), program, Vec::new()), deadline).await {
             Ok((TxnAnswer::Ran(ran), _)) if ran.is_then => Ok(Decision::Committed),
             Ok((TxnAnswer::Ran(_) | TxnAnswer::Conflict | TxnAnswer::Spans, _)) => Ok(Decision::Aborted),

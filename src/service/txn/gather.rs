@@ -127,7 +127,7 @@ impl<E: Env> Transactions<E> {
         let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
         loop {
-            let mut own = self.begin_try(uses, self.limits.key_bytes_max);
+            let mut own = self.begin_try(uses, 0, self.limits.key_bytes_max);
             let anchor = &own.holder.anchor;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
             let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
@@ -168,14 +168,15 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Holds the keys from the place `first` on, without the anchor, and reads them. `None` if one of them is held.
-    pub(super) async fn take_later(
+    /// Holds and reads `others`, without the anchor, which follows the key at `place`. `None` if one of them is held.
+    pub(super) async fn take_others(
         &self,
         wanted: Wanted<'_>,
-        first: usize,
+        place: usize,
+        others: &[(Bytes, KeyUse)],
     ) -> Result<Option<(Taken, Vec<Seen>)>, Error> {
-        let mut own = self.begin_try(wanted.uses, self.limits.key_bytes_max);
-        let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted, true).await?;
+        let mut own = self.begin_try(wanted.uses, place, self.limits.key_bytes_max);
+        let (gathered, memory) = self.try_to_hold(&mut own, others, wanted, true).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
 

@@ -9,6 +9,7 @@
 mod active;
 mod commit;
 mod gather;
+mod hot_keys;
 mod locks;
 mod overdue;
 mod resolve;
@@ -35,6 +36,7 @@ use crate::{
 
 use self::{
     active::ActiveTries,
+    hot_keys::HotKeys,
     overdue::OverdueLocks,
     settle::Settler,
     stalls::Stalls,
@@ -49,6 +51,7 @@ pub(crate) struct Transactions<E: Env> {
     active: Arc<Mutex<ActiveTries>>,
     settler: Arc<Settler<E>>,
     overdue: Mutex<OverdueLocks>,
+    hot_keys: Mutex<HotKeys>,
     stalls: Stalls<E>,
     limits: Limits,
     /// The values that a transaction has read count here.
@@ -92,6 +95,7 @@ impl<E: Env> Transactions<E> {
             settler: Arc::new(Settler::new(router.clone(), active.clone())),
             stalls: Stalls::new(router.clone()),
             overdue: Mutex::default(),
+            hot_keys: Mutex::default(),
             limits: limits.clone(),
             router,
             active,
@@ -118,14 +122,19 @@ impl<E: Env> Transactions<E> {
             let uses = program.sorted_uses();
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
-            let second_shard = || {
+            let committing_shard = || {
                 let shards = self.router.knows(TxnOp::COMMIT_SINCE).then(|| self.router.by_shard(&uses))?;
-                shards.get(1).map(|second| second.start)
+                let may_be_any = matches!(length, Length::Short) && self.router.knows(ClusterVersion::HOT_KEYS);
+                match &shards[..] {
+                    [] | [_] => None,
+                    _ if may_be_any => Some(lock(&self.hot_keys).choose(&uses, &shards)),
+                    [first, ..] => Some(first.clone()),
+                }
             };
             let situation = Situation {
                 has_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last)),
-                second_shard,
+                committing_shard,
                 commit_bytes_max,
             };
             Strategy::choose(&program, &uses, situation)

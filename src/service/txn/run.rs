@@ -1,5 +1,7 @@
 //! Runs a program by its [`Strategy`], and falls back to locks on all its keys.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::{
@@ -25,7 +27,7 @@ use crate::{
 /// Bytes of a decision beside its settlements and the key of its anchor.
 const DECISION_BYTES: usize = 128;
 
-/// The end of a try that the shard of the first key commits. Nothing has happened unless it is done.
+/// The end of a try that one of its shards commits. Nothing has happened unless it is done.
 enum Short {
     Done(Ran),
     /// A key is held, or the shard has refused the anchor.
@@ -79,12 +81,12 @@ impl<E: Env> Transactions<E> {
             let (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), earlier) = tried else { return Err(unexpected()) };
             attempts = earlier;
             wanted.waits = answer == TxnAnswer::Conflict;
-        } else if let Strategy::FirstShardCommits(first) = run.strategy {
-            let mut tried = self.commit_in_first_shard(run, wanted, first).await?;
+        } else if let Strategy::ShardCommits(own) = &run.strategy {
+            let mut tried = self.commit_in_shard(run, wanted, own).await?;
             if let Short::Conflict = tried {
                 self.metrics.transaction("conflict");
                 Box::pin(self.wait_for_holders(wanted)).await;
-                tried = self.commit_in_first_shard(run, wanted, first).await?;
+                tried = self.commit_in_shard(run, wanted, own).await?;
                 probe!(
                     Transactions,
                     matches!(tried, Short::Done(_)),
@@ -94,7 +96,7 @@ impl<E: Env> Transactions<E> {
             if let Short::Done(ran) = tried {
                 return Ok(ran);
             }
-            probe!(Transactions, "a transaction that the shard of its first key cannot commit holds all its keys");
+            probe!(Transactions, "a transaction that one of its shards cannot commit holds all its keys");
             // Its own holds may be in the way, too.
             wanted.waits = true;
             planted!(SecondTryNoWait, wanted.waits = false);
@@ -113,18 +115,22 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
+    /// Holds all keys but those at the places `own`, and leaves the rest to one command of their shard. That saves the
     /// holds in this shard.
-    async fn commit_in_first_shard(&self, run: &Prepared, wanted: Wanted<'_>, first: usize) -> Result<Short, Error> {
+    async fn commit_in_shard(&self, run: &Prepared, wanted: Wanted<'_>, own: &Range<usize>) -> Result<Short, Error> {
         let program = run.program();
-        let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(Short::Conflict) };
+        let others = [&wanted.uses[..own.start], &wanted.uses[own.end..]].concat();
+        let Some((taken, seen)) = self.take_others(wanted, own.start, &others).await? else {
+            return Ok(Short::Conflict);
+        };
         let found_bytes = seen.iter().map(Seen::bytes).sum();
         if !is_short(program, wanted.uses, found_bytes, run.commit_bytes_max) {
             return Ok(Short::TooLong);
         }
         buggify!(E, Transactions, "txn-commit-late");
-        let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
+        let held = others.into_iter().map(|(key, _)| key).zip(seen).collect();
         let ran = self.send_commit(taken.own, program.clone(), held, taken.deadline).await?;
+        probe!(Transactions, ran.is_some() && own.start > 0, "the shard of a later, hot key commits a transaction");
         Ok(ran.map_or(Short::Conflict, Short::Done))
     }
 

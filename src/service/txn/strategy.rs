@@ -1,35 +1,37 @@
 //! Chooses how a transaction commits. The ways differ only in their number of raft rounds.
 
+use std::ops::Range;
+
 use crate::{
     threshold::{Threshold, threshold},
     wire::{KeyUse, Program},
 };
 
-/// Bytes of a program and of the values that it has found, up to which they are sent to the shard of its first key.
+/// Bytes of a program and of the values that it has found, up to which they are sent to the shard that commits it.
 const COMMIT_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 
 /// Bytes that count for each key of such a program, beside the key and its values.
 const KEY_BYTES_BESIDE: usize = 64;
 
 /// The way in which a transaction commits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Strategy {
     /// It only reads, and takes locks only if its keys change meanwhile.
     ReadOnly,
     /// One shard has all its keys, and runs it as one command.
     OneShard,
-    /// The keys from this place on are locked. The first shard then evaluates and commits it in one command.
-    FirstShardCommits(usize),
+    /// All keys but those at these places are locked. Their shard then evaluates and commits it in one command.
+    ShardCommits(Range<usize>),
     /// Two-phase commit: all keys are locked, and this node evaluates it. The other ways fall back to this one.
     LockAll,
 }
 
-/// The longest program that the shard of its first key may commit.
+/// The longest program that one of its shards may commit.
 #[derive(Clone, Copy)]
 pub(crate) enum Length {
     /// A short one, since it is sent again after each conflict.
     Short,
-    /// Any that fits an entry. That is for a writer whose keys nobody else locks.
+    /// Any that fits an entry. That is for a writer whose keys nobody else locks, and its first shard commits it.
     Long,
 }
 
@@ -47,9 +49,9 @@ pub(super) struct Situation<F> {
     pub has_id: bool,
     /// Whether one shard has the first and the last key.
     pub is_one_shard: bool,
-    /// The place of the first key beyond the first shard, if the cluster lets that shard commit. It takes a look at the
+    /// The places of the keys in the shard that is to commit, if the cluster lets one do that. It takes a look at the
     /// route of each key, so it is computed only when needed.
-    pub second_shard: F,
+    pub committing_shard: F,
     /// See [`Length`].
     pub commit_bytes_max: u64,
 }
@@ -59,7 +61,7 @@ impl Strategy {
     pub fn choose<K: AsRef<[u8]>>(
         program: &Program,
         uses: &[(K, KeyUse)],
-        situation: Situation<impl FnOnce() -> Option<usize>>,
+        situation: Situation<impl FnOnce() -> Option<Range<usize>>>,
     ) -> Strategy {
         if Program::place_of_id(uses).is_none() {
             return Strategy::ReadOnly;
@@ -71,7 +73,7 @@ impl Strategy {
         if situation.has_id || program.may_copy() || !is_short(program, uses, 0, situation.commit_bytes_max) {
             return Strategy::LockAll;
         }
-        (situation.second_shard)().map_or(Strategy::LockAll, Strategy::FirstShardCommits)
+        (situation.committing_shard)().map_or(Strategy::LockAll, Strategy::ShardCommits)
     }
 }
 
@@ -91,27 +93,27 @@ mod tests {
     use super::*;
     use crate::wire::{Edit, Lifetime, Step};
 
-    fn choose(then: Vec<Step>, has_id: bool, second_shard: Option<usize>) -> Strategy {
+    fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> Strategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
-        let is_one_shard = second_shard.is_none();
+        let is_one_shard = committing_shard.is_none();
         let situation = Situation {
             has_id,
             is_one_shard,
-            second_shard: || second_shard,
+            committing_shard: || committing_shard,
             commit_bytes_max: Length::Short.bytes_max(8 << 20),
         };
         Strategy::choose(&program, &program.keys(), situation)
     }
 
     #[test]
-    fn only_a_short_write_without_an_id_is_left_to_the_first_shard() {
+    fn only_a_short_write_without_an_id_is_left_to_one_of_its_shards() {
         let put =
             |key: &'static str, bytes| Step::Write(key.into(), Edit::Put(vec![0; bytes].into()), Lifetime::Forever);
         let puts = |bytes| vec![put("a", bytes), put("z", 1)];
-        assert_eq!(choose(vec![Step::Get("a".into()), Step::Get("z".into())], false, Some(1)), Strategy::ReadOnly);
+        assert_eq!(choose(vec![Step::Get("a".into()), Step::Get("z".into())], false, Some(0..1)), Strategy::ReadOnly);
         assert_eq!(choose(puts(1 << 20), true, None), Strategy::OneShard);
-        assert_eq!(choose(puts(1), false, Some(1)), Strategy::FirstShardCommits(1));
-        assert_eq!(choose(puts(1), true, Some(1)), Strategy::LockAll);
-        assert_eq!(choose(puts(1 << 20), false, Some(1)), Strategy::LockAll);
+        assert_eq!(choose(puts(1), false, Some(0..1)), Strategy::ShardCommits(0..1));
+        assert_eq!(choose(puts(1), true, Some(0..1)), Strategy::LockAll);
+        assert_eq!(choose(puts(1 << 20), false, Some(0..1)), Strategy::LockAll);
     }
 }

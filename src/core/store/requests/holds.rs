@@ -454,7 +454,7 @@ impl Way {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Hold(take) => take.waits,
-                // It holds later keys, so it could wait for a transaction that waits for it.
+                // It may hold later keys, so it could wait for a transaction that waits for it.
                 TxnOp::Commit(..) => false,
                 _ => request.turn == Turn::First,
             },
