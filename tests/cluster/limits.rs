@@ -187,8 +187,10 @@ fn a_key_with_too_many_remembered_writes_refuses_one_more_for_now() {
     let folder = Folder::new();
     let node = single(&folder, "");
     let mut line = Line::open(&node.plan.address());
+    // The longest key leaves no room for the names of buckets.
+    let key = "k".repeat(4096);
     let mut delete = |id: usize| {
-        line.send(format!("DELETE /kv/k HTTP/1.1\r\nhost: x\r\nidempotency-key: {id}\r\n\r\n").as_bytes());
+        line.send(format!("DELETE /kv/{key} HTTP/1.1\r\nhost: x\r\nidempotency-key: {id}\r\n\r\n").as_bytes());
         line.answer().status
     };
     within("the node takes such writes", || delete(0) == 200);

@@ -172,6 +172,24 @@ fn a_copy_with_the_same_idempotency_key_changes_nothing() {
 }
 
 #[test]
+fn a_busy_key_remembers_its_ids_through_a_split_and_a_merge() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    // The counter sorts first, and so remembers the ids. Every other ticket is in its shard.
+    let sell = |number: u64| {
+        let ticket = format!("{}/{number}", ["d", "ticket"][number as usize % 2]);
+        let sale = json!({ "then": [add("count", 1), set(&ticket, "paid")] });
+        txn(&node, &format!("idempotency-key: {number}\r\n"), &sale)["results"][0]["number"].clone()
+    };
+    (1..=300).for_each(|number| assert_eq!(sell(number), number));
+    done(&node, &["split", "c"]);
+    (1..=300).step_by(7).for_each(|number| assert_eq!(sell(number), number));
+    done(&node, &["merge", "c"]);
+    (1..=301).step_by(5).for_each(|number| assert_eq!(sell(number), number));
+    assert!(node.reads("count", "301"));
+}
+
+#[test]
 fn bad_input_is_refused_and_holds_no_key() {
     let folder = Folder::new();
     let node = two_shards(&folder);

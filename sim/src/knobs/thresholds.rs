@@ -81,6 +81,7 @@ const TINY: &[(&str, u64)] = &[
     ("replay-bytes", 200),
     ("reserved-ids", 64),
     ("routes-in-refusal", 1),
+    ("row-write-ids", 1),
     ("run-piece-bytes", 64),
     ("runs-at-start", 0),
     ("scan-page-bytes", 64),

@@ -107,6 +107,8 @@ impl ClusterVersion {
 
     /// Any shard of a transaction may evaluate and commit it, not only the first: `wire::TxnOp::Commit`.
     pub const HOT_KEYS: ClusterVersion = ClusterVersion(16);
+    /// A busy key keeps its `Idempotency-Key`s in rows beside its own: `wire::WriteId::spilling`.
+    pub const ID_BUCKETS: ClusterVersion = ClusterVersion(16);
 
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;

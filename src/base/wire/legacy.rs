@@ -170,6 +170,7 @@ impl Op {
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
+            OpForm::Once(Once(.., id)) if id.may_spill() => ClusterVersion::ID_BUCKETS,
             OpForm::Once(Once(.., id)) if id.user_of_key().is_some() => ClusterVersion::USER_WRITE_IDS,
             OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
             OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))

@@ -156,6 +156,9 @@ impl TxnOp {
     pub fn since(&self) -> ClusterVersion {
         match self {
             // A transaction decides and settles only with an id that it has held its keys with.
+            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.may_spill() => {
+                ClusterVersion::ID_BUCKETS
+            }
             TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. })
                 if id.user_of_key().is_some() =>
             {

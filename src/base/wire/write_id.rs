@@ -2,6 +2,7 @@
 
 use std::{fmt, num::NonZeroU64};
 
+use bytes::Bytes;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{Error, SeqAccess, Visitor},
@@ -16,6 +17,15 @@ const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
 const KEEPS_RESULTS: [u8; 16] = [0xfe; 16];
 /// This one announces the `Idempotency-Key` [of a user](WriteId::of_user).
 const USER_FOLLOWS: [u8; 16] = [0xfd; 16];
+/// This one announces an `Idempotency-Key` that [may spill](WriteId::spilling).
+const MAY_SPILL: [u8; 16] = [0xfc; 16];
+/// The hash of [`WriteId::SPILL_MARK`].
+const SPILLED: [u8; 16] = [0xfb; 16];
+
+/// Stands between a key and the number of its bucket. The zero byte keeps other texts from sorting between the two.
+const BUCKET_INFIX: &[u8] = b"\0!ids.";
+/// The hexadecimal digits of that number.
+const BUCKET_DIGITS: usize = 3;
 
 /// The id of a write and its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +34,7 @@ pub struct WriteId {
     hash: [u8; 16],
     scope: Scope,
     keeps_results: bool,
+    may_spill: bool,
 }
 
 /// Whose retries an id recognises.
@@ -61,10 +72,19 @@ impl Sequence {
 }
 
 impl WriteId {
+    /// No write has this id. It stands among those of a key while its buckets may have some.
+    pub const SPILL_MARK: WriteId = WriteId::plain(SPILLED, Scope::Anyone);
+    /// The key of a bucket is so many bytes longer than the key that it belongs to.
+    pub const BUCKET_BYTES: usize = BUCKET_INFIX.len() + BUCKET_DIGITS;
+
+    const fn plain(hash: [u8; 16], scope: Scope) -> WriteId {
+        WriteId { hash, scope, keeps_results: false, may_spill: false }
+    }
+
     /// The id with this hash, which the written key remembers.
     pub(super) fn named(hash: [u8; 16]) -> WriteId {
-        let hash = if matches!(hash, SESSION_FOLLOWS | KEEPS_RESULTS | USER_FOLLOWS) { [0; 16] } else { hash };
-        WriteId { hash, scope: Scope::Anyone, keeps_results: false }
+        let is_reserved = matches!(hash, SESSION_FOLLOWS | KEEPS_RESULTS | USER_FOLLOWS | MAY_SPILL | SPILLED);
+        WriteId::plain(if is_reserved { [0; 16] } else { hash }, Scope::Anyone)
     }
 
     /// This `Idempotency-Key` as that of `user`, since [`crate::types::ClusterVersion::USER_WRITE_IDS`]. The id of a
@@ -91,7 +111,7 @@ impl WriteId {
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
         // Two nodes may disagree about the user of one client, and its retry must have the same hash.
         let hash = xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes();
-        WriteId { hash, scope: Scope::Session(sequence), keeps_results: false }
+        WriteId::plain(hash, Scope::Session(sequence))
     }
 
     /// This id, with or without the order to keep the results of its [`super::TxnOp::Run`]. The coordinator gives that
@@ -103,6 +123,28 @@ impl WriteId {
     /// Whether it has that order.
     pub fn keeps_results(self) -> bool {
         self.keeps_results
+    }
+
+    /// This id, with or without the leave to keep it in a [bucket](Self::bucket). A node gives that leave since
+    /// [`crate::types::ClusterVersion::ID_BUCKETS`]. The id of a session needs none.
+    pub fn spilling(self, may_spill: bool) -> WriteId {
+        WriteId { may_spill: may_spill && self.is_kept_in_row(), ..self }
+    }
+
+    /// Whether it has that leave.
+    pub fn may_spill(self) -> bool {
+        self.may_spill
+    }
+
+    /// The private key whose row remembers this write of `key`, if `key` is too busy for that. All tries have the same.
+    pub fn bucket(self, key: &[u8]) -> Bytes {
+        let number = u16::from_be_bytes([self.hash[0], self.hash[1]]) >> 4;
+        [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
+    }
+
+    /// Whether `key` has the form of a [bucket](Self::bucket).
+    pub fn is_bucket(key: &[u8]) -> bool {
+        key.len().checked_sub(BUCKET_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_INFIX))
     }
 
     /// Its hash, which differs for any other write of the same key.
@@ -124,6 +166,9 @@ impl WriteId {
 impl Serialize for WriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.scope {
+            _ if self.may_spill => {
+                (MAY_SPILL, (self.hash, self.user_of_key(), self.keeps_results)).serialize(serializer)
+            }
             Scope::User(user) => (USER_FOLLOWS, (self.hash, user, self.keeps_results)).serialize(serializer),
             _ if self.keeps_results => (KEEPS_RESULTS, (self.hash, self.sequence())).serialize(serializer),
             Scope::Anyone => self.hash.serialize(serializer),
@@ -154,17 +199,21 @@ impl<'de> Visitor<'de> for AnyForm {
         Ok(match hash {
             SESSION_FOLLOWS => {
                 let (hash, sequence) = fields.next_element()?.ok_or_else(missing)?;
-                WriteId { hash, scope: Scope::Session(sequence), keeps_results: false }
+                WriteId::plain(hash, Scope::Session(sequence))
             }
             KEEPS_RESULTS => {
                 let (hash, sequence): (_, Option<Sequence>) = fields.next_element()?.ok_or_else(missing)?;
-                WriteId { hash, scope: sequence.map_or(Scope::Anyone, Scope::Session), keeps_results: true }
+                WriteId::plain(hash, sequence.map_or(Scope::Anyone, Scope::Session)).keeping_results(true)
             }
             USER_FOLLOWS => {
                 let (hash, user, keeps_results) = fields.next_element()?.ok_or_else(missing)?;
-                WriteId { hash, scope: Scope::User(user), keeps_results }
+                WriteId::plain(hash, Scope::User(user)).keeping_results(keeps_results)
             }
-            _ => WriteId { hash, scope: Scope::Anyone, keeps_results: false },
+            MAY_SPILL => {
+                let (hash, user, keeps_results): (_, Option<u64>, _) = fields.next_element()?.ok_or_else(missing)?;
+                WriteId { hash, scope: user.map_or(Scope::Anyone, Scope::User), keeps_results, may_spill: true }
+            }
+            _ => WriteId::plain(hash, Scope::Anyone),
         })
     }
 }
@@ -198,9 +247,9 @@ mod tests {
     #[test]
     fn all_forms_of_an_id_leave_the_next_field_alone() {
         let in_session = WriteId::in_session(Sequence::new("user", b"session", 7), &"request");
-        let named = [[1; 16], SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS].map(WriteId::named);
+        let named = [[1; 16], SESSION_FOLLOWS, KEEPS_RESULTS, USER_FOLLOWS, MAY_SPILL].map(WriteId::named);
         for id in named.into_iter().chain([in_session, named[0].of_user("user")]) {
-            let ids = (id, id.keeping_results(true), 9_u8);
+            let ids = (id, id.keeping_results(true), id.spilling(true), id.spilling(true).keeping_results(true), 9_u8);
             assert_eq!(decode(&encode(&ids)), Ok(ids));
         }
         assert_eq!(encode(&WriteId::named([1; 16])), encode(&[1_u8; 16]), "the released form");

@@ -120,8 +120,9 @@ impl Proposal {
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The result of a write, and the shard's time at which its row is due, if it ever is.
-    Written(Written, Option<u64>),
+    /// The result of a write, and the shard's time at which its row is due, if it ever is. Then the key and that time
+    /// of the bucket that remembers its id.
+    Written(Written, Option<u64>, Option<Box<(Bytes, u64)>>),
     /// A split is prepared.
     Prepared,
     /// Rows that were due are changed or removed. Those that stay and will be due later, with the shard's time then.

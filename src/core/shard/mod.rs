@@ -8,6 +8,7 @@
 //! - rows are keyed by the user's key alone, so a split moves nothing. The value has a head, see [`Row`];
 //! - conditions and lifetimes are judged when an entry is applied, with what stands in the log and in the rows alone.
 
+mod buckets;
 mod command;
 mod commits;
 mod damage;

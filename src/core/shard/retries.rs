@@ -1,5 +1,5 @@
-//! Connects a machine with its two memories of retried writes: the row of a key remembers each `Idempotency-Key`
-//! ([`super::writes`]), and the shard remembers the last write of each client session ([`super::sessions`]).
+//! Connects a machine with its two memories of retried writes: a key remembers each `Idempotency-Key`
+//! ([`super::buckets`]), and the shard remembers the last write of each client session ([`super::sessions`]).
 //! The results of their transactions ([`super::replays`]) go wherever the sessions go.
 
 use std::collections::BTreeSet;
@@ -14,30 +14,23 @@ use crate::{
 };
 
 impl KvMachine {
-    /// The result of an earlier try with this id, or a refusal; `None` if the write is to be executed. `writes` are
-    /// those of its key.
+    /// The id and the result of an earlier try of `id`, or a refusal; `None` if the write is to be executed. `writes` are
+    /// those in the row of its `key`.
     pub(super) fn earlier_try(
-        &self,
+        &mut self,
+        key: &[u8],
         id: Option<WriteId>,
         writes: &RecentWrites,
-        batch: &Batch,
-    ) -> Result<Result<Option<Judged>, Reply>, EngineError> {
+        batch: &mut Batch,
+    ) -> Result<Result<Option<(WriteId, Judged)>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
-        let Some(sequence) = id.sequence() else {
-            return Ok(writes.find(id, self.time).map_err(Reply::KeyIsBusy));
-        };
+        let Some(sequence) = id.sequence() else { return self.find_write(key, id, writes, batch) };
         let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
-        Ok(found.map_err(|stale| Reply::Invalid(stale.to_string())))
+        Ok(found.map(|found| found.map(|judged| (id, judged))).map_err(|stale| Reply::Invalid(stale.to_string())))
     }
 
-    /// The results of the transaction `id`, for which [`Self::earlier_try`] has found a result.
-    pub(super) fn earlier_results(
-        &self,
-        id: WriteId,
-        writes: &RecentWrites,
-        batch: &Batch,
-    ) -> Result<Option<Replay>, EngineError> {
-        let id = writes.remembered_id(id, self.time).unwrap_or(id);
+    /// The results of the transaction whose `id` [`Self::earlier_try`] has found.
+    pub(super) fn earlier_results(&self, id: WriteId, batch: &Batch) -> Result<Option<Replay>, EngineError> {
         let replay = self.replays.find(self.shard.id, id, self.time, batch)?;
         probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
         Ok(replay)

@@ -11,7 +11,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use smallvec::SmallVec;
 
-use super::{Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted, kv::Stored};
+use super::{
+    Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted,
+    buckets::{self, Bucket},
+    kv::Stored,
+};
 use crate::{
     engine::{Batch, EngineError},
     planted,
@@ -126,10 +130,6 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
-    fn earlier_results(&self, id: Option<WriteId>, open: &Open) -> Result<Option<Replay>, EngineError> {
-        id.map_or(Ok(None), |id| self.machine.earlier_results(id, &open.row.writes, self.batch))
-    }
-
     /// Evaluates a program, and writes its keys but those which its transaction has found as `held`.
     fn run(
         &mut self,
@@ -161,10 +161,11 @@ impl Applying<'_> {
                 return Ok(Err(held));
             }
             let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
-            match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
+            match self.machine.earlier_try(key, own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
-                Ok(Some(judged)) => {
-                    let results = self.earlier_results(own_id, &open)?.and_then(|replay| replay.results(program));
+                Ok(Some((id, judged))) => {
+                    let results =
+                        self.machine.earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
                     return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results })));
                 }
                 Err(busy) => return Ok(Err(busy)),
@@ -197,7 +198,7 @@ impl Applying<'_> {
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
                 self.batch.applies_part(later_bytes + held_bytes);
-                self.write(open, Some(Effect { version, change, remember }));
+                self.write(open, Some(Effect { version, change, remember }))?;
             }
         }
         let settlement =
@@ -268,11 +269,13 @@ impl Applying<'_> {
                 return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
             }
             let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
-            match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
+            match self.machine.earlier_try(key, own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
-                Ok(Some(judged)) => {
-                    let replayed =
-                        self.earlier_results(own_id, &open)?.map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
+                Ok(Some((id, judged))) => {
+                    let replayed = self
+                        .machine
+                        .earlier_results(id, self.batch)?
+                        .map(|replay| TxnAnswer::Replayed(judged.is_done, replay));
                     return Ok(Ok(replayed.unwrap_or(TxnAnswer::Remembered(judged))));
                 }
                 Err(busy) => return Ok(Err(busy)),
@@ -321,7 +324,7 @@ impl Applying<'_> {
             let hold = Hold { holder: holder.clone(), reserved: None, effects: Some(effects) };
             self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
         } else {
-            self.release(anchor, None);
+            self.release(anchor, None)?;
         }
         self.remember_commit(holder.id);
         Ok(TxnAnswer::Decided { settled, has_anchor })
@@ -362,7 +365,7 @@ impl Applying<'_> {
                 let replay = remember.replay().cloned();
                 self.machine.record_try(id, Judged { is_done, version: None }, replay, self.batch)?;
             }
-            self.release(open, reserved);
+            self.release(open, reserved)?;
         }
         Ok(keys.len())
     }
@@ -375,24 +378,29 @@ impl Applying<'_> {
                 return Ok(TxnAnswer::Committed(effects));
             }
             probe!(Transactions, "a resolver aborts a transaction");
-            self.release(anchor, None);
+            self.release(anchor, None)?;
         }
         self.machine.fence = self.machine.fence.max(holder.id.number);
         Ok(TxnAnswer::NoAnchor)
     }
 
-    fn release(&mut self, mut open: Open, effect: Option<&Effect>) {
+    fn release(&mut self, mut open: Open, effect: Option<&Effect>) -> Result<(), EngineError> {
         // A removal needs a revision that no read has seen.
         self.machine.revision += u64::from(effect.is_some());
         open.row.hold = None;
-        self.write(&mut open, effect.cloned());
         self.released.push(open.key.clone());
+        self.write(&mut open, effect.cloned())
     }
 
     /// Writes the row, with the effect if there is one.
-    fn write(&mut self, open: &mut Open, effect: Option<Effect>) {
+    fn write(&mut self, open: &mut Open, effect: Option<Effect>) -> Result<(), EngineError> {
         let time = self.machine.time;
-        let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id.bytes());
+        let id = effect.as_ref().and_then(|effect| effect.remember.branch()).map(|(id, _)| id);
+        let mut bucket = match id {
+            Some(id) => self.machine.bucket_to_spill(open.key, id, &open.row.writes, self.batch)?,
+            None => None,
+        };
+        let id = id.map(WriteId::bytes);
         let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
             probe!(Transactions, "a key comes and goes within one transaction");
@@ -403,12 +411,14 @@ impl Applying<'_> {
             None if id.is_some() => Cause::Write { id, is_done: false },
             None => Cause::Hold,
         };
-        self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, time)));
+        self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, bucket.as_mut(), time)));
         self.dues.extend(open.row.due().map(|due| (Bytes::copy_from_slice(open.key), due)));
+        self.dues.extend(bucket.map(|bucket| self.machine.write_bucket(bucket, self.batch)));
+        Ok(())
     }
 }
 
-fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64) {
+fn apply(Effect { version, change, remember }: Effect, row: &mut Row, bucket: Option<&mut Bucket>, time: u64) {
     let mut put = |value: Option<Bytes>, lifetime: Lifetime| {
         let expiry = lifetime.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
@@ -423,7 +433,8 @@ fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64)
     }
     row.writes.forget(time);
     if let Some((id, is_done)) = remember.branch().filter(|(id, _)| id.is_kept_in_row()) {
-        row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
+        let judged = Judged { is_done, version: row.content.as_ref().map(|content| content.version) };
+        buckets::remember(&mut row.writes, bucket, id, judged, time);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Content, KvMachine, Proposal, Reply, Row, Sums, kv::Stored};
+use super::{Content, KvMachine, Proposal, Reply, Row, Sums, buckets::remember, kv::Stored};
 use crate::{
     engine::{Batch, EngineError},
     planted,
@@ -31,16 +31,16 @@ impl KvMachine {
         }
         planted!(WriteOverHold, let hold = ignored);
         writes.forget(self.time);
-        match self.earlier_try(id, &writes, batch)? {
+        match self.earlier_try(&key, id, &writes, batch)? {
             Ok(None) => {}
-            Ok(Some(judged)) => {
+            Ok(Some((_, judged))) => {
                 probe!(Writes, "a retry meets the result of its first try");
                 probe!(
                     Writes,
                     old.map(|old| old.version) != judged.version,
                     "a retry arrives after its key has changed again"
                 );
-                return Ok(Reply::Written(written(detail, judged, 0, None), None));
+                return Ok(Reply::Written(written(detail, judged, 0, None), None, None));
             }
             Err(refusal) => return Ok(refusal),
         }
@@ -56,8 +56,12 @@ impl KvMachine {
             Err(why) => return Ok(Reply::Invalid(why)),
         };
         let judged = Judged { is_done, version: content.as_ref().map(|content| content.version) };
+        let mut bucket = None;
         match id {
-            Some(id) if id.is_kept_in_row() => writes.add(id, judged, self.time),
+            Some(id) if id.is_kept_in_row() => {
+                bucket = self.bucket_to_spill(&key, id, &writes, batch)?;
+                remember(&mut writes, bucket.as_mut(), id, judged, self.time);
+            }
             Some(id) => self.record_try(id, judged, None, batch)?,
             None => {}
         }
@@ -68,7 +72,8 @@ impl KvMachine {
             let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
-        Ok(Reply::Written(written(detail, judged, number, old), row.due()))
+        let bucket_due = bucket.map(|bucket| Box::new(self.write_bucket(bucket, batch)));
+        Ok(Reply::Written(written(detail, judged, number, old), row.due(), bucket_due))
     }
 
     /// The content after the change of `old`, and a number for the answer. The error says why `old` does not fit.

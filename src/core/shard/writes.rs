@@ -10,7 +10,7 @@ use crate::{
 
 /// How long a write is remembered, in milliseconds of the shard's time.
 const MILLIS: u64 = 10 * 60_000;
-/// Writes that a key remembers at most. It refuses more, since a forgotten one might be done twice.
+/// Writes that a row remembers at most. It refuses more, since a forgotten one might be done twice.
 const WRITES_MAX: usize = 256;
 
 /// These writes, the oldest first.
@@ -45,25 +45,34 @@ impl RecentWrites {
         self.0.retain(|write| write.until >= time);
     }
 
-    /// The result of the write with this id, if it is remembered at `time`. The error says that no other fits.
-    pub fn find(&self, id: WriteId, time: u64) -> Result<Option<Judged>, String> {
-        let found = self.earlier_try(id, time);
+    /// The earlier try of the write `id`, if it is remembered at `time`: its id, which differs if only one of the tries
+    /// has a user, and its result.
+    pub fn find(&self, id: WriteId, time: u64) -> Option<(WriteId, Judged)> {
+        // A try without a user may match the writes of several users, and is most likely a retry of the last one.
+        let found = self.remembered(time).rfind(|write| write.id.is_same_write(id));
         planted!(ForgetWriteIds, let found = None);
-        if found.is_none() && self.remembered(time).count() >= WRITES_MAX {
-            let why = "in ten minutes a key takes no more writes with an Idempotency-Key; others are possible";
-            return Err(format!("this would be number {}: {why}", WRITES_MAX + 1));
-        }
-        Ok(found.map(|write| write.judged))
+        found.map(|write: &RecentWrite| (write.id, write.judged))
     }
 
-    /// The id under which the write `id` is remembered at `time`. It differs if only one of the tries has a user.
-    pub(super) fn remembered_id(&self, id: WriteId, time: u64) -> Option<WriteId> {
-        self.earlier_try(id, time).map(|write| write.id)
+    /// The number of those that are remembered at `time`.
+    pub fn count(&self, time: u64) -> usize {
+        self.remembered(time).count()
     }
 
-    /// A try without a user may match the writes of several users, and is most likely a retry of the last one.
-    fn earlier_try(&self, id: WriteId, time: u64) -> Option<&RecentWrite> {
-        self.remembered(time).rfind(|write| write.id.is_same_write(id))
+    /// The milliseconds until another one fits; `None` if it does at `time`.
+    pub fn wait_for_room(&self, time: u64) -> Option<u64> {
+        self.remembered(time).nth_back(WRITES_MAX - 1).map(|write| write.until - time + 1)
+    }
+
+    /// The milliseconds for which the key's buckets may still remember writes; `None` if they have none at `time`.
+    pub fn spilled_for(&self, time: u64) -> Option<u64> {
+        self.remembered(time).rfind(|write| write.id == WriteId::SPILL_MARK).map(|mark| mark.until - time + 1)
+    }
+
+    /// Notes that one of the key's buckets has got a write at `time`.
+    pub fn mark_spill(&mut self, time: u64) {
+        self.0.retain(|write| write.id != WriteId::SPILL_MARK);
+        self.add(WriteId::SPILL_MARK, Judged { is_done: false, version: None }, time);
     }
 
     fn remembered(&self, time: u64) -> impl DoubleEndedIterator<Item = &RecentWrite> {
@@ -72,7 +81,7 @@ impl RecentWrites {
 
     /// Remembers a write that is applied at `time`.
     pub fn add(&mut self, id: WriteId, judged: Judged, time: u64) {
-        self.0.push(RecentWrite { id, judged, until: time.saturating_add(MILLIS) });
+        self.0.push(RecentWrite { id: id.spilling(false), judged, until: time.saturating_add(MILLIS) });
     }
 }
 
@@ -87,11 +96,11 @@ mod tests {
         let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
         let judged = |version| Judged { is_done: true, version: Some(version) };
         (0..WRITES_MAX).for_each(|number| writes.add(id(number), judged(number as u64), number as u64));
-        assert!(writes.find(id(WRITES_MAX), 0).unwrap_err().contains("number 257"));
-        assert_eq!(writes.find(id(7), 0), Ok(Some(judged(7))));
-        assert_eq!(writes.find(id(6), MILLIS + 7), Ok(None));
+        assert_eq!(writes.wait_for_room(300), Some(MILLIS - 299));
+        assert_eq!(writes.find(id(7), 0), Some((id(7), judged(7))));
+        assert_eq!((writes.find(id(6), MILLIS + 7), writes.wait_for_room(MILLIS + 1)), (None, None));
         writes.forget(MILLIS + 7);
-        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (Ok(None), Ok(Some(judged(7)))));
+        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (None, Some((id(7), judged(7)))));
         writes.forget(writes.until().unwrap() + 1);
         assert!(writes.is_empty());
     }

@@ -324,8 +324,8 @@ impl<E: Env> Front<E> {
     /// Sends `op` to the shard of its key.
     pub async fn execute(&self, mut op: Op) -> Result<Answer, Error> {
         self.caller.demand_op(&op)?;
-        if let Op::Write(Write { id: Some(id), .. }) = &mut op {
-            *id = self.own_id(*id);
+        if let Op::Write(Write { key, id: Some(id), .. }) = &mut op {
+            *id = self.own_id(*id, key.len());
         }
         // A split neither shows nor changes a key.
         if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
@@ -335,7 +335,11 @@ impl<E: Env> Front<E> {
     }
 
     /// `id` as that of the caller, so that another user's request with the same `Idempotency-Key` is another write.
-    pub(super) fn own_id(&self, id: WriteId) -> WriteId {
+    /// The request's longest key has `key_bytes`.
+    pub(super) fn own_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
+        // A page of a scan may end at a bucket, whose key then comes back in a request.
+        let fits = key_bytes + WriteId::BUCKET_BYTES <= self.limits.key_bytes_max;
+        let id = id.spilling(fits && self.router.knows(ClusterVersion::ID_BUCKETS));
         match &self.caller {
             Caller::User(user) if id.is_kept_in_row() && self.router.knows(ClusterVersion::USER_WRITE_IDS) => {
                 id.of_user(&user.name)

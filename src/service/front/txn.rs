@@ -30,7 +30,7 @@ pub struct Holding<E: Env> {
 impl<E: Env> Front<E> {
     /// Runs a program. With an `id`, a copy of the request changes nothing, and gets the same results.
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Error> {
-        let id = id.map(|id| self.own_id(id));
+        let id = id.map(|id| self.own_id(id, program.uses().map(|(key, _)| key.len()).max().unwrap_or(0)));
         if self.has_etcd_rows && program.uses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_tool(program, id)).await;
         }

@@ -30,7 +30,7 @@ use crate::{
     },
     threshold::{Threshold, threshold},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId, is_etcd_head},
-    wire::{Answer, DataReply, Refusal, Written, decode},
+    wire::{Answer, DataReply, Refusal, WriteId, Written, decode},
 };
 
 /// Bytes of rows that one turn reads.
@@ -125,8 +125,9 @@ impl Scan {
     ) -> Result<Progress, EngineError> {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
-            // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
-            let may_be_boundary = !row.is_anchor(&key) && !is_etcd_head(&key);
+            // Each transaction has another anchor, so splits at anchors would leave empty shards without end. A key
+            // must look its ids up in its own shard.
+            let may_be_boundary = !row.is_anchor(&key) && !WriteId::is_bucket(&key) && !is_etcd_head(&key);
             if may_be_boundary && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);

@@ -322,7 +322,10 @@ impl Store {
                 }
                 answer.into()
             }
-            Outcome::Applied(Reply::Written(written, due)) => {
+            Outcome::Applied(Reply::Written(written, due, bucket_due)) => {
+                if let Some((bucket, due)) = bucket_due.map(|boxed| *boxed) {
+                    self.features.lifetimes.learn_due(shard, bucket, due, &context!(self));
+                }
                 if let Some(due) = due {
                     self.features.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
                 }

@@ -1,7 +1,7 @@
 //! The promises that take minutes. After all faults one client goes on alone for twelve minutes, which cost little in
 //! a cluster that is quiet:
 //! - a lifetime of minutes ends on time, although its quiet shard is split;
-//! - a key remembers a write with an id for ten minutes, takes 256 of them in that time, and more afterwards;
+//! - a key remembers a write with an id for ten minutes, also in a bucket;
 //! - a key that forgets such a write keeps its value.
 
 use std::time::Duration;
@@ -18,20 +18,22 @@ const KEPT: &str = "/kv/ageing/kept";
 /// A split between the two keys gives the first one a new leader. No row is here, so no shard splits here by itself.
 const BETWEEN: &str = "ageing/split";
 
-/// The writes with an id that a key takes in ten minutes.
-const IDS_MAX: usize = 256;
+/// The writes with an id that a key takes in ten minutes without buckets.
+const ROW_IDS_MAX: usize = 256;
 
 /// Runs as client `number` in a calm cluster. Fails with the answer that breaks a promise.
-pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
+pub async fn age<G: Cluster>(cluster: G, number: usize, has_buckets: bool) -> Result<(), String> {
+    let ids = if has_buckets { ROW_IDS_MAX + 10 } else { ROW_IDS_MAX };
     let mut client = Timeline { began: cluster.now(), client: Client::new(cluster, number), requests: 0 };
     let lease = format!("/kv/{LEASE}");
     client.demand(200, "PUT", &format!("{lease}?ttl=240s"), None, "lease").await?;
-    client.demand(200, "PUT", KEPT, Some(IDS_MAX + 1), "kept").await?;
+    client.demand(200, "PUT", KEPT, Some(ids + 1), "kept").await?;
     let first = client.demand(200, "PUT", ONCE, Some(0), "first").await?;
-    for id in 1..IDS_MAX {
+    for id in 1..ids - 2 {
         client.demand(200, "DELETE", ONCE, Some(id), "").await?;
     }
-    client.demand(503, "PUT", ONCE, Some(IDS_MAX), "one too many").await?;
+    client.demand(200, "PUT", ONCE, Some(ids - 2), "late").await?;
+    client.demand(200, "DELETE", ONCE, Some(ids - 1), "").await?;
 
     client.wait_until(170).await;
     client.demand(200, "POST", "/split", None, &format!(r#"{{"key":"{BETWEEN}"}}"#)).await?;
@@ -45,13 +47,14 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     if copy.tag != first.tag {
         return Err(format!("a write got the ETag {:?}, and its copy after ten minutes {:?}", first.tag, copy.tag));
     }
+    client.demand(200, "PUT", ONCE, Some(ids - 2), "late").await?;
     client.demand(404, "GET", ONCE, None, "").await?;
     client.wait_until(720).await;
     let kept = client.demand(200, "GET", KEPT, None, "").await?;
     if kept.body != "kept" {
         return Err(format!("{KEPT} has the value {} after it has forgotten its write id", show::bytes(&kept.body)));
     }
-    client.demand(200, "PUT", ONCE, Some(IDS_MAX), "after ten minutes").await.map(drop)
+    client.demand(200, "PUT", ONCE, Some(ids), "after ten minutes").await.map(drop)
 }
 
 struct Timeline<G: Cluster> {

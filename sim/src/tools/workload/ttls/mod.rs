@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv::probe::Area;
+use matrixkv::{probe::Area, types::ClusterVersion};
 
 use super::{
     family::{Family, Workload},
@@ -99,7 +99,8 @@ impl Workload for Ttls {
             }
         }
         if self.ages {
-            match world.spawn(number, ageing::age(world.clone(), number)).await.unwrap_or_else(Err) {
+            let has_buckets = world.knobs().all_know(ClusterVersion::ID_BUCKETS);
+            match world.spawn(number, ageing::age(world.clone(), number, has_buckets)).await.unwrap_or_else(Err) {
                 Ok(()) => record.count("runs of twelve minutes", 1),
                 Err(why) => record.violation(Invariant::Answer, world.now(), why),
             }
