@@ -14,7 +14,7 @@ use std::{path::Path, time::Duration};
 use matrixkv::env::MemoryDisk;
 use matrixkv::{
     config::{ClusterSettings, Config},
-    engine::{Batch, Engine},
+    engine::{Batch, Engine, Table},
     prophet::{Input, Prophet, ProphetConfig, Send, Ticket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
@@ -747,4 +747,21 @@ fn a_drain_waits_for_stores_that_are_silent_for_a_moment() {
     assert!(matches!(prophet.ask(1, drain.clone()), ProphetReply::Later(why) if why.contains("do not answer")));
     hear(&mut prophet, &stores);
     assert_eq!(prophet.ask(1, drain), ProphetReply::Accepted);
+}
+
+/// A crash between the commit and the note in the node's identity makes the founder begin again.
+#[test]
+fn a_second_founding_leaves_the_rows_of_a_single_one() {
+    let rows_after = |foundings| {
+        let engine = Engine::open(&MemoryDisk::default(), Path::new("/prophet/prophet.redb")).unwrap();
+        for _ in 0..foundings {
+            let mut batch = Batch::new(engine.view());
+            let founder = member(1, "first");
+            Prophet::write_founding(CLUSTER, &founder, ClusterVersion::BUILD, settings(), &mut batch).unwrap();
+            engine.commit(batch).unwrap();
+        }
+        let view = engine.view();
+        view.scan(Table::Group, &[], &[]).unwrap().map(Result::unwrap).collect::<Vec<_>>()
+    };
+    assert_eq!(rows_after(2), rows_after(1));
 }

@@ -105,7 +105,9 @@ impl MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the founder votes");
         let next_id = founder.id.0 + 1;
         let mut machine = MetaMachine::empty(Head { cluster, next_id, version, settings, content: 0 });
-        machine.put(MEMBER, founder.id.0, founder, batch).expect("a new engine has no rows to read");
+        // A founding that a crash has interrupted may have left this row, which is no part of the new sum.
+        batch.delete(Table::Data, rows::row_key(MEMBER, founder.id.0));
+        machine.put(MEMBER, founder.id.0, founder, batch).expect("the batch itself has the row");
         machine.members.insert(founder.id, founder.clone());
         machine
     }

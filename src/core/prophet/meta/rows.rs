@@ -122,7 +122,7 @@ impl MetaMachine {
     }
 }
 
-fn row_key(kind: u8, id: u64) -> Vec<u8> {
+pub(super) fn row_key(kind: u8, id: u64) -> Vec<u8> {
     [&[kind][..], &id.to_be_bytes()].concat()
 }
 
