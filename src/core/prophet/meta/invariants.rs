@@ -4,7 +4,7 @@
 use super::{Command, MetaMachine};
 use crate::{
     invariant::invariant,
-    types::Role,
+    types::{ClusterVersion, Role},
     wire::{StoreInfo, StoreState},
 };
 
@@ -41,7 +41,9 @@ impl Before {
             self.check_store(store, new);
         }
         let is_same_policy = old.users == new.users && old.head.settings == new.head.settings;
-        invariant!(is_same_policy || old.head.next_id < new.head.next_id, "users or settings change without an id");
+        // See `policy_changed`.
+        let is_stamped = old.head.next_id < new.head.next_id || new.head.version < ClusterVersion::REPORTS;
+        invariant!(is_same_policy || is_stamped, "users or settings change without an id");
     }
 
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
