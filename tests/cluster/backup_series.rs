@@ -154,8 +154,34 @@ fn a_run_without_a_verified_and_consistent_backup_prunes_nothing() {
     rows[middle] ^= 1;
     drop(bucket);
     assert!(s3.ctl(&node, &["backup", IN_S3, "--keep", "2", "--increments", "1"], 1).contains("is damaged"));
-    assert_eq!(series.summary(), "5 6 7");
+    assert_eq!(series.summary(), "5 6:damaged 7");
     assert_eq!(series.listed()[2]["kind"], "full");
+    series.add(&["--keep", "3"]);
+    assert_eq!(series.summary(), "5 6:damaged 7 8");
+}
+
+#[test]
+fn a_series_follows_no_link_and_shares_no_folder_with_a_single_backup() {
+    let folder = Folder::new();
+    let s3 = Server::start();
+    let node = single(&folder, "");
+    let [root, archive] = ["nightly", "archive"].map(|name| folder.0.join(name).display().to_string());
+    let series = Series { s3: &s3, node: &node, root: &root };
+    series.add(&["--keep", "1"]);
+    let first = series.path(0);
+    fs::rename(&first, &archive).unwrap();
+    std::os::unix::fs::symlink(&archive, &first).unwrap();
+    series.add(&["--keep", "1"]);
+    assert_eq!(series.summary(), "1:manual 2");
+    s3.ctl(&node, &["backup", &archive, "--verify"], 0);
+
+    for command in ["backup", "restore"] {
+        assert!(s3.ctl(&node, &[command, &root], 1).contains("has a series"));
+    }
+    // A job that waits for the night fails before it does.
+    for options in [&[][..], &["--at", "03:00"]] {
+        assert!(s3.ctl(&node, &[&["backup", &archive, "--keep", "1"], options].concat(), 1).contains("single backup"));
+    }
 }
 
 #[test]

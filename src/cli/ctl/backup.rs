@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::{
     End, ask, daily, file, reason,
+    series::refuse_series,
     show::json,
     storage::{Storages, place},
     usage, waiting,
@@ -61,7 +62,9 @@ pub(super) fn open<'a>(storages: &Storages, folders: impl IntoIterator<Item = &'
         true => folder.clone(),
         false => folder.canonicalize().or_else(|_| path::absolute(folder)).unwrap_or_else(|_| folder.clone()),
     };
-    Backup::open_chain(storages, &folders.into_iter().map(whole).collect::<Vec<_>>())
+    let folders = Vec::from_iter(folders.into_iter().map(whole));
+    let series = || folders.iter().find_map(|folder| refuse_series(storages, folder).err());
+    Backup::open_chain(storages, &folders).map_err(|why| series().unwrap_or(why))
 }
 
 /// Replaces each argument with the [`place`] that it names.
@@ -81,6 +84,7 @@ pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], mut args: BackupAr
         if args.verify {
             return verify(&storages, &args);
         }
+        refuse_series(&storages, &args.dir)?;
         let base = (!args.since.is_empty()).then(|| open(&storages, &args.since)).transpose()?;
         copy(env, nodes, &storages, &args.dir, base.as_ref(), &args).await?;
         note_completion(env, nodes).await;

@@ -122,7 +122,11 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
     let tls = tls(ca, cert, key)?;
     // The token is read after the wait, since its file may be replaced meanwhile.
-    if let CtlCommand::BackupWith(BackupArgs { at: Some(time), .. }) = &args.command {
+    if let CtlCommand::BackupWith(BackupArgs { at: Some(time), dir, .. }) = &args.command {
+        let tried = crate::cli::runtime().block_on(async { series::try_place(&RealEnv::connected(None, None), dir) });
+        if let Err(why) = tried {
+            return Ok(file::failed(&why));
+        }
         daily::wait_until(*time);
     }
     let token = args.token.as_deref().map(values::token).transpose()?;

@@ -44,6 +44,9 @@ pub(super) struct Verified {
     pub bytes: u64,
     pub keys: usize,
     pub consistent: bool,
+    /// Whether a later run could not read it or its chain.
+    #[serde(default)]
+    pub is_damaged: bool,
 }
 
 /// A folder with a backup, or with the beginning of one.
@@ -109,7 +112,9 @@ impl Member {
         let folder = root.join(name);
         let entries = storages.entries(&folder)?;
         let files = Vec::from_iter(entries.iter().filter(|entry| is_file_of_backup(&entry.name)));
-        let begun = read_note::<Begun>(storages, &folder.join(BEGUN), &entries)?.filter(|begun| begun.name == name);
+        let begun = read_note::<Begun>(storages, &folder.join(BEGUN), &entries)?;
+        // A link leads to a backup that its owner has moved away to keep it.
+        let begun = begun.filter(|begun| begun.name == name && !storages.is_link(&folder));
         let heartbeat = entries.iter().find(|entry| entry.name == RUNNING).map(|entry| entry.modified);
         if files.is_empty() && begun.is_none() && heartbeat.is_none() {
             return Ok(None);
@@ -148,9 +153,10 @@ impl Member {
         link.zip(base.verified.as_ref()).is_some_and(|(link, base)| link.digest == base.digest)
     }
 
-    /// Whether a run has verified it, and it still has files of the same number and size.
+    /// Whether a run has verified it, none has found it damaged, and its files still have their number and size.
     fn has_its_files(&self) -> bool {
-        let is_same = |verified: &Verified| (verified.files, verified.bytes) == (self.files, self.bytes);
+        let is_same =
+            |verified: &Verified| (verified.files, verified.bytes) == (self.files, self.bytes) && !verified.is_damaged;
         self.sequence.is_some() && self.header.is_some() && self.verified.as_ref().is_some_and(is_same)
     }
 

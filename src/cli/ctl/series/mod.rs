@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     api::export::ExportedMetadata,
-    backup::Storage,
+    backup::{Storage, is_file_of_backup},
     cli::out::print_line,
     client::{Client, tool::parse},
     env::Env,
@@ -40,6 +40,25 @@ pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, ke
     };
     let done = copy_and_prune(env, nodes, &Storages::new(env.disk()), &root, keep as usize, args).await;
     done.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+/// Begins a run under `root` and takes it back, so that a job which waits for the night shows its mistakes at once.
+pub(super) fn try_place(env: &impl Env, root: &Path) -> Result<(), String> {
+    let (storages, root) = (Storages::new(env.disk()), place(root)?);
+    Run::begin(env, &storages, &root).map(Run::remove_if_empty).map_err(|error| error.to_string())
+}
+
+/// Refuses a `folder` with a series in the place of a single backup.
+pub(super) fn refuse_series(storages: &Storages, folder: &Path) -> Result<(), String> {
+    // Whoever uses the folder reports its errors.
+    let names = storages.names(folder).unwrap_or_default();
+    if names.iter().any(|name| sequence_in(name).is_some()) && !names.iter().any(|name| is_file_of_backup(name)) {
+        let folder = shown(folder);
+        return Err(format!(
+            "{folder} has a series of backups: `ctl backups` lists their folders, and --keep adds one"
+        ));
+    }
+    Ok(())
 }
 
 async fn copy_and_prune<E: Env>(
@@ -63,7 +82,10 @@ async fn copy_and_prune<E: Env>(
         match open(storages, [&root.join(&last.name)]) {
             Ok(opened) => base = Some(opened),
             // The run makes a full backup. The damaged one must not count, as it would by the sizes of its files.
-            Err(why) => before = Err(why),
+            Err(why) => {
+                run.note_damage(&seen.members, cluster);
+                before = Err(why);
+            }
         }
     }
     if let Err(why) = copy(env, nodes, storages, &run.folder(), base.as_ref(), args).await {
@@ -107,6 +129,10 @@ impl<'a> Run<'a> {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             names => names?,
         };
+        // A restore of `root` would take that backup, however old it is.
+        if names.iter().any(|name| is_file_of_backup(name)) {
+            return Err(io::Error::other(format!("{} has a single backup; a series needs another place", shown(root))));
+        }
         let last = names.iter().filter_map(|name| sequence_in(name)).max().unwrap_or_default();
         let time = env.unix_time();
         let name = name_for(last.saturating_add(1), time, env.rng().id() as u16);
@@ -146,10 +172,25 @@ impl<'a> Run<'a> {
             bytes: backup.bytes,
             keys: backup.keys(),
             consistent: backup.is_of_one_moment(),
+            is_damaged: false,
         };
         write_note(self.storages, &self.folder().join(VERIFIED), &verified).map_err(|error| error.to_string())?;
         print_line!("the backup is sound");
         Ok(verified)
+    }
+
+    /// Reads all backups that count, and notes those that are damaged, so that they displace no sound one later.
+    fn note_damage(&self, members: &[Member], cluster: u64) {
+        for member in members.iter().filter(|member| member.counts(members, cluster)) {
+            let folder = self.root.join(&member.name);
+            if let Some(verified) = member.verified.clone().filter(|_| open(self.storages, [&folder]).is_err()) {
+                // Without the note the backup counts no more either.
+                let path = folder.join(VERIFIED);
+                let damaged = Verified { is_damaged: true, ..verified };
+                let noted = self.storages.remove_file(&path).and_then(|()| write_note(self.storages, &path, &damaged));
+                noted.unwrap_or_else(|error| eprintln!("matrixkv: {}", printable(&error.to_string())));
+            }
+        }
     }
 
     fn prune(&self, before: &Seen, cluster: u64, keep: usize) -> Result<(), String> {

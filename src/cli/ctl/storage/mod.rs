@@ -70,6 +70,11 @@ impl Storages {
         Ok(entries)
     }
 
+    /// Whether `path` is a symbolic link.
+    pub fn is_link(&self, path: &Path) -> bool {
+        !is_in_s3(path) && path.is_symlink()
+    }
+
     /// Removes `folder` if it is empty. In S3 it is then gone by itself.
     pub fn remove_empty_folder(&self, folder: &Path) {
         if !is_in_s3(folder) {
