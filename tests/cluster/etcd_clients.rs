@@ -141,6 +141,11 @@ fn a_removed_user_gets_no_further_event() {
         let watch = WatchRequest { create_request: Some(create), ..Default::default() };
         let (_requests, mut responses) = reader.0.block_on(reader.1.stream("Watch/Watch", &watch)).unwrap();
         assert!(reader.0.block_on(responses.next::<WatchResponse>()).unwrap().unwrap().created);
+        // Neither a further right nor a new token ends its watch.
+        done(&node, &["--token", &root, "user", "grant", name, "--read", "y"]);
+        done(&node, &["--token", &root, "user", "rotate", name]);
+        writer.put("k", "open").unwrap();
+        assert_eq!(reader.0.block_on(responses.next::<WatchResponse>()).unwrap().unwrap().events.len(), 1);
         done(&node, &["--token", &root, "user", "remove", name]);
         writer.put("k", "secret").unwrap();
         assert_eq!(reader.0.block_on(responses.next::<WatchResponse>()), Err(Status::INVALID_TOKEN));

@@ -147,14 +147,6 @@ impl User {
         self.role >= role || role == Role::Viewer && self.has_backup_right()
     }
 
-    /// Whether `other` is the same user with the same rights, whatever its tokens are.
-    #[doc(hidden)]
-    pub fn has_rights_of(&self, other: &User) -> bool {
-        let is_right = |grant: &&Grant| grant.old_token().is_none();
-        let has_grants = self.grants.iter().filter(is_right).eq(other.grants.iter().filter(is_right));
-        self.name == other.name && self.role == other.role && has_grants
-    }
-
     /// Tells two lists of users apart.
     pub fn hash_all(users: &[User]) -> u64 {
         xxh3_64(&postcard::to_stdvec(users).expect("users are plain values"))

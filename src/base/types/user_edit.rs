@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_rotation_keeps_the_rights_and_prolongs_no_old_token() {
         let first = rotated(shop(), 1, 100, 60).unwrap();
-        assert!(first.has_rights_of(&shop()) && first.key_grants().eq(shop().key_grants()));
+        assert!(first.role == shop().role && first.key_grants().eq(shop().key_grants()));
         assert_eq!(rotated(first.clone(), 1, 110, 60).as_ref(), Ok(&first), "a repetition changes nothing");
         let second = rotated(first, 2, 150, 60).unwrap();
         assert_eq!(old_ends(&second), [(0, 160), (1, 210)]);

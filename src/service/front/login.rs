@@ -32,11 +32,15 @@ impl<E: Env> Front<E> {
         if token.is_some() { self.access.identify(token) } else { self.access.caller(None) }
     }
 
-    /// Whether the same login would still give the same user with the same rights.
+    /// Whether the same login would still give the same user, with the same keyspace and the same right to write there.
     pub(crate) fn is_login_current(&self) -> bool {
-        match (&self.caller, &self.caller_of_login(self.token.as_ref())) {
+        let caller = self.caller_of_login(self.token.as_ref());
+        match (&self.caller, &caller) {
             (Caller::Anonymous, Caller::Anonymous) => true,
-            (Caller::User(before), Caller::User(now)) => before.has_rights_of(now),
+            (Caller::User(before), Caller::User(now)) => {
+                (&before.name, before.keyspace(), self.caller.writer().is_ok())
+                    == (&now.name, now.keyspace(), caller.writer().is_ok())
+            }
             _ => false,
         }
     }

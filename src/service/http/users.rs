@@ -15,10 +15,6 @@ use crate::{
     types::{Grant, Rights, Role, User, UserEdit},
 };
 
-const DAY_SECONDS: u64 = 86_400;
-/// The longest time for which a rotation keeps an old token.
-const KEEP_OLD_MAX: Duration = Duration::from_secs(366 * DAY_SECONDS);
-
 impl From<&User> for users::User {
     fn from(user: &User) -> users::User {
         let prefixes = |may_write| {
@@ -80,9 +76,6 @@ fn asked(change: Change, now: Duration) -> Result<Asked, String> {
         }
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = read_duration(&keep_old).map_err(|why| format!("keep-old: {why}"))?;
-            if keep_old > KEEP_OLD_MAX {
-                return Err(format!("keep-old: at most {} days are valid", KEEP_OLD_MAX.as_secs() / DAY_SECONDS));
-            }
             Asked::Part(name, UserEdit::Rotate { token_hash: token(token_hash)?, now, keep_old })
         }
         Change::Grant { name, rights } => Asked::Part(name, UserEdit::Grant(some_rights(rights)?)),

@@ -20,8 +20,8 @@ use crate::{
     knobs::pick,
 };
 
-/// Longer than any run, and than any jump of a clock.
-const FOR_GOOD: &str = "366d";
+/// The wall clocks of simulated nodes lie up to 34 years apart.
+const FOR_GOOD: &str = "20000d";
 /// The limit of docs/security.md.
 const OLD_TOKENS_MAX: usize = 8;
 /// The audit's old token is kept for this time, and must have ended after twice as long.
