@@ -99,8 +99,9 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
 
 fn report(Look { shards, stores, begun, .. }: &Look, took: Duration, calm: Duration) {
     let count = |count: &usize, noun: &str| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" });
+    let calm = if calm.is_zero() { String::new() } else { format!("; then nothing moved for {calm:.0?}") };
     let message = format!(
-        "{} on {}, fully replicated and balanced after {:.1}s; then nothing moved for {calm:.0?}",
+        "{} on {}, fully replicated and balanced after {:.1}s{calm}",
         count(shards, "shard"),
         count(stores, "store"),
         took.as_secs_f64()
@@ -160,7 +161,7 @@ fn judge_shard(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<Str
         return Some(format!("shard {id} has a learner"));
     }
     if stores.len() != replicas || shard.replicas.len() != replicas || !stores.is_subset(up) {
-        return Some(format!("shard {id} has replicas on {stores:?}; in use are {up:?}"));
+        return Some(format!("shard {id} has replicas on the stores {stores:?}, and needs {replicas} among {up:?}"));
     }
     (leaders != 1).then(|| format!("shard {id} has {leaders} leaders"))
 }

@@ -51,10 +51,10 @@ pub(super) async fn refused_handshake<E: Env>(env: &E, nodes: &[String]) -> Opti
     for address in nodes.iter().map(|node| host_of(node)) {
         let exchange = async {
             let mut stream = env.connect(address).await?;
-            // In TLS 1.3 a client learns only by reading that its certificate is refused.
+            // A client learns only from the first bytes that the node speaks TLS, or refuses its certificate.
             stream.write_all(format!("GET /health HTTP/1.1\r\nhost: {address}\r\n\r\n").as_bytes()).await?;
             stream.flush().await?;
-            stream.read(&mut [0]).await
+            stream.read(&mut [0; 8]).await
         };
         let error = within(env, HANDSHAKE_TIMEOUT, exchange).await?.err()?;
         if !matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::PermissionDenied) {
