@@ -71,7 +71,7 @@ fn watch_from(client: &Client, revision: i64) -> WatchResponse {
 
 fn split(node: &Node, key: &[u8]) {
     let body = json!({ "key-base64": BASE64_STANDARD.encode(key) }).to_string();
-    within("the shard splits", || node.request("POST", "/presplit", body.as_bytes()).status == 200);
+    within("the shard splits", || node.request("POST", "/split", body.as_bytes()).status == 200);
 }
 
 #[test]

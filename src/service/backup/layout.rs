@@ -21,7 +21,7 @@ use crate::{
     config::{ClusterSettings, Config},
     env::Env,
     probe::probe,
-    types::ClusterVersion,
+    types::{ClusterVersion, is_etcd_head},
 };
 
 /// Shards that a load creates beforehand. They get longer ranges if the data need more.
@@ -96,7 +96,7 @@ impl Layout {
         for &(key, bytes) in pieces {
             if shard.replace(self.shard_of(key)) != shard {
                 filled = 0;
-            } else if filled > 0 && filled + bytes > bytes_max {
+            } else if filled > 0 && filled + bytes > bytes_max && !is_etcd_head(key) {
                 keys.push(key);
                 filled = 0;
             }
