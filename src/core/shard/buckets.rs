@@ -113,8 +113,8 @@ pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, i
 
 fn busy(millis: u64) -> Reply {
     Reply::KeyIsBusy(format!(
-        "the key cannot remember this Idempotency-Key for another {} s, since it had too many; a Client-Session has no \
-         such limit",
+        "the key cannot remember this Idempotency-Key for another {} s, since it has too many, or a split has \
+         parted it from them; a Client-Session has no such limit",
         millis.div_ceil(1000)
     ))
 }

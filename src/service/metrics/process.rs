@@ -14,7 +14,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::{engine::FORMAT_VERSION, text::printable, types::ClusterVersion};
+use crate::{text::printable, types::ClusterVersion};
 
 /// Values that are read when Prometheus asks.
 pub(crate) struct Scrape {
@@ -61,7 +61,6 @@ impl ProcessGauges {
         let build = vec![
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("cluster_version", ClusterVersion::BUILD.0.to_string()),
-            ("data_format", FORMAT_VERSION.to_string()),
         ];
         own.register("build", "The release of this node, and the newest versions that it knows", Info::new(build));
         own.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
