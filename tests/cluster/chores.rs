@@ -42,7 +42,9 @@ fn the_drain_of_a_dead_node_ends_when_its_replicas_are_rebuilt() {
     let mut nodes = three(&folder);
     let dead = nodes.pop().unwrap().kill().host;
     let (code, _, error) = ctl(&nodes[0], &["drain", &dead, "--wait", "3s"]);
-    assert!(code == 1 && error.contains("waiting for"), "no store can take its replica: {error}");
+    assert!(code == 1 && error.contains("2 stores would be left"), "no store can take its replica: {error}");
+    let (code, _, error) = ctl(&nodes[0], &["settled", "--wait", "4s"]);
+    assert!(code == 1 && error.contains("waiting for"), "a long command shows its progress: {error}");
     assert!(ctl(&nodes[0], &["status"]).1.contains("add a node"));
 
     let _fourth = Plan::store(&folder.0, &next_host(), &[&nodes[0].plan.host]).start();

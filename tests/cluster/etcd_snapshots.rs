@@ -71,7 +71,7 @@ fn watch_from(client: &Client, revision: i64) -> WatchResponse {
 
 fn split(node: &Node, key: &[u8]) {
     let body = json!({ "key-base64": BASE64_STANDARD.encode(key) }).to_string();
-    within("the shard splits", || node.request("POST", "/split", body.as_bytes()).status == 200);
+    within("the shard splits", || node.request("POST", "/presplit", body.as_bytes()).status == 200);
 }
 
 #[test]
@@ -278,8 +278,10 @@ fn a_keyspace_on_five_nodes_comes_back_from_snapshots_of_two_moments() {
     // The first three nodes get the older snapshots, so a shard is old if it has no other replica.
     let (old, new) = (&nodes[..3], &nodes[1..4]);
     let rows = Rows::of("");
+    // No shard begins at the head itself, so its shard begins behind the last row that the log can have.
+    let head = rows.log(i64::MAX);
     let shards =
-        [(rows.attachment(0, b""), old), (rows.current(b"m"), new), (rows.head(), old), (rows.applier(), &nodes[2..])];
+        [(rows.attachment(0, b""), old), (rows.current(b"m"), new), (head, old), (rows.applier(), &nodes[2..])];
     shards.iter().for_each(|(start, _)| split(&nodes[0], start));
     shards.iter().for_each(|(start, nodes)| place(start, nodes));
     put(&nodes[0], "d", b"last", 0);

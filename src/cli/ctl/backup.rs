@@ -7,8 +7,9 @@ use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::{
-    End, ask, daily, file, reason,
-    series::refuse_series,
+    End, ask, daily,
+    dated::refuse_series,
+    file, reason,
     show::json,
     storage::{Storages, place},
     usage, waiting,

@@ -9,6 +9,7 @@ mod backup;
 mod bench;
 mod csv;
 mod daily;
+mod dated;
 mod etcd;
 mod file;
 mod goal;

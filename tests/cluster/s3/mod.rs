@@ -133,7 +133,8 @@ fn a_backup_that_must_begin_again_spares_the_files_with_which_another_one_has_en
     let mut listings = 0;
     s3.set_faults(move |request| {
         listings += usize::from(request.key.is_empty());
-        if listings == 2 { Fault::Add(last.clone()) } else { Fault::None }
+        // The first listing looks for a series.
+        if listings == 3 { Fault::Add(last.clone()) } else { Fault::None }
     });
     assert!(s3.ctl(&node, &["backup", NIGHT], 1).contains("another backup into"));
     assert_eq!(s3.bucket().objects, complete);

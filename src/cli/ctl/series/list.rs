@@ -5,12 +5,13 @@ use std::path::Path;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
-use super::member::{Member, Survey, date};
+use super::member::{Member, Survey};
 use crate::{
     cli::{
         ctl::{
             End,
             backup::shown,
+            dated::date,
             file, show,
             storage::{Storages, place},
             usage,

@@ -10,14 +10,17 @@
 use std::{
     io::{self, ErrorKind},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     backup::{Header, Storage, is_file_of_backup},
-    cli::ctl::storage::{Entry, Storages},
+    cli::ctl::{
+        dated::sequence_in,
+        storage::{Entry, Storages},
+    },
 };
 
 pub(super) const RUNNING: &str = "running";
@@ -66,24 +69,6 @@ pub(super) struct Member {
     pub verified: Option<Verified>,
     /// The last change of its file [`RUNNING`], if it has that.
     pub heartbeat: Option<Duration>,
-}
-
-/// The name of a run's folder. The random `salt` keeps two runs apart that begin in the same second.
-pub(super) fn name_for(sequence: u64, time: Duration, salt: u16) -> String {
-    format!("{sequence:06}-{}-{salt:04x}", date(time).replace(['-', ':'], ""))
-}
-
-/// The sequence number in a name that [`name_for`] may have made.
-pub(super) fn sequence_in(name: &str) -> Option<u64> {
-    let [sequence, time, _] = name.split('-').collect::<Vec<_>>()[..] else { return None };
-    sequence.parse().ok().filter(|_| time.ends_with('Z'))
-}
-
-/// A time since 1970, in the form of RFC 3339.
-pub(super) fn date(time: Duration) -> String {
-    // No later date can be written.
-    const LAST: Duration = Duration::from_secs(253_402_300_799);
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + time.min(LAST)).to_string()
 }
 
 /// Writes one of the small files, which appears whole or not at all.

@@ -15,10 +15,11 @@ use std::{
 };
 
 pub(super) use self::list::list;
-use self::member::{BEGUN, Begun, Member, RUNNING, Survey, VERIFIED, Verified, name_for, sequence_in, write_note};
+use self::member::{BEGUN, Begun, Member, RUNNING, Survey, VERIFIED, Verified, write_note};
 use super::{
     End,
     backup::{BackupArgs, copy, note_completion, open, shown},
+    dated::{name_for, sequence_in},
     file,
     storage::{Storages, place},
     usage,
@@ -46,19 +47,6 @@ pub(super) async fn add<E: Env>(env: &E, nodes: &[String], args: &BackupArgs, ke
 pub(super) fn try_place(env: &impl Env, root: &Path) -> Result<(), String> {
     let (storages, root) = (Storages::new(env.disk()), place(root)?);
     Run::begin(env, &storages, &root).map(Run::remove_if_empty).map_err(|error| error.to_string())
-}
-
-/// Refuses a `folder` with a series in the place of a single backup.
-pub(super) fn refuse_series(storages: &Storages, folder: &Path) -> Result<(), String> {
-    // Whoever uses the folder reports its errors.
-    let names = storages.names(folder).unwrap_or_default();
-    if names.iter().any(|name| sequence_in(name).is_some()) && !names.iter().any(|name| is_file_of_backup(name)) {
-        let folder = shown(folder);
-        return Err(format!(
-            "{folder} has a series of backups: `ctl backups` lists their folders, and --keep adds one"
-        ));
-    }
-    Ok(())
 }
 
 async fn copy_and_prune<E: Env>(
