@@ -48,6 +48,7 @@ fn the_drain_of_a_dead_node_ends_when_its_replicas_are_rebuilt() {
     assert!(ctl(&nodes[0], &["status"]).1.contains("add a node"));
 
     let _fourth = Plan::store(&folder.0, &next_host(), &[&nodes[0].plan.host]).start();
+    within("it is registered", || asked(&nodes[0], "/stores")["stores"].as_array().unwrap().len() == 4);
     done(&nodes[0], &["drain", &dead, "--wait", "1m"]);
     within("the dead store shows no replica", || {
         let stores = asked(&nodes[1], "/stores");
