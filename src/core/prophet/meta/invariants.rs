@@ -41,9 +41,12 @@ impl Before {
             self.check_store(store, new);
         }
         let is_same_policy = old.users == new.users && old.head.settings == new.head.settings;
-        // See `policy_changed`.
-        let is_stamped = old.head.next_id < new.head.next_id || new.head.version < ClusterVersion::REPORTS;
-        invariant!(is_same_policy || is_stamped, "users or settings change without an id");
+        invariant!(is_same_policy || self.is_stamped(new), "users or settings change without an id");
+    }
+
+    /// Whether the policy has got a new stamp, if the cluster takes any. See [`MetaMachine::policy_changed`].
+    fn is_stamped(&self, new: &MetaMachine) -> bool {
+        self.machine.head.next_id < new.head.next_id || new.head.version < ClusterVersion::REPORTS
     }
 
     fn check_store(&self, old: &StoreInfo, new: &MetaMachine) {
@@ -54,9 +57,6 @@ impl Before {
         invariant!(self.decides_state, "{id} becomes {state:?} without a decision");
         invariant!(!old.state.is_gone() || state == StoreState::Removed, "{id} was gone, and becomes {state:?}");
         let is_drain = [old.state, state].contains(&StoreState::Draining);
-        invariant!(
-            !is_drain || self.machine.head.next_id < new.head.next_id,
-            "the drain of {id} changes without an id"
-        );
+        invariant!(!is_drain || self.is_stamped(new), "the drain of {id} changes without an id");
     }
 }
