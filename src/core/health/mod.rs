@@ -377,7 +377,8 @@ impl Observed {
 
     fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
         let Contact::Silent(silence) = store.contact else { return None };
-        let (replicas, name) = (store.replicas, store.info.full_name());
+        let replicas = store.replicas;
+        let name = store.info.full_name();
         let replaced = match self.leader {
             Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
             _ if self.shards.unavailable.missing.contains(&store.info.id) => {

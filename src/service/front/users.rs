@@ -118,7 +118,8 @@ impl<E: Env> Admin<E> {
         if !self.router.knows(ClusterVersion::SHARED_KEYSPACES) {
             return Ok(());
         }
-        let (name, users) = (&user.name, self.users().await?);
+        let name = &user.name;
+        let users = self.users().await?;
         if let Some(known) = users.iter().find(|known| known.name == *name) {
             return match known.keyspace().filter(|keyspace| keyspace != name) {
                 None => Ok(()),
