@@ -5,7 +5,8 @@
 #   tests/bench/benchmarks.sh [PART...]   only these parts. The part "figures" has the README's table, and takes about eleven minutes
 #   MATRIXKV=FILE RUST_CLIENT=FILE        builds of this commit, of the server and of rust_client.rs; else cargo builds them
 #   ETCD=FOLDER                           the etcd to compare with, instead of that of Debian 13; in "figures", beside Debian's
-#   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4); failover has ten kills for each
+#   ROUNDS=N                              rounds of the tables with ratios to etcd (default 3, in "figures" 4);
+#                                         failover has ten kills and ten freezes for each
 #   LASTS=N                               seconds of each measurement, instead of 2 to 8
 # KEYS of bulk.sh and etcd-distance.sh, NODES of scale.sh, WATCHERS and IDLE of watches.sh, and the options of etcd-list.sh pass through.
 # The part "beyond-memory" needs no etcd, and has its own options only if beyond_memory.py is run directly.
@@ -60,11 +61,15 @@ measure_figures() {
 }
 measure_failover() {
     KILLS=$((10 * ROUNDS)) from_script failover || return
-    awk -F ' *[|] *' '/kills/ { print "Failover, from `kill -9` of a leader to the next write: median " $3 " ms, maximum " $4 " ms." }' \
+    awk -F ' *[|] *' '/kills/ { print "- Failover after `kill -9` of a leader: median " $3 " ms, maximum " $4 " ms." }
+        /freezes/ { print "- Failover after a freeze (SIGSTOP), which resembles a lost machine: median " $3 " ms, maximum " $4 " ms." }' \
         "$work/table" | insert failover README.md
 }
 measure_beyond_memory() {
-    python3 tests/bench/beyond_memory.py | tee "$work/table" && publish beyond-memory 1
+    python3 tests/bench/beyond_memory.py | tee "$work/table" && publish beyond-memory 1 || return
+    awk -F ' *[|] *' '$2 == "random gets" {
+        print "- Random gets with ten times as much data as memory, on modelled disks with 1 ms reads: " $3 "."
+    }' "$work/table" | insert beyond-memory README.md
 }
 measure() {
     case $1 in
