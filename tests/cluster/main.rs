@@ -71,6 +71,7 @@ mod rejoining;
 mod releases;
 mod reserved;
 mod returns;
+mod reverse_scans;
 mod s3;
 mod security;
 mod sessions;

@@ -70,4 +70,14 @@ async fn a_stream_has_the_rows_of_its_range_from_all_pages() {
     assert_eq!(keys(Keys::range(key(b'b', 4), key(0xfe, 1))).await, [key(b'b', 4), key(0xfe, 0)]);
     assert_eq!(keys(Keys::prefix([0xff])).await.len(), 2);
     assert!(keys(Keys::range("b", "a")).await.is_empty());
+
+    for range in [Keys::all(), Keys::prefix("a"), Keys::prefix([0xfe]), Keys::one(key(b'b', 1)), Keys::range("b", "a")]
+    {
+        let rows = client.rows_reverse(range.clone());
+        let mut backwards: Vec<_> = rows.map_ok(|(key, _)| key.to_vec()).try_collect().await.unwrap();
+        backwards.reverse();
+        assert_eq!(backwards, keys(range).await);
+    }
+    let newest = client.scan_reverse(Keys::prefix("a"), 1).await.unwrap();
+    assert_eq!(newest.rows, [(key(b'a', 1499).into(), "v".into())]);
 }

@@ -86,10 +86,13 @@ fn no_client_sees_or_writes_it() {
         assert!(page["next-base64"].is_null(), "{query}: {page}");
     };
     // Each of these is the first request after a start, when the node has not learnt of the reservation yet.
-    let first_requests: [&dyn Fn(&Node); 7] = [
+    let first_requests: [&dyn Fn(&Node); 10] = [
         &|node| scans("limit=2", node),
         &|node| scans("consistent=true", node),
         &|node| scans(&format!("cut={}", begin_cut(node)), node),
+        &|node| scans("reverse=true", node),
+        &|node| scans("reverse=true&consistent=true", node),
+        &|node| scans(&format!("reverse=true&cut={}", begin_cut(node)), node),
         &|node| assert_eq!(ask_redis(node, "DBSIZE"), ":1\r\n"),
         &|node| exports("", node),
         &|node| assert_eq!(node.request("PUT", &path, b"x").status, 403),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::{code, files};
 
 /// The code that reaches stored rows without `shard::ShardView`.
-const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
+const RAW_ACCESS: [&str; 5] = ["Table::Data", "Head::scan(", "Head::scan_in(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
 const UNGUARDED: [&str; 28] = [

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, Live, Shrinking, Sizes, Table, View},
     env::{Disk, File},
-    types::Rng,
+    types::{Order, Rng},
 };
 
 use matrixkv_story::panic;
@@ -240,6 +240,9 @@ impl Victim {
         let is_equal = || -> Result<bool, EngineError> {
             let found: Vec<_> = view.scan(Table::Data, &start, &end)?.collect::<Result<_, _>>()?;
             let mut is_equal = found.iter().map(|(key, row)| (key, row)).eq(rows.range(start.clone()..end.clone()));
+            let backwards: Vec<_> =
+                view.scan_in(Order::Descending, Table::Data, &start, &end)?.collect::<Result<_, _>>()?;
+            is_equal &= backwards.iter().eq(found.iter().rev());
             for key in keys.map(u64::to_be_bytes) {
                 is_equal &= view.get(Table::Data, &key)?.as_ref() == rows.get(&key[..]);
             }

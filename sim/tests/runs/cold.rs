@@ -6,12 +6,13 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, Engine, Patience, Sizes, Table},
+    engine::{Batch, Engine, Patience, Sizes, Table, rows_scanned},
     store::{Input, ScanResult, Send, Store, StoreConfig, Ticket},
     types::{
-        ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
+        ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Order, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId,
+        StoreId,
     },
-    wire::{Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Removal, StoreOrders, Write},
+    wire::{Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Removal, ScanDetail, StoreOrders, Write},
 };
 use matrixkv_sim::{
     engine::{path, powered},
@@ -197,6 +198,37 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
             bytes_max: 512 << 10,
         }))]);
     });
+    // A short page is read in a turn, and a long one beside the turns.
+    for (rows_max, pages_per_wait) in [(15, 1), (2000, 5)] {
+        node.judge("a reverse scan", pages_per_wait, |node| {
+            let mut keys = Vec::new();
+            let mut end = Some(Vec::new());
+            while let Some(range) = end.map(|end| KeyRange { start: b"8".to_vec(), end }) {
+                let op = Op::Scan {
+                    range,
+                    rows_max,
+                    bytes_max: u32::MAX,
+                    detail: ScanDetail::Values,
+                    order: Order::Descending,
+                };
+                let [Answer::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
+                keys.extend(rows.iter().map(|(key, _)| key.clone()));
+                end = next.as_deref().map(Vec::from);
+            }
+            assert!(keys.is_sorted_by(|a, b| a > b));
+            assert_eq!(keys.len(), (0..KEYS).filter(|number| key(*number)[0] >= b'8').count());
+        });
+    }
+    let before = rows_scanned();
+    node.ask([Op::Scan {
+        range: KeyRange::all(),
+        rows_max: 10,
+        bytes_max: u32::MAX,
+        detail: ScanDetail::Values,
+        order: Order::Descending,
+    }]);
+    let scanned = rows_scanned() - before;
+    assert!((10..40).contains(&scanned), "the last ten keys have cost {scanned} rows");
     node.judge("a deletion", 5, |node| {
         let range = KeyRange { start: b"c".to_vec(), end: Vec::new() };
         node.ask([Op::Range(Box::new(RangeOp::Delete(range)))]);
@@ -278,6 +310,8 @@ fn a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads() {
     };
     let scan = || assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS);
     assert!(pages_per_wait(&scan) >= 12);
+    let rows_backwards = || engine.view().scan_in(Order::Descending, Table::Data, &[], &[]).unwrap().flatten();
+    assert!(pages_per_wait(&|| assert_eq!(rows_backwards().count() as u64, 2 * KEYS)) >= 12);
     assert!(pages_per_wait(&|| _ = overwrite(&engine, &disk, some_keys(KEYS / 2, &mut Rng::new(1)))) >= 8);
 }
 

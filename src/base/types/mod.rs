@@ -5,6 +5,7 @@ mod epoch;
 mod fact;
 mod id;
 mod layout;
+mod order;
 mod range;
 mod range_index;
 mod rng;
@@ -20,6 +21,8 @@ pub use epoch::Epoch;
 pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use layout::{Layout, is_etcd_head, newest};
+#[doc(hidden)]
+pub use order::Order;
 pub use range::{KeyRange, brief};
 #[doc(hidden)]
 pub use range_index::{RangeIndex, Topic};

@@ -77,6 +77,12 @@ impl KeyRange {
         self.start <= inner.start && (self.end.is_empty() || !inner.end.is_empty() && inner.end <= self.end)
     }
 
+    /// Whether this range goes on behind `end`, the end of another one.
+    #[doc(hidden)]
+    pub fn reaches_beyond(&self, end: &[u8]) -> bool {
+        !end.is_empty() && self.contains(end)
+    }
+
     /// The parts of this range that are in none of `held`, ascending. Ranges in `held` may overlap.
     pub fn without(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));

@@ -110,6 +110,9 @@ impl ClusterVersion {
     /// A busy key keeps its `Idempotency-Key`s in rows beside its own: `wire::WriteId::spilling`.
     pub const ID_BUCKETS: ClusterVersion = ClusterVersion(16);
 
+    /// Scans in descending order, also in a cut: `wire::CutStep::ReversePage`.
+    pub const REVERSE_SCANS: ClusterVersion = ClusterVersion(16);
+
     /// The newest version that this build knows.
     pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
 }

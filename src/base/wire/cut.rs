@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Holder, Settlements};
-use crate::types::KeyRange;
+use crate::types::{KeyRange, Order};
 
 /// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,6 +67,26 @@ pub enum CutStep {
     Effects(Holder),
     /// Go on, and give up the view.
     End,
+    /// As [`Self::Page`], descending. The page has no rows if the range reaches beyond the piece. Since
+    /// [`crate::types::ClusterVersion::REVERSE_SCANS`].
+    ReversePage {
+        /// Which keys.
+        range: KeyRange,
+        /// Rows at the most.
+        rows_max: u32,
+        /// Bytes of keys and values at the most, about.
+        bytes_max: u32,
+    },
+}
+
+impl CutStep {
+    /// The step that reads a page in this order.
+    pub fn page(range: KeyRange, rows_max: u32, bytes_max: u32, order: Order) -> CutStep {
+        match order {
+            Order::Ascending => CutStep::Page { range, rows_max, bytes_max },
+            Order::Descending => CutStep::ReversePage { range, rows_max, bytes_max },
+        }
+    }
 }
 
 /// The result of a [`CutStep`].
@@ -89,9 +109,9 @@ pub enum CutReply {
 /// Rows of one piece.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPage {
-    /// Ascending by key.
+    /// In the order of the scan.
     pub rows: Vec<CutRow>,
-    /// The start of the next page, which may be in the next piece; `None` at the end of the range.
+    /// The [position](Order) of the next page, which may be in the next piece; `None` at the end of the range.
     pub next: Option<Bytes>,
     /// The end of the piece; empty if no other follows.
     pub end: Bytes,

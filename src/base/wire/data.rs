@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
-use crate::types::{Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
+use crate::types::{Epoch, Incarnation, KeyRange, Order, ShardId, ShardRoute, StoreId};
 
 /// An operation on the keys of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,9 @@ pub enum Op {
         bytes_max: u32,
         /// The part of each row that the page has.
         detail: ScanDetail,
+        /// A descending scan needs [`crate::types::ClusterVersion::REVERSE_SCANS`]. It too goes to the shard of the
+        /// range's start. If the range reaches beyond that shard, the answer is [`RangeAnswer::Next`] with its end.
+        order: Order,
     },
     /// Read all rows of a shard from a key on, page by page, as of the moment of the first page.
     Export {
@@ -53,7 +56,7 @@ pub enum Op {
 
 /// The part of each row that a scan returns. All but the first need [`crate::types::ClusterVersion::BULK`], and read
 /// no values, so their pages have as many rows as the limit of bytes has room for keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDetail {
     /// Keys and values.
     Values,
@@ -69,7 +72,7 @@ pub enum ScanDetail {
 impl Op {
     /// A scan of keys and values.
     pub fn scan(range: KeyRange, rows_max: u32, bytes_max: u32) -> Op {
-        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values }
+        Op::Scan { range, rows_max, bytes_max, detail: ScanDetail::Values, order: Order::Ascending }
     }
 
     /// A read of the value alone.
@@ -235,9 +238,9 @@ pub enum Answer {
     Written(Written),
     /// Of a scan.
     Rows {
-        /// Ascending by key.
+        /// In the order of the scan.
         rows: Vec<(Bytes, Value)>,
-        /// The start of the next page; `None` at the end of the range.
+        /// The [position](Order) of the next page; `None` at the end of the range.
         next: Option<Bytes>,
     },
     /// Of a scan that only counts.

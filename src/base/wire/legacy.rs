@@ -17,7 +17,7 @@ use super::{
     Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, RangeAnswer, RangeOp, Read, ReadDetail,
     Refusal, ScanDetail, Sequence, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
-use crate::types::{ClusterVersion, KeyRange};
+use crate::types::{ClusterVersion, KeyRange, Order};
 
 type Key<'a> = Cow<'a, Bytes>;
 type Value<'a> = Cow<'a, Bytes>;
@@ -163,6 +163,7 @@ enum OpForm<'a> {
     Count(Cow<'a, KeyRange>, u32, u32),
     Presplit(Key<'a>),
     Size(Cow<'a, KeyRange>, u32, u32),
+    ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
 }
 
 impl Op {
@@ -186,6 +187,7 @@ impl Op {
             OpForm::Range(_) => ClusterVersion::RANGES,
             OpForm::ScanKeys(..) | OpForm::Count(..) | OpForm::Presplit(_) => ClusterVersion::BULK,
             OpForm::Size(..) => ClusterVersion::ETCD_FIGURES,
+            OpForm::ReverseScan(..) => ClusterVersion::REVERSE_SCANS,
         }
     }
 }
@@ -204,7 +206,10 @@ impl OpForm<'_> {
                 Form::Update(form) => OpForm::Update(form),
                 Form::Once(form) => OpForm::Once(form),
             },
-            Op::Scan { range, rows_max, bytes_max, detail } => {
+            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Descending } => {
+                OpForm::ReverseScan(Borrowed(range), *rows_max, *bytes_max, *detail)
+            }
+            Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending } => {
                 let form = match detail {
                     ScanDetail::Values => OpForm::Scan,
                     ScanDetail::Keys => OpForm::ScanKeys,
@@ -237,6 +242,7 @@ impl OpForm<'_> {
             rows_max,
             bytes_max,
             detail,
+            order: Order::Ascending,
         };
         match self {
             OpForm::Get(key) => read(key, ReadDetail::Value),
@@ -251,6 +257,9 @@ impl OpForm<'_> {
             OpForm::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
             OpForm::Count(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Count),
             OpForm::Size(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Size),
+            OpForm::ReverseScan(range, rows_max, bytes_max, detail) => {
+                Op::Scan { range: range.into_owned(), rows_max, bytes_max, detail, order: Order::Descending }
+            }
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned(), pins: true },
@@ -415,12 +424,15 @@ mod tests {
         let range = KeyRange { start: "a".into(), end: "z".into() };
         let once =
             Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
-        let requests: [(Op, &[u8], u16); 18] = [
+        let keys =
+            |order| Op::Scan { range: range.clone(), rows_max: 8, bytes_max: 9, detail: ScanDetail::Keys, order };
+        let requests: [(Op, &[u8], u16); 19] = [
             (read(ReadDetail::Value), b"\x00\x01k", 1),
             (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
             (Op::delete("k".into()), b"\x02\x01k", 1),
             (Op::scan(range.clone(), 8, 9), b"\x03\x01a\x01z\x08\x09", 1),
-            (Op::Scan { range, rows_max: 8, bytes_max: 9, detail: ScanDetail::Keys }, b"\x0e\x01a\x01z\x08\x09", 14),
+            (keys(Order::Ascending), b"\x0e\x01a\x01z\x08\x09", 14),
+            (keys(Order::Descending), b"\x12\x01a\x01z\x08\x09\x01", 16),
             (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
             (Op::Split { key: "k".into(), pins: true }, b"\x05\x01k", 1),
             (read(ReadDetail::Version), b"\x06\x01k", 2),

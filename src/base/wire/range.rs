@@ -95,7 +95,8 @@ pub enum RangeAnswer {
     },
     /// The whole range is deleted, or the merge is done.
     Done,
-    /// The keys before this one are deleted, or the shard to absorb begins further right. The request goes on there.
+    /// The request goes on at this key: the keys before it are deleted, or the shard to absorb begins further right,
+    /// or the last keys of a descending scan lie there.
     Next(Bytes),
     /// The keys before this one are deleted, and a transaction holds this one. It needs a removal of its own, which
     /// waits for the transaction. The request goes on behind it.

@@ -54,7 +54,9 @@ impl Body {
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
                 | Request::LongHolds => true,
-                Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
+                Request::Cut(_, CutStep::Page { range, .. } | CutStep::ReversePage { range, .. }) => {
+                    range.end.is_empty() || range.start <= range.end
+                }
                 Request::Cut(..) => true,
                 Request::Poll(request) => poll(request),
             },

@@ -40,6 +40,9 @@ pub struct Scan {
     /// All keys, without a limit
     #[arg(long, conflicts_with = "limit")]
     pub(super) all: bool,
+    /// Read the same range from its last key backwards
+    #[arg(long, conflicts_with = "count_only")]
+    pub(super) reverse: bool,
     /// Read a consistent snapshot of all shards, which contains only whole transactions
     #[arg(long)]
     pub(super) consistent: bool,
@@ -53,9 +56,11 @@ pub struct Scan {
 
 /// The rest of a range, which is read page by page.
 pub(super) struct Pages {
-    /// The start of the next page; `None` behind the last one.
+    /// The start of the next page, or its end in a reverse scan; `None` behind the last one.
     next: Option<Bytes>,
     end: String,
+    /// The start of the range, if it is read backwards.
+    reverse_to: Option<Bytes>,
     prefix: String,
     is_consistent: bool,
     is_keys_only: bool,
@@ -65,7 +70,15 @@ pub(super) struct Pages {
 
 impl Pages {
     fn new(next: Option<Bytes>, end: String, prefix: &str) -> Pages {
-        Pages { next, end, prefix: prefix.to_owned(), is_consistent: false, is_keys_only: false, cut: None }
+        Pages {
+            next,
+            end,
+            reverse_to: None,
+            prefix: prefix.to_owned(),
+            is_consistent: false,
+            is_keys_only: false,
+            cut: None,
+        }
     }
 
     /// The keys from `start` on that begin with `prefix`.
@@ -80,6 +93,17 @@ impl Pages {
         Pages::new(Some(start.to_owned().into()), end.to_owned(), "")
     }
 
+    /// Reads the same keys backwards. No page is read yet.
+    fn reverse(&mut self) {
+        let end = if self.prefix.is_empty() {
+            self.end.clone().into()
+        } else {
+            KeyRange::of_prefix(self.prefix.as_bytes()).end
+        };
+        self.reverse_to = self.next.take();
+        self.next = self.reverse_to.is_some().then(|| end.into());
+    }
+
     /// Whether all pages are read.
     pub fn is_done(&self) -> bool {
         self.next.is_none()
@@ -87,19 +111,17 @@ impl Pages {
 
     /// The node's answer for the next page, whose request has these further `parameters`. An error is printed.
     async fn ask<E: Env>(&mut self, client: &Client<E>, parameters: &str) -> Result<Bytes, End> {
-        let start = self.next.take().unwrap_or_default();
-        let encoded = |bytes: &[u8]| percent_encode(bytes, NON_ALPHANUMERIC).to_string();
-        // Older builds know `start` alone.
-        let start = match str::from_utf8(&start) {
-            Ok(_) => format!("start={}", encoded(&start)),
-            Err(_) => format!("start-base64={}", encoded(BASE64_STANDARD.encode(&start).as_bytes())),
+        let next = self.next.take().unwrap_or_default();
+        let range = match &self.reverse_to {
+            Some(start) => format!("reverse=true&{}&{}", bound("start", start), bound("end", &next)),
+            None => format!("{}&{}", bound("start", &next), bound("end", self.end.as_bytes())),
         };
         let moment = match &self.cut {
             Some(cut) => format!("&{}", cut_parameter(cut)),
             None if self.is_consistent => "&consistent=true".into(),
             None => String::new(),
         };
-        let path = format!("/scan?{start}&end={}&{parameters}{moment}", encoded(self.end.as_bytes()));
+        let path = format!("/scan?{range}&{parameters}{moment}");
         let answer = client.request("GET", &path, None, &[]).await;
         if self.is_keys_only
             && answer.as_ref().is_ok_and(|answer| answer.status == 400)
@@ -158,6 +180,14 @@ impl Pages {
     }
 }
 
+/// The parameter for the start or the end of a range. Older builds know no base64, so text stays text.
+fn bound(name: &str, key: &[u8]) -> String {
+    match str::from_utf8(key) {
+        Ok(_) => format!("{name}={}", percent_encode(key, NON_ALPHANUMERIC)),
+        Err(_) => format!("{name}-base64={}", percent_encode(BASE64_STANDARD.encode(key).as_bytes(), NON_ALPHANUMERIC)),
+    }
+}
+
 /// Whether the node is older than `keys-only` and `count-only`. Such a node has no code for an unknown parameter, so it
 /// gets a request in which nothing else can be wrong.
 async fn lacks_keys_only<E: Env>(client: &Client<E>) -> bool {
@@ -168,8 +198,8 @@ fn parse_page(body: &[u8]) -> Result<Page, End> {
     page(body).ok_or_else(|| refused("the answer is no page of a scan"))
 }
 
-/// The first text behind all that begin with `prefix`; empty if there is none. `/scan` takes only text for its end, so
-/// keys of other bytes may lie between the two.
+/// The first text behind all that begin with `prefix`; empty if there is none. Older builds take only text for the
+/// end of a scan, so keys of other bytes may lie between the two.
 fn text_behind(prefix: &str) -> String {
     let mut letters = prefix.trim_end_matches(char::MAX).chars();
     let next = letters.next_back().and_then(|last| (last..=char::MAX).nth(1));
@@ -184,12 +214,15 @@ fn last_page(body: &[u8], rows: usize) -> Result<Bytes, String> {
 }
 
 pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
-    let Scan { start, end, prefix, limit, all, consistent, keys_only, count_only } = scan;
+    let Scan { start, end, prefix, limit, all, reverse, consistent, keys_only, count_only } = scan;
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage("--prefix needs a value"),
         Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
         None => Pages::between(&start, &end),
     };
+    if reverse {
+        pages.reverse();
+    }
     pages.is_consistent = consistent;
     pages.is_keys_only = keys_only;
     if count_only {
@@ -229,7 +262,9 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, scan: Scan) -> End {
         pages.release(client).await;
     }
     if let Some(next) = pages.next {
-        eprintln!("matrixkv: there may be more, from {:?} on; --all prints all", String::from_utf8_lossy(&next));
+        let next = String::from_utf8_lossy(&next);
+        let place = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
+        eprintln!("matrixkv: there may be more, {place}; --all prints all");
     }
     End::Done
 }

@@ -15,6 +15,7 @@ use super::{
         references::{ROW_BYTES_MIN, References},
     },
 };
+use crate::types::Order;
 
 /// When the changes of a batch must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -286,7 +287,7 @@ impl Batch {
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<'_, T>, EngineError> {
         let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_of(end))));
         let mut ours = changes.into_iter().flatten().peekable();
-        let mut theirs = self.view.scan_stored::<T>(table, start, end)?.peekable();
+        let mut theirs = self.view.scan_stored::<T>(Order::Ascending, table, start, end)?.peekable();
         let stored = std::iter::from_fn(move || {
             loop {
                 let is_ours = match (ours.peek(), theirs.peek().map(key_of)) {

@@ -43,11 +43,11 @@ pub enum EngineError {
 pub struct Miss {
     /// Its table.
     pub table: Table,
-    /// Its key. For a scan it may be any key behind the last row that was read.
+    /// Its key. For a page of a scan it is the start of the range that is not read yet.
     pub key: Vec<u8>,
     /// Whether its long value is cold, and not its page of the tree.
     pub is_value: bool,
-    /// The end of the range, if a scan has missed a page of the tree.
+    /// The end of that range, if a scan has missed a page of the tree.
     pub scan_end: Option<Vec<u8>>,
 }
 

@@ -8,6 +8,7 @@ use super::{
     tree::{flushed::Tables, index::Flagged, read_ahead::Located},
     value_log::pointer::ValuePointer,
 };
+use crate::types::Order;
 
 /// Long values whose reads are under way at once.
 const VALUES_AT_ONCE: usize = 64;
@@ -67,6 +68,18 @@ impl Prefetcher {
     pub fn range(
         &self,
         table: Table,
+        range: (&[u8], &[u8]),
+        limits: (usize, usize),
+        depth: Depth,
+    ) -> Result<(), EngineError> {
+        self.range_in(Order::Ascending, table, range, limits, depth)
+    }
+
+    /// As [`Self::range`], for a scan in either order.
+    pub fn range_in(
+        &self,
+        order: Order,
+        table: Table,
         (start, end): (&[u8], &[u8]),
         (rows_max, bytes_max): (usize, usize),
         depth: Depth,
@@ -76,7 +89,7 @@ impl Prefetcher {
         }
         let table = if table == Table::Heads { Table::Data } else { table };
         let (mut pointers, mut pointed, mut bytes) = (Vec::new(), 0, 0);
-        for row in self.0.clone().scan::<Located>(table, start, end)?.take(rows_max.saturating_add(1)) {
+        for row in self.0.clone().scan::<Located>(table, start, end, order)?.take(rows_max.saturating_add(1)) {
             let (key, row) = row?;
             let value_bytes = match row {
                 Located::Value(value) => value.len(),

@@ -14,6 +14,7 @@ use super::{
         read_ahead::ReadAhead,
     },
 };
+use crate::types::Order;
 
 thread_local!(static ROWS_SCANNED: Cell<u64> = const { Cell::new(0) });
 
@@ -122,7 +123,19 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        Ok(self.with_heads(table, ReadAhead::new(self.scan_stored(table, start, end)?, self.0.tables.clone(), table)))
+        self.scan_in(Order::Ascending, table, start, end)
+    }
+
+    /// As [`Self::scan`], in either order.
+    pub fn scan_in(
+        &self,
+        order: Order,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        let rows = self.scan_stored(order, table, start, end)?;
+        Ok(self.with_heads(table, ReadAhead::new(rows, self.0.tables.clone(), table)))
     }
 
     /// As [`Self::scan`], without a read of a long value.
@@ -132,7 +145,18 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
-        self.scan_as(table, start, end)
+        self.scan_as(Order::Ascending, table, start, end)
+    }
+
+    /// As [`Self::scan_glimpses`], in either order.
+    pub(crate) fn scan_glimpses_in(
+        &self,
+        order: Order,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
+        self.scan_as(order, table, start, end)
     }
 
     /// As [`Self::scan`], and reads all bytes that these rows have on the disk.
@@ -142,16 +166,17 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
+        Ok(self.scan_as(Order::Ascending, table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
     }
 
     fn scan_as<T: Scanned>(
         &self,
+        order: Order,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        Ok(self.with_heads(table, self.scan_stored(table, start, end)?))
+        Ok(self.with_heads(table, self.scan_stored(order, table, start, end)?))
     }
 
     /// Counts the stored `rows` of a scan, and gives each its newer head.
@@ -169,13 +194,14 @@ impl View {
 
     pub(super) fn scan_stored<T: Scanned>(
         &self,
+        order: Order,
         table: Table,
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         // redb accepts a reversed range, but it is a mistake of ours.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
-        let rows = self.0.tables.clone().scan(table, start, end)?;
-        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, start, end, rows))
+        let rows = self.0.tables.clone().scan(table, start, end, order)?;
+        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, (start, end), order, rows))
     }
 }

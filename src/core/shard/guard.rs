@@ -18,7 +18,7 @@ use crate::{
     planted,
     probe::probe,
     raft::GroupRow,
-    types::{KeyRange, ShardId},
+    types::{KeyRange, Order, ShardId},
     wire::{Holder, ScanDetail, Seen, TxnId, decode},
 };
 
@@ -112,15 +112,17 @@ impl<'a> ShardView<'a> {
         Ok(Ok(Guarded::new(machine, key, row.unwrap_or_default())))
     }
 
-    /// Gives the rows from `range.start` on to `take` until it refuses one, or they have about `bytes_max` bytes. Gives
-    /// the start of the next page, which may be in the next shard, and the end of this shard.
+    /// Gives the rows of `range` to `take` until it refuses one, or they have about `bytes_max` bytes. Gives the position
+    /// of the next page, which may be in the next shard, and the end of this shard. The shard must own `range.start`. A
+    /// descending scan gives no rows if the range reaches beyond the shard.
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
+        order: Order,
         bytes_max: usize,
         take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
-        self.scan_for(ScanDetail::Values, range, bytes_max, take)
+        self.scan_for(ScanDetail::Values, range, order, bytes_max, take)
     }
 
     /// As [`Self::scan`]. Unless `detail` has values, these are not read, and are empty in the rows.
@@ -128,17 +130,21 @@ impl<'a> ShardView<'a> {
         &self,
         detail: ScanDetail,
         range: &KeyRange,
+        order: Order,
         bytes_max: usize,
         take: impl FnMut(&Bytes, Guarded) -> bool,
     ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
         if detail == ScanDetail::Values {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
-            let rows = |end: &[u8]| Ok(self.view.scan(Table::Data, &range.start, end)?.map(|row| row.and_then(decode)));
-            return self.scan_rows(range, bytes_max, rows, take);
+            let rows = |end: &[u8]| {
+                Ok(self.view.scan_in(order, Table::Data, &range.start, end)?.map(|row| row.and_then(decode)))
+            };
+            return self.scan_rows(range, order, bytes_max, rows, take);
         }
         let without_value = |(key, head): (_, Head)| (key, head.row, head.bytes);
-        let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
-        self.scan_rows(range, bytes_max, rows, take)
+        let rows =
+            |end: &[u8]| Ok(Head::scan_in(order, self.view, &range.start, end)?.map(|head| head.map(without_value)));
+        self.scan_rows(range, order, bytes_max, rows, take)
     }
 
     /// The stored bytes of the first rows of `range`, and the start of the next page. It shows no key and no value.
@@ -153,7 +159,7 @@ impl<'a> ShardView<'a> {
             (key, head.row, head.bytes)
         };
         let rows = |end: &[u8]| Ok(Head::scan(self.view, &range.start, end)?.map(|head| head.map(without_value)));
-        let scanned = self.scan_rows(range, bytes_max, rows, |key, _| {
+        let scanned = self.scan_rows(range, Order::Ascending, bytes_max, rows, |key, _| {
             if count == rows_max {
                 return false;
             }
@@ -163,10 +169,11 @@ impl<'a> ShardView<'a> {
         Ok(scanned.map(|(next, _)| (bytes, next)))
     }
 
-    /// `rows_before` gives key, row and stored length of the rows from `range.start` up to an end.
+    /// `rows_before` gives key, row and stored length of the rows between `range.start` and an end, in `order`.
     fn scan_rows<I: Iterator<Item = Result<(Vec<u8>, Row, usize), EngineError>>>(
         &self,
         range: &KeyRange,
+        order: Order,
         bytes_max: usize,
         rows_before: impl FnOnce(&[u8]) -> Result<I, EngineError>,
         mut take: impl FnMut(&Bytes, Guarded) -> bool,
@@ -177,15 +184,23 @@ impl<'a> ShardView<'a> {
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
         let end = if ends_here { &range.end } else { &own.end };
         let shard_end = Bytes::from(own.end.clone());
-        let (mut last, mut bytes) = (None, 0);
+        let is_over = ends_here || own.end.is_empty();
+        if order == Order::Descending && !is_over {
+            return Ok(Ok((None, shard_end)));
+        }
+        let mut last = None::<Bytes>;
+        let mut bytes = 0;
         for row in rows_before(end)? {
             let (key, row, stored_bytes) = match row {
                 // The page may be full without that row.
-                Err(EngineError::DamagedValue(key)) if last.is_some() => return Ok(Ok((Some(key), shard_end))),
+                Err(EngineError::DamagedValue(key)) if last.is_some() => {
+                    return Ok(Ok((Some(order.position_of(key)), shard_end)));
+                }
                 row => row?,
             };
             let key = Bytes::from(key);
-            let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
+            let is_in_order =
+                last.as_ref().map_or_else(|| range.contains(&key), |last| order.compare(last, &key).is_lt());
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
             let guarded = Guarded::new(machine, &key, row);
             let row = &guarded.row;
@@ -195,12 +210,11 @@ impl<'a> ShardView<'a> {
             // A client's key may happen to have the name of an anchor.
             let is_private = row.content.is_none() && row.is_anchor(&key);
             if !is_private && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
-                return Ok(Ok((Some(key), shard_end)));
+                return Ok(Ok((Some(order.position_of(key)), shard_end)));
             }
             probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
             (last, bytes) = (Some(key), bytes + length);
         }
-        let is_over = ends_here || own.end.is_empty();
         Ok(Ok(((!is_over).then(|| shard_end.clone()), shard_end)))
     }
 }

@@ -9,6 +9,7 @@ use crate::{
     engine::{EngineError, Glimpse, Outline, Table, View},
     planted,
     probe::probe,
+    types::Order,
 };
 
 /// All that is known of a row beside its value.
@@ -58,7 +59,17 @@ impl Head {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Head), EngineError>> + use<'a>, EngineError> {
-        Ok(view.scan_glimpses(Table::Data, start, end)?.map(|row| {
+        Head::scan_in(Order::Ascending, view, start, end)
+    }
+
+    /// As [`View::scan_in`].
+    pub fn scan_in<'a>(
+        order: Order,
+        view: &'a View,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Head), EngineError>> + use<'a>, EngineError> {
+        Ok(view.scan_glimpses_in(order, Table::Data, start, end)?.map(|row| {
             let (key, glimpse) = row?;
             Head::new(&key, glimpse, || view.get(Table::Data, &key)).map(|head| (key, head))
         }))

@@ -12,7 +12,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::KeyRange,
+    types::{KeyRange, Order},
     wire::{Answer, Holder, RangeAnswer, ScanDetail, Seen},
 };
 
@@ -21,9 +21,9 @@ const EXPIRED_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
 pub(crate) struct Page<T = Bytes> {
-    /// Ascending by key.
+    /// In the order of the scan.
     pub rows: Vec<(Bytes, T)>,
-    /// The start of the next page; `None` at the end of the range.
+    /// The position of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
     /// The end of the shard's keys; empty if no other shard follows.
     pub end: Bytes,
@@ -76,22 +76,24 @@ pub(crate) fn export(
     mut on_expiry: impl FnMut(usize, u64),
 ) -> Result<Result<Page, NotOwned>, EngineError> {
     let mut rows = Vec::new();
-    let scanned = shard.scan(&KeyRange { start: from.to_vec(), end: Vec::new() }, bytes_max, |key, row| {
-        if let Some(content) = row.pinned().content {
-            content.expiry.into_iter().for_each(|expiry| on_expiry(rows.len(), expiry));
-            rows.push((key.clone(), content.value));
-        }
-        true
-    })?;
+    let scanned =
+        shard.scan(&KeyRange { start: from.to_vec(), end: Vec::new() }, Order::Ascending, bytes_max, |key, row| {
+            if let Some(content) = row.pinned().content {
+                content.expiry.into_iter().for_each(|expiry| on_expiry(rows.len(), expiry));
+                rows.push((key.clone(), content.value));
+            }
+            true
+        })?;
     Ok(scanned.map(|(next, end)| Page { rows, next, end }))
 }
 
-/// The rows from `range.start` on, within the `limits` of rows and bytes, and none beyond `range.end` or the shard's
-/// own end. The page ends before a key that is locked or expired, and waits only if that is the start of the range. If
-/// that key was locked during the scan, the page has only that key.
+/// The first rows of `range` in `order`, within the `limits` of rows and bytes, and none beyond the shard's own end. The
+/// page ends before a key that is locked or expired, and waits only if the range [begins with](Order::begins_with) that
+/// key. If that key was locked during the scan, the page has only that key.
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,
+    order: Order,
     limits: (usize, usize),
     since: Since,
     detail: ScanDetail,
@@ -100,12 +102,15 @@ pub(crate) fn scan(
         let size = shard.size(range, limits)?;
         return Ok(size.map(|(bytes, next)| Answer::Counted { keys: bytes, next }).map_err(|_| Unread::NotOwned));
     }
-    let page = current_page(shard, range, limits, since, detail, |content| content.value)?;
+    let page = current_page(shard, range, order, limits, since, detail, |content| content.value)?;
     Ok(page.map(|page| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
             Page { next: page.next.filter(|next| *next != page.end), ..page }
         });
-        let Page { rows, next, .. } = page;
+        let Page { rows, next, end } = page;
+        if order == Order::Descending && range.reaches_beyond(&end) {
+            return Answer::Range(RangeAnswer::Next(end));
+        }
         match detail {
             ScanDetail::Values | ScanDetail::Keys => Answer::Rows { rows, next },
             ScanDetail::Count | ScanDetail::Size => Answer::Counted { keys: rows.len() as u64, next },
@@ -134,28 +139,31 @@ pub(crate) fn list(
         let end = &machine.shard().range.end;
         return Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into()))));
     }
-    let page = current_page(shard, range, limits, since, ScanDetail::Values, |content| content.found(time, true))?;
+    let page = current_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
+        content.found(time, true)
+    })?;
     Ok(page.map(|page| listed(page.rows, page.next)))
 }
 
 fn current_page<T>(
     shard: &ShardView,
     range: &KeyRange,
+    order: Order,
     (rows_max, bytes_max): (usize, usize),
     since: Since,
     detail: ScanDetail,
     shown: impl Fn(Content) -> T,
 ) -> Result<Result<Page<T>, Unread>, EngineError> {
-    let (mut rows, mut obstacle, mut has_passed) = (Vec::new(), None, false);
-    let scanned = shard.scan_for(detail, range, bytes_max, |key, row| {
-        if has_passed || rows.len() >= rows_max {
+    let (mut rows, mut obstacle, mut passed) = (Vec::new(), None, None);
+    let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
+        if passed.is_some() || rows.len() >= rows_max {
             return false;
         }
-        let is_first = || **key == *range.start;
+        let is_first = || order.begins_with(range, key);
         let content = match row.current(Since { waited: since.waited.filter(|_| is_first()), ..since }) {
             Current::Free(content) => content,
             Current::BeforeLock(content) => {
-                has_passed = true;
+                passed = Some(key.clone());
                 content
             }
             current @ (Current::Locked(_) | Current::Expired(_)) => {
@@ -164,7 +172,7 @@ fn current_page<T>(
                     !is_first() && matches!(current, Current::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
-                obstacle = is_first().then_some(current);
+                obstacle = is_first().then(|| (key.clone(), current));
                 return false;
             }
         };
@@ -173,11 +181,11 @@ fn current_page<T>(
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(Unread::NotOwned)) };
     Ok(match obstacle {
-        Some(Current::Locked(holder)) => Err(Unread::Held(Box::new(Blocked(range.start.clone().into(), holder)))),
-        Some(_) => Err(expired_keys(shard, range, bytes_max, since, detail)?),
+        Some((key, Current::Locked(holder))) => Err(Unread::Held(Box::new(Blocked(key, holder)))),
+        Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // The value under a later hold is older than the view. A page without a `next` would pass for one moment,
         // although it lacks the keys that were removed after that transaction.
-        None => Ok(Page { rows, next: next.or_else(|| has_passed.then(|| behind_start(range))), end }),
+        None => Ok(Page { rows, next: next.or_else(|| passed.map(|key| behind_only_row(key, range, order))), end }),
     })
 }
 
@@ -185,12 +193,13 @@ fn current_page<T>(
 fn expired_keys(
     shard: &ShardView,
     range: &KeyRange,
+    order: Order,
     bytes_max: usize,
     since: Since,
     detail: ScanDetail,
 ) -> Result<Unread, EngineError> {
     let (mut keys, mut rows) = (Vec::new(), 0);
-    let scanned = shard.scan_for(detail, range, bytes_max, |key, row| {
+    let scanned = shard.scan_for(detail, range, order, bytes_max, |key, row| {
         if let Current::Expired(expiry) = row.current(since) {
             keys.push((key.clone(), expiry));
         }
@@ -200,10 +209,11 @@ fn expired_keys(
     Ok(scanned.map_or(Unread::NotOwned, |_| Unread::Expired(keys)))
 }
 
-/// A short key behind the start of a range that has no other row. It may be the end of the range, which a router
-/// passes on to no client.
-fn behind_start(KeyRange { start, end }: &KeyRange) -> Bytes {
+/// A short position behind `key`, with which a range begins that has no other row. Nothing of the range may be left
+/// there, and then a router passes it on to no client.
+fn behind_only_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
+        _ if order == Order::Descending => key,
         _ if !end.is_empty() => end.clone().into(),
         Some(place) => [&start[..place], &[start[place] + 1]].concat().into(),
         None => [start, &[0][..]].concat().into(),

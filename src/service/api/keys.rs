@@ -72,11 +72,11 @@ pub struct Read<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Scanned<R = Row> {
-    /// The rows, ascending by key.
+    /// The rows, ascending by key; with `reverse` descending.
     pub rows: Vec<R>,
-    /// The `start` of the next page. After the last key it is null, and `next-base64` is left out.
+    /// The `start` of the next page; with `reverse` its `end`. After the last key it is null, and `next-base64` is left out.
     pub next: Option<String>,
-    /// The `start-base64` of the next page, if that key is not UTF-8.
+    /// The `start-base64` or `end-base64` of the next page, if that key is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_base64: Option<String>,
     /// The `cut` with which the next page shows the same moment. Only pages of a cut that have a next one name it.

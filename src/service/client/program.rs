@@ -56,9 +56,9 @@ pub struct Client<E: Env = RealEnv> {
 /// Rows of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Keys with their values, ascending by key.
+    /// Keys with their values, ascending by key; descending from [`Client::scan_reverse`].
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The start of the next page; `None` after the last key.
+    /// The start of the next page, or its end in a reverse scan; `None` after the last key.
     pub next: Option<Bytes>,
 }
 
@@ -183,11 +183,32 @@ impl<E: Env> Client<E> {
         self.scan_page(start.as_ref(), "", rows_max).await
     }
 
+    /// Up to `rows_max` rows of a range or a prefix, from its last key backwards. For the next page, `next` replaces the
+    /// end of `keys`. Each shard shows one moment. It needs cluster version 16.
+    ///
+    /// ```no_run
+    /// # use matrixkv_service as matrixkv;
+    /// use matrixkv::client::{Client, Failure, Keys, Page};
+    ///
+    /// async fn newest_orders(client: &Client) -> Result<Page, Failure> {
+    ///     client.scan_reverse(Keys::prefix("order/"), 10).await
+    /// }
+    /// ```
+    pub async fn scan_reverse(&self, keys: Keys, rows_max: usize) -> Result<Page, Failure> {
+        let [start, end] = [&keys.start, &keys.end].map(|key| BASE64_STANDARD.encode(key));
+        let [start, end] = [&start, &end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
+        self.read_page(&format!("/scan?reverse=true&start-base64={start}&end-base64={end}&limit={rows_max}")).await
+    }
+
     /// As [`Self::scan`], before `end` unless that is empty.
     pub(super) async fn scan_page(&self, start: &[u8], end: &str, rows_max: usize) -> Result<Page, Failure> {
         let start = BASE64_STANDARD.encode(start);
         let [start, end] = [start.as_str(), end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
-        let answer = self.read(Request::get(&format!("/scan?start-base64={start}&end={end}&limit={rows_max}"))).await?;
+        self.read_page(&format!("/scan?start-base64={start}&end={end}&limit={rows_max}")).await
+    }
+
+    async fn read_page(&self, path: &str) -> Result<Page, Failure> {
+        let answer = self.read(Request::get(path)).await?;
         if answer.status != 200 {
             return Err(failure(&answer));
         }

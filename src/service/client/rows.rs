@@ -19,13 +19,16 @@ use crate::{
 
 /// Rows of one request.
 const PAGE_ROWS: Threshold<usize> = threshold!("client-page-rows", 1000);
+/// Rows of the first request of a reverse scan, whose caller mostly wants the newest few. Each later one has four times
+/// as many.
+const FIRST_REVERSE_ROWS: usize = 16;
 
-/// Keys with their values, ascending by key. Each shard's part of a page shows one moment, and the next one may show a
-/// later moment. As a [`Stream`] it ends after the last row, or behind a [`Failure`].
+/// Keys with their values, in the order of their scan. Each shard's part of a page shows one moment, and the next one
+/// may show a later moment. As a [`Stream`] it ends after the last row, or behind a [`Failure`].
 pub struct Rows(BoxStream<'static, Result<(Bytes, Bytes), Failure>>);
 
 impl<E: Env> Client<E> {
-    /// The rows of a range or a prefix. Nothing is read before the first row is asked for.
+    /// The rows of a range or a prefix, ascending. Nothing is read before the first row is asked for.
     ///
     /// ```no_run
     /// # use matrixkv_service as matrixkv;
@@ -42,12 +45,25 @@ impl<E: Env> Client<E> {
     pub fn rows(&self, keys: Keys) -> Rows {
         let pages = stream::try_unfold((self.clone(), Some(keys)), |(client, rest)| async move {
             let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
-            // `/scan` takes only text as its end. Past any other end, it reads at most one page.
+            // Older builds take only text as the end. Past any other end, it reads at most one page.
             let end = str::from_utf8(&rest.end).unwrap_or_default();
             let mut page = client.scan_page(&rest.start, end, PAGE_ROWS.get()).await?;
             page.rows.retain(|(key, _)| rest.contains(key));
             let rest = page.next.map(|start| Keys { start, ..rest });
             Ok::<_, Failure>(Some((stream::iter(page.rows.into_iter().map(Ok)), (client, rest))))
+        });
+        Rows(pages.try_flatten().fuse().boxed())
+    }
+
+    /// As [`Self::rows`], from the last key backwards. It needs cluster version 16.
+    pub fn rows_reverse(&self, keys: Keys) -> Rows {
+        let first = (self.clone(), Some(keys), FIRST_REVERSE_ROWS);
+        let pages = stream::try_unfold(first, |(client, rest, rows_max)| async move {
+            let Some(rest) = rest.filter(|rest| rest.contains(&rest.start)) else { return Ok(None) };
+            let rows_max = rows_max.min(PAGE_ROWS.get());
+            let page = client.scan_reverse(rest.clone(), rows_max).await?;
+            let rest = page.next.map(|end| Keys { end, ..rest });
+            Ok::<_, Failure>(Some((stream::iter(page.rows.into_iter().map(Ok)), (client, rest, 4 * rows_max))))
         });
         Rows(pages.try_flatten().fuse().boxed())
     }

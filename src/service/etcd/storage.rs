@@ -13,7 +13,7 @@ use crate::{
     error::Error,
     mutex::lock,
     router::{Origin, Scanned, found, join_pages},
-    types::KeyRange,
+    types::{KeyRange, Order},
     wire::{Answer, Edit, Op, Program, Ran, ScanDetail},
 };
 
@@ -50,14 +50,15 @@ impl<E: Env> Storage for NodeHost<E> {
             // The rows of several shards are only as recent as the oldest of them.
             let oldest = &Mutex::new(None);
             let page = move |range, rows_max, bytes_max| async move {
-                let op = Op::Scan { range, rows_max, bytes_max, detail };
+                let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending };
                 let Recent { rows, as_of } = self.router.send_recent(origin(queue), op, recency).await?;
                 let Answer::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);
                 *oldest = oldest.take().into_iter().chain(as_of).min();
                 Ok((rows, next))
             };
-            let Scanned { rows, next, .. } = join_pages(vec![range], rows_max, bytes_max, page).await?;
+            let Scanned { rows, next, .. } =
+                join_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await?;
             Ok(Recent { rows: (rows, next), as_of: *lock(oldest) })
         };
         faults::read::<E, _>(scan.map_err(layer_error).boxed())

@@ -7,7 +7,7 @@ use crate::{
     env::Env,
     error::{Cause, Error},
     router::{Origin, Scanned, join_pages},
-    types::{ClusterVersion, Incarnation, KeyRange, Role, StoreId},
+    types::{ClusterVersion, Incarnation, KeyRange, Order, Role, StoreId},
     wire::{CutId, CutPage, CutRow, Exported, HeldView, ScanDetail, encoded_bytes},
 };
 
@@ -49,13 +49,14 @@ impl<E: Env> Front<E> {
         &self,
         cut: CutId,
         range: KeyRange,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
-            let scan = self.scan_parts(cut, parts, rows_max, bytes_max);
+            let scan = self.scan_parts(cut, parts, order, rows_max, bytes_max);
             let page = self.measured_on("scan", Subject::default(), Scanned::bytes, scan).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok(page);
@@ -67,15 +68,16 @@ impl<E: Env> Front<E> {
         &self,
         cut: CutId,
         mut parts: Vec<KeyRange>,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, Error> {
         let page = |range, rows_max, bytes_max| async move {
-            let CutPage { rows, next, .. } = self.cuts.page(cut, range, rows_max, bytes_max).await?;
+            let CutPage { rows, next, .. } = self.cuts.page(cut, range, order, rows_max, bytes_max).await?;
             Ok((rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))).collect(), next))
         };
         parts.retain(|part| part.end.is_empty() || part.start < part.end);
-        join_pages(parts, rows_max, bytes_max, page).await
+        join_pages(parts, order, rows_max, bytes_max, page).await
     }
 
     /// As [`Self::scan`], of one moment. It makes a cut only if one shard cannot answer at once, and gives that cut if
@@ -83,13 +85,14 @@ impl<E: Env> Front<E> {
     pub async fn scan_consistent(
         &self,
         range: KeyRange,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<(Scanned, Option<CutId>), Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
-            let (page, cut) = self.scan_at_once(&range, parts, rows_max, bytes_max).await?;
+            let (page, cut) = self.scan_at_once(&range, parts, order, rows_max, bytes_max).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok((page, cut));
             }
@@ -104,21 +107,29 @@ impl<E: Env> Front<E> {
         &self,
         range: &KeyRange,
         parts: Vec<KeyRange>,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<(Scanned, Option<CutId>), Error> {
         let scan = async {
             if let [only] = &parts[..] {
                 let (rows_max, bytes_max) = (rows_max as u32, bytes_max as u32);
-                let page = self.router.page(Origin::default(), only.clone(), rows_max, bytes_max, ScanDetail::Values);
-                if let whole @ Scanned { next: None, .. } = page.await? {
+                let origin = Origin::default();
+                let only = only.clone();
+                let page = match order {
+                    Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, ScanDetail::Values).await?,
+                    Order::Descending => {
+                        self.router.last_page(origin, only, rows_max, bytes_max, ScanDetail::Values).await?
+                    }
+                };
+                if let whole @ Scanned { next: None, .. } = page {
                     return Ok((whole, None));
                 }
             } else if parts.is_empty() {
                 return Ok((Scanned::default(), None));
             }
             let cut = self.cuts.begin(range, self.caller.name(), false).await?;
-            let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
+            let page = self.scan_parts(cut, parts, order, rows_max, bytes_max).await;
             if let Ok(Scanned { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
             }
@@ -135,7 +146,12 @@ impl<E: Env> Front<E> {
     pub(super) async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let CutPage { rows: found, next, end } = self
-            .measured_on("export", Subject::default(), encoded_bytes, self.cuts.page(cut, range, u32::MAX, bytes_max))
+            .measured_on(
+                "export",
+                Subject::default(),
+                encoded_bytes,
+                self.cuts.page(cut, range, Order::Ascending, u32::MAX, bytes_max),
+            )
             .await?;
         let (mut rows, mut lifetimes) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {

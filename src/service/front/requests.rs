@@ -33,7 +33,7 @@ use crate::{
     router::{self, Answer, Router, Scanned},
     status::NodeStatus,
     txn::Transactions,
-    types::{ClusterVersion, KeyRange, brief},
+    types::{ClusterVersion, KeyRange, Order, brief},
     watch::{Ids, Start, Subscriber, Watcher, Watches},
     wire::{EventKind, Exported, Found, HeldView, Op, Read, ScanDetail, Write, WriteId, Written},
 };
@@ -236,29 +236,31 @@ impl<E: Env> Front<E> {
         self.metrics.redis(event);
     }
 
-    /// The rows from `range.start` on that the caller may read, or their keys alone, or their count.
+    /// The first rows of `range` in `order` that the caller may read, or their keys alone. Ascending, also their count.
     pub(crate) async fn scan(
         &self,
         detail: ScanDetail,
         range: KeyRange,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, Error> {
         loop {
             let parts = self.readable(range.clone())?;
             let is_exposed = self.is_exposed(&parts);
-            let page = self.scan_first(detail, parts, rows_max, bytes_max).await?;
+            let page = self.scan_first(detail, parts, order, rows_max, bytes_max).await?;
             if !self.must_hide(is_exposed, &page).await? {
                 return Ok(page);
             }
         }
     }
 
-    /// A page of the first of `parts`. At its end `next` leads to the second one.
+    /// A page of the first of `parts` in `order`. At its end `next` leads to the second one.
     async fn scan_first(
         &self,
         detail: ScanDetail,
         parts: Vec<KeyRange>,
+        order: Order,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, Error> {
@@ -268,14 +270,17 @@ impl<E: Env> Front<E> {
             matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
             "a scan is limited to the prefixes of its user"
         );
-        let Some(first) = parts.next() else {
+        let Some(first) = order.next(&mut parts) else {
             return Ok(Scanned::default());
         };
         let subject = Subject(first.start.clone().into(), 0);
-        let scan = self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail);
+        let scan = match order {
+            Order::Ascending => self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail).boxed(),
+            Order::Descending => self.router.scan_reverse(self.origin(), first, rows_max, bytes_max, detail).boxed(),
+        };
         let mut page = self.measured_on("scan", subject, Scanned::bytes, scan).await?;
         if page.next.is_none() {
-            page.next = parts.next().map(|part| part.start.into());
+            page.next = order.next(&mut parts).map(|part| Bytes::copy_from_slice(order.beginning(&part)));
         }
         Ok(page)
     }

@@ -21,7 +21,9 @@ use crate::{
 fn has_reached(page: &Scanned) -> bool {
     // A count has no rows, so without a next key it does not say where its keys end.
     let may_count_it = page.rows.is_empty() && page.count > 0 && page.next.is_none();
-    may_count_it || page.rows.last().map(|(key, _)| key).into_iter().chain(&page.next).any(|key| is_reserved_key(key))
+    // Its last key is the first row of a descending page.
+    let outer_keys = [page.rows.first(), page.rows.last()].into_iter().flatten().map(|(key, _)| key);
+    may_count_it || outer_keys.chain(&page.next).any(|key| is_reserved_key(key))
 }
 
 impl<E: Env> Front<E> {

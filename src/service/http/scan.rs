@@ -1,4 +1,4 @@
-//! `GET /scan`: a page of rows, of keys alone, or their count.
+//! `GET /scan`: a page of rows, of keys alone, or their count; forwards or backwards.
 
 use axum::{
     http::{StatusCode, Uri},
@@ -22,7 +22,7 @@ use crate::{
     env::Env,
     front::Front,
     threshold::{Threshold, threshold},
-    types::KeyRange,
+    types::{KeyRange, Order},
     wire::{CutId, ScanDetail},
 };
 
@@ -47,6 +47,7 @@ fn page<E: Env>(
     next: Option<Bytes>,
     cut: Option<CutId>,
     detail: ScanDetail,
+    order: Order,
 ) -> Result<Response, Full> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
@@ -65,7 +66,9 @@ fn page<E: Env>(
         }
         json.raw("}");
     }
-    json.rest_of(START, &without_rows(next, rows.last().map(|(key, _)| &key[..]), cut));
+    // Behind the last key of a descending page lie the rows that it has shown.
+    let last = rows.last().filter(|_| order == Order::Ascending).map(|(key, _)| &key[..]);
+    json.rest_of(START, &without_rows(next, last, cut));
     json.finish()
 }
 
@@ -80,6 +83,7 @@ fn without_rows(next: Option<Bytes>, last: Option<&[u8]>, cut: Option<CutId>) ->
 /// The parameters of a scan.
 struct Scan {
     range: KeyRange,
+    order: Order,
     rows_max: usize,
     moment: Moment,
     detail: ScanDetail,
@@ -95,9 +99,9 @@ enum Moment {
     Of(CutId),
 }
 
-/// `GET /scan?prefix=&start=&end=&limit=&consistent=&cut=&keys-only=&count-only=`; `prefix` and `start` also in base64.
+/// `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`; keys also in base64.
 pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
-    let Scan { range, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
+    let Scan { range, order, rows_max, moment, detail } = match parameters(&uri, &front.limits) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
@@ -105,15 +109,17 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
     // The pages of a cut always have values, so these wait in memory even for a count.
     let cut_rows_max = rows_max.min(SCAN_ROWS_MAX);
     let scanned = match moment {
-        Moment::PerShard => front.scan(detail, range, rows_max, bytes_max).await.map(|rows| (rows, None)),
-        Moment::New => front.scan_consistent(range, cut_rows_max, bytes_max).await,
-        Moment::Of(cut) => front.scan_in(cut, range, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut))),
+        Moment::PerShard => front.scan(detail, range, order, rows_max, bytes_max).await.map(|rows| (rows, None)),
+        Moment::New => front.scan_consistent(range, order, cut_rows_max, bytes_max).await,
+        Moment::Of(cut) => {
+            front.scan_in(cut, range, order, cut_rows_max, bytes_max).await.map(|rows| (rows, Some(cut)))
+        }
     };
     match scanned {
         Ok((found, cut)) if detail == ScanDetail::Count => {
             json(StatusCode::OK, &Scanned { count: Some(found.count), ..without_rows(found.next, None, cut) })
         }
-        Ok((found, cut)) => page(&front, &found.rows, found.next, cut, detail)
+        Ok((found, cut)) => page(&front, &found.rows, found.next, cut, detail, order)
             .unwrap_or_else(|full| plain_error(&ApiError::of("", full))),
         Err(failure) => refused(&failure),
     }
@@ -123,10 +129,15 @@ fn flag(name: &str, value: &str) -> Result<bool, ApiError> {
     value.parse().map_err(|_| ApiError::bad("", format!("{name}={value}: true or false are valid")))
 }
 
+fn base64(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
+    BASE64_STANDARD.decode(value).map_err(|error| ApiError::bad("", format!("{name}={value}: {error}")))
+}
+
 fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
     let key_bytes_max = limits.key_bytes_max;
     let mut range = KeyRange::all();
     let (mut prefix, mut prefix_base64) = (None, None);
+    let mut order = Order::Ascending;
     let mut limit = None;
     let (mut is_keys_only, mut is_count_only) = (false, false);
     let mut is_consistent = None;
@@ -135,8 +146,7 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
-                let start = BASE64_STANDARD.decode(&value);
-                let start = start.map_err(|error| ApiError::bad("", format!("start-base64={value}: {error}")))?;
+                let start = base64(&name, &value)?;
                 // `start` comes first in the map. A client may send both forms of `next`, see `next_text`.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
@@ -147,13 +157,22 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
             "prefix" => prefix = Some(value),
             "prefix-base64" => prefix_base64 = Some(value),
             "end" => range.end = value.into_bytes(),
+            "end-base64" => {
+                let end = base64(&name, &value)?;
+                // `end` comes first in the map.
+                if !(range.end.is_empty() || end.is_empty() || range.end == end) {
+                    return Err(ApiError::bad("", "end and end-base64 name different keys"));
+                }
+                range.end = range.end.max(end);
+            }
+            "reverse" => order = Order::reversed_if(flag(&name, &value)?),
             "consistent" => is_consistent = Some(flag(&name, &value)?),
             "cut" => cut = Some(parse::cut(&value)?),
             "limit" => limit = Some(value),
             "keys-only" => is_keys_only = flag(&name, &value)?,
             "count-only" => is_count_only = flag(&name, &value)?,
             other => {
-                let known = "prefix or prefix-base64, start or start-base64, end, limit, consistent, cut, keys-only and count-only";
+                let known = "prefix or prefix-base64, start or start-base64, end or end-base64, limit, reverse, consistent, cut, keys-only and count-only";
                 return Err(ApiError::bad("", format!("unknown parameter {other:?}; /scan takes {known}")));
             }
         }
@@ -161,6 +180,9 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
     let (detail, by_default, rows_most) = match (is_keys_only, is_count_only) {
         (false, false) => (ScanDetail::Values, SCAN_ROWS, SCAN_ROWS_MAX),
         (true, false) => (ScanDetail::Keys, SCAN_ROWS, SCAN_ROWS_MAX),
+        (false, true) if order == Order::Descending => {
+            return Err(ApiError::bad("", "count-only and reverse exclude each other"));
+        }
         (false, true) => (ScanDetail::Count, COUNT_KEYS_MAX, COUNT_KEYS_MAX),
         (true, true) => return Err(ApiError::bad("", "keys-only and count-only exclude each other")),
     };
@@ -169,18 +191,21 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         limit.ok_or_else(|| ApiError::bad("", format!("limit={value}: 1 to {rows_most} are valid")))
     })?;
     // A `next` may lie just behind the longest key, see `next_text`.
-    let start = range.start.strip_suffix(&[0]).unwrap_or(&range.start);
-    if start.len() > key_bytes_max || range.end.len() > key_bytes_max {
+    let is_too_long = |bound: &[u8]| bound.strip_suffix(&[0]).unwrap_or(bound).len() > key_bytes_max;
+    if is_too_long(&range.start) || is_too_long(&range.end) {
         return Err(ApiError::bad("", format!("start and end: 0 to {key_bytes_max} bytes are valid")));
     }
     if !range.end.is_empty() && range.end <= range.start {
         return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));
     }
     if let Some(prefix) = field_bytes("prefix", prefix, prefix_base64, limits)? {
-        if !range.end.is_empty() {
+        if !range.end.is_empty() && order == Order::Ascending {
             return Err(ApiError::bad("", "prefix and end exclude each other"));
         }
-        // A `start` beside the prefix is the `next` of the page before.
+        if !range.end.is_empty() && *range.end <= *prefix {
+            return Err(ApiError::bad("", "end: comes before all keys with the prefix"));
+        }
+        // Beside the prefix, a `start` or the `end` of a reverse scan is the `next` of the page before.
         let rest = range.shared_with(&KeyRange::of_prefix(&prefix));
         range = rest.ok_or_else(|| ApiError::bad("", "start: comes after all keys with the prefix"))?;
     }
@@ -190,5 +215,5 @@ fn parameters(uri: &Uri, limits: &Limits) -> Result<Scan, ApiError> {
         (Some(true), None) => Moment::New,
         (_, None) => Moment::PerShard,
     };
-    Ok(Scan { range, rows_max, moment, detail })
+    Ok(Scan { range, order, rows_max, moment, detail })
 }

@@ -15,7 +15,7 @@ use crate::{
     error::Error,
     front::Front,
     threshold::{Threshold, threshold},
-    types::{ClusterVersion, KeyRange},
+    types::{ClusterVersion, KeyRange, Order},
     wire::{Op, Read, ReadDetail, ScanDetail},
 };
 
@@ -41,7 +41,7 @@ pub(super) async fn page<E: Env>(
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Error> {
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-    let page = front.scan(ScanDetail::Keys, range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await?;
+    let page = front.scan(ScanDetail::Keys, range, Order::Ascending, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await?;
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }
 
@@ -50,7 +50,8 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Error> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
         let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-        let counted = front.scan(ScanDetail::Count, range, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
+        let counted =
+            front.scan(ScanDetail::Count, range, Order::Ascending, COUNT_PAGES * ROWS.get(), PAGE_BYTES).await?;
         count += counted.count as i64;
         next = counted.next;
     }

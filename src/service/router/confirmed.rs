@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     mutex::lock,
     probe::probe,
-    types::{Instant, KeyRange, Peer, ShardId, ShardRoute, StoreId},
+    types::{Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StoreId},
     wire::{Answer, Op, ScanDetail},
 };
 
@@ -91,8 +91,13 @@ impl<E: Env> Router<E> {
         drop(state);
         if is_due {
             let router = self.clone();
-            let read =
-                Op::Scan { range: KeyRange::of_key(op.key()), rows_max: 1, bytes_max: 1, detail: ScanDetail::Keys };
+            let read = Op::Scan {
+                range: KeyRange::of_key(op.key()),
+                rows_max: 1,
+                bytes_max: 1,
+                detail: ScanDetail::Keys,
+                order: Order::Ascending,
+            };
             // After a failure the confirmation grows old, until a read has to be linearizable.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }

@@ -51,6 +51,14 @@ impl RouteCache {
         }
     }
 
+    /// The last known shard boundary in `range`, or else its start.
+    pub(super) fn last_boundary(&self, range: &KeyRange) -> Vec<u8> {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
+        let last = self.routes.range::<[u8], _>((Bound::Unbounded, end)).next_back().map(|(_, route)| route);
+        let boundaries = last.into_iter().flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
+        boundaries.filter(|boundary| range.contains(boundary)).max().unwrap_or(&range.start).clone()
+    }
+
     /// `range`, cut at all known borders.
     pub(crate) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
         let borders = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
@@ -191,6 +199,11 @@ mod tests {
         let pieces = [("", "c"), ("c", "f"), ("f", "m"), ("m", "t"), ("t", "")].map(range);
         assert_eq!(cache.cut(&KeyRange::all()), pieces);
         assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.around(key)), pieces);
+        for (keys, boundary) in
+            [(("", ""), "t"), (("", "t"), "m"), (("", "m"), "f"), (("d", "e"), "d"), (("", "c"), "")]
+        {
+            assert_eq!(cache.last_boundary(&range(keys)), boundary.as_bytes(), "{keys:?}");
+        }
         assert_eq!(cache.cut(&range(("d", "g"))), [("d", "f"), ("f", "g")].map(range));
     }
 

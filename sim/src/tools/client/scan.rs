@@ -9,7 +9,10 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use matrixkv::{client::Client as Program, types::KeyRange};
+use matrixkv::{
+    client::Client as Program,
+    types::{ClusterVersion, KeyRange, Order},
+};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
@@ -73,11 +76,12 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
     let asked_at = client.cluster.now();
     write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-    let found = page(client, node, &start, &end, None).await;
+    let order = order_by_turns(client, first + count);
+    let found = page(client, node, &start, &end, None, order).await;
     match &found {
         Ok((rows, next)) => {
             rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
-            let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
+            let is_read = |key: &str| next.as_deref().is_none_or(|next| (key < next) == (order == Order::Ascending));
             write_down(client, node, |key| if is_read(key) { EventType::Ok } else { EventType::Fail }, &asked, rows);
         }
         Err(_) => write_down(client, node, |_| EventType::Fail, &asked, &Rows::new()),
@@ -92,6 +96,11 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
         )
     });
     answered
+}
+
+/// Descending for an odd `number`, if the cluster can do that. A plan names no order, so old plans stay valid.
+fn order_by_turns(client: &Client<impl Cluster>, number: usize) -> Order {
+    Order::reversed_if(number % 2 == 1 && client.cluster.knobs().all_know(ClusterVersion::REVERSE_SCANS))
 }
 
 impl<G: Cluster> Client<G> {
@@ -136,27 +145,30 @@ pub fn wrong(client: &Client<impl Cluster>, node: usize, what: &str, why: String
 /// All rows from `prefix` to its end.
 async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<Rows, String> {
     let (mut rows, mut start) = (Rows::new(), prefix.to_owned());
-    let end = end_of(prefix);
+    let mut end = end_of(prefix);
+    let order = order_by_turns(client, node);
     // Earlier releases take no prefix.
     let prefix = Some(prefix).filter(|_| !client.cluster.knobs().old_builds);
     loop {
-        let (more, next) = page(client, node, &start, &end, prefix).await?;
+        let (more, next) = page(client, node, &start, &end, prefix, order).await?;
         rows.extend(more);
-        match next {
-            Some(next) => start = next,
-            None => return Ok(rows),
+        match (next, order) {
+            (Some(next), Order::Ascending) => start = next,
+            (Some(next), Order::Descending) => end = next,
+            (None, _) => return Ok(rows),
         }
     }
 }
 
-/// The first rows from `start` to `end` (none if it is empty), and where to go on. With a `prefix`, the node has to find
-/// that end by itself.
+/// The first rows between `start` and `end` (none if it is empty) in `order`, and where to go on. With a `prefix`, the
+/// node has to find the far side of the range by itself.
 async fn page(
     client: &mut Client<impl Cluster>,
     node: usize,
     start: &str,
     end: &str,
     prefix: Option<&str>,
+    order: Order,
 ) -> Result<(Rows, Option<String>), String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "kebab-case")]
@@ -173,8 +185,12 @@ async fn page(
         value: String,
     }
     let encoded = |key| utf8_percent_encode(key, NON_ALPHANUMERIC);
-    let (name, bound) = prefix.map_or(("end", end), |prefix| ("prefix", prefix));
-    let path = format!("/scan?start={}&{name}={}&limit={ROWS_MAX}", encoded(start), encoded(bound));
+    let (near, far) = match order {
+        Order::Ascending => (format!("start={}", encoded(start)), ("end", end)),
+        Order::Descending => (format!("reverse=true&end={}", encoded(end)), ("start", start)),
+    };
+    let (name, bound) = prefix.map_or(far, |prefix| ("prefix", prefix));
+    let path = format!("/scan?{near}&{name}={}&limit={ROWS_MAX}", encoded(bound));
     let answer = match client.send(node, "GET", &path, None, &[]).await {
         Some(Ok(answer)) if answer.status == 200 => answer,
         Some(Ok(answer)) => return Err(format!("is answered with {}", answer.status)),
@@ -189,10 +205,10 @@ async fn page(
         None => Ok(text.as_bytes().to_vec()),
     };
     let is_before_end = |key: &[u8]| end.is_empty() || key < end.as_bytes();
-    let (mut rows, mut last) = (Rows::new(), None);
+    let (mut rows, mut last) = (Rows::new(), None::<Vec<u8>>);
     for (count, Row { key, key_base64, value }) in page.rows.into_iter().enumerate() {
         let bytes = exact(&key, key_base64)?;
-        let is_in_order = last.as_ref().is_none_or(|last| *last < bytes);
+        let is_in_order = last.as_ref().is_none_or(|last| order.compare(last, &bytes).is_lt());
         if &bytes[..] < start.as_bytes() || !is_before_end(&bytes) || !is_in_order || count == ROWS_MAX {
             return Err(wrong(format!("returns {key:?} out of order, out of range or over the limit")));
         }
@@ -204,11 +220,9 @@ async fn page(
     }
     let bytes = exact(&page.next.unwrap_or_default(), page.next_base64)?;
     let next = String::from_utf8_lossy(&bytes).into_owned();
-    if !is_before_end(&bytes) {
-        return Err(wrong(format!("continues at {next:?}, behind its range")));
-    }
-    if &bytes[..] <= start.as_bytes() {
-        return Err(wrong(format!("does not advance: the page from {start:?} continues at {next:?}")));
+    // At the near side the scan would not advance, and at the far one nothing would be left.
+    if &bytes[..] <= start.as_bytes() || !is_before_end(&bytes) {
+        return Err(wrong(format!("from {start:?} to {end:?} continues at {next:?}, which is not between them")));
     }
     Ok((rows, Some(next)))
 }

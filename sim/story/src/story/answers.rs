@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use matrixkv::types::Order;
 use matrixkv::wire::{
     Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult,
     TxnAnswer, TxnId, TxnOp, When, Write, WriteDetail, Written,
@@ -305,6 +306,13 @@ impl History {
                 self.add_read(call, key, call.value().map(|value| text(value)));
                 self.judge_lifetime(call, calls);
             }
+            (Op::Scan { range, order: Order::Descending, .. }, Answer::Rows { rows, next }) => {
+                let rows = Vec::from_iter(rows.iter().rev().cloned());
+                let start = next.as_deref().unwrap_or(&range.start);
+                for (key, found) in self.contents(call, &rows, start.max(&range.start), &range.end) {
+                    self.add_read(call, key, found);
+                }
+            }
             (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
                 self.read_rows(call, rows, next.as_deref().unwrap_or(&range.end));
             }
@@ -320,7 +328,7 @@ impl History {
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
-                for (key, found) in self.contents(call, rows, next.as_ref().map_or(end, |(next, _)| next)) {
+                for (key, found) in self.contents(call, rows, call.key(), next.as_ref().map_or(end, |(next, _)| next)) {
                     // The history has that content already, as the read of the request that locked the key.
                     if !may_be_locked(&key, &found, first_page.request.at, calls) {
                         self.add_read(first_page, key, found);
@@ -367,14 +375,20 @@ impl History {
 
     /// `page` has read the keys from its own up to `end`.
     fn read_rows(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
-        for (key, found) in self.contents(page, rows, end) {
+        for (key, found) in self.contents(page, rows, page.key(), end) {
             self.add_read(page, key, found);
         }
     }
 
-    /// What `page` shows of each key from its own up to `end`.
-    fn contents(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) -> BTreeMap<String, Content> {
-        let is_inside = |key: &[u8]| page.key() <= key && (end.is_empty() || key < end);
+    /// What `page` shows of each key from `start` up to `end`.
+    fn contents(
+        &mut self,
+        page: &Call,
+        rows: &[(Bytes, Bytes)],
+        start: &[u8],
+        end: &[u8],
+    ) -> BTreeMap<String, Content> {
+        let is_inside = |key: &[u8]| start <= key && (end.is_empty() || key < end);
         if !rows.is_sorted_by(|a, b| a.0 < b.0) || !rows.iter().all(|(key, _)| is_inside(key)) {
             self.contradict(page, "its rows are out of order, or outside of its range".into());
         }

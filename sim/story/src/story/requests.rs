@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
-    types::{Epoch, Incarnation, KeyRange, ShardRoute, StoreId},
+    types::{Epoch, Incarnation, KeyRange, Order, ShardRoute, StoreId},
     wire::{
-        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, Sequence, When, Write,
-        WriteDetail,
+        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, ScanDetail, Sequence,
+        When, Write, WriteDetail,
     },
 };
 
@@ -142,6 +142,14 @@ impl Cluster {
                 let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end };
                 Op::scan(range, words.number(3) as u32, u32::MAX)
+            }
+            "reverse" => {
+                // A scan goes on at a key with the end just behind it.
+                let through = words.after("through").map(|place| KeyRange::of_key(words.word(place).as_bytes()).end);
+                let end = words.after("to").map(|place| words.word(place).into());
+                let range = KeyRange { start: key.to_vec(), end: through.or(end).unwrap_or_default() };
+                let rows_max = words.number(3) as u32;
+                Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order: Order::Descending }
             }
             "export" => {
                 let store = StoreId(words.number(1));

@@ -75,7 +75,7 @@ impl Changes {
     pub fn range<'a>(
         &'a self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> impl Iterator<Item = (&'a Key, &'a Option<Bytes>)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Option<Bytes>)> + use<'a> {
         let order = self.order.get_or_init(|| self.rows.keys().cloned().collect());
         order.range::<[u8], _>(bounds).map(|key| (key, &self.rows[key]))
     }

@@ -14,6 +14,7 @@ use crate::{
         wal::record::{AllChanges, row_bytes},
     },
     planted,
+    types::Order,
 };
 
 /// The changes of consecutive batches: the last one of each row.
@@ -102,13 +103,14 @@ pub fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'
     layers.iter().rev().find_map(|layer| layer.get(&table)?.get(key))
 }
 
-/// The changes of a layer with `start <= key < end`, ascending. It holds the layer instead of borrowing it.
+/// The changes of a layer with `start <= key < end`, in `order`. It holds the layer instead of borrowing it.
 struct Cursor {
     layer: Arc<Layer>,
     table: Table,
     from: Bound<Vec<u8>>,
-    end: Vec<u8>,
-    /// The changes before `from` that are not given on yet.
+    to: Bound<Vec<u8>>,
+    order: Order,
+    /// The changes that are not given on yet. The range is narrowed by them.
     fetched: VecDeque<(Vec<u8>, Option<Bytes>)>,
     /// The number of changes that the next search fetches.
     next_rows: usize,
@@ -123,9 +125,14 @@ impl Iterator for Cursor {
     fn next(&mut self) -> Option<Self::Item> {
         if self.fetched.is_empty() {
             let rows: &Changes = self.layer.get(&self.table)?;
-            let rows = rows.range((self.from.as_ref().map(|key| &key[..]), end_of(&self.end)));
-            self.fetched.extend(rows.take(self.next_rows).map(|(key, value)| (key.to_vec(), value.clone())));
-            self.from = Bound::Excluded(self.fetched.back()?.0.clone());
+            let mut rows = rows.range((self.from.as_ref().map(|key| &key[..]), self.to.as_ref().map(|key| &key[..])));
+            let rows = std::iter::from_fn(|| self.order.next(&mut rows)).take(self.next_rows);
+            self.fetched.extend(rows.map(|(key, value)| (key.to_vec(), value.clone())));
+            let last = self.fetched.back()?.0.clone();
+            match self.order {
+                Order::Ascending => self.from = Bound::Excluded(last),
+                Order::Descending => self.to = Bound::Excluded(last),
+            }
             self.next_rows = FETCHED_MAX.min(2 * self.next_rows);
         }
         self.fetched.pop_front()
@@ -141,28 +148,38 @@ pub fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
     }
 }
 
-/// Rows of redb with layers on top, ascending.
+/// Rows of redb with layers on top.
 pub struct Merged<I: Iterator> {
     /// The newest first, each with its next change.
     layers: Vec<Peekable<Cursor>>,
     below: Peekable<I>,
+    order: Order,
     tables: Arc<Tables>,
 }
 
 impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merged<I> {
-    pub fn new(tables: Arc<Tables>, layers: &[Arc<Layer>], table: Table, start: &[u8], end: &[u8], below: I) -> Self {
+    pub fn new(
+        tables: Arc<Tables>,
+        layers: &[Arc<Layer>],
+        table: Table,
+        (start, end): (&[u8], &[u8]),
+        order: Order,
+        below: I,
+    ) -> Self {
         let cursor = |layer: &Arc<Layer>| {
-            let (from, end) = (Bound::Included(start.to_vec()), end.to_vec());
-            Cursor { layer: layer.clone(), table, from, end, fetched: VecDeque::new(), next_rows: 1 }.peekable()
+            let from = Bound::Included(start.to_vec());
+            let to = end_of(end).map(<[u8]>::to_vec);
+            Cursor { layer: layer.clone(), table, from, to, order, fetched: VecDeque::new(), next_rows: 1 }.peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
-        Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), tables }
+        Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), order, tables }
     }
 
     /// The next change in the layers. Older ones of the same row are passed over.
     fn next_change(&mut self) -> Option<(Vec<u8>, Option<Bytes>)> {
         let heads = self.layers.iter_mut().enumerate().filter_map(|(nth, layer)| Some((&layer.peek()?.0, nth)));
-        let (_, newest) = heads.min()?;
+        // Of equal keys this is the first, so that of the newest layer.
+        let (_, newest) = heads.min_by(|(key, _), (other, _)| self.order.compare(key, other))?;
         let (key, value) = self.layers[newest].next()?;
         for layer in &mut self.layers[newest + 1..] {
             layer.next_if(|(other, _)| *other == key);
@@ -174,7 +191,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
     fn is_below_next(&mut self) -> bool {
         let Some(below) = self.below.peek() else { return false };
         let Some(below) = key_of(below) else { return true };
-        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| below < key.as_slice()))
+        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| self.order.compare(below, key).is_lt()))
     }
 }
 

@@ -4,8 +4,8 @@
 //! 1. After an error of its backend redb reads nothing more, so the backend cannot report a cold page as an error. It
 //!    unwinds instead. A read transaction has changed nothing by then, and holds no lock that this could poison.
 //! 2. A lookup compares its key with the separators of each branch on its way. The least of them that is not below the
-//!    key is the end of the page that it reads next. So a key type that notes its comparisons finds the next leaf,
-//!    before this one has arrived.
+//!    key is the end of the page that it reads next, and the greatest below the key is the end of the page before. So a
+//!    key type that notes its comparisons finds either neighbour of a leaf, before that leaf has arrived.
 //!
 //! Invariant: an interrupted read leaves redb usable, and a scan has many leaves under way
 //! (test `a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads`).
@@ -18,7 +18,11 @@ use std::{
 
 use redb::{ReadOnlyTable, ReadTransaction, TableDefinition, TableHandle as _, TypeName};
 
-use crate::{engine::EngineError, probe::probe};
+use crate::{
+    engine::EngineError,
+    probe::probe,
+    types::{KeyRange, Order},
+};
 
 /// Pages that [`Pages::prefetch`] has under way. The system must keep them until the next round takes them.
 const PAGES_AT_ONCE: usize = 128;
@@ -29,7 +33,9 @@ const LOOKUPS_PER_LEAF: usize = 32;
 
 thread_local! {
     static ON_MISS: Cell<OnMiss> = const { Cell::new(OnMiss::Wait) };
-    /// The least key that the last lookup of a [`Pages`] has met and that is not below its own.
+    /// The side of its key on which a lookup of a [`Pages`] notes the [`BOUND`].
+    static SIDE: Cell<Order> = const { Cell::new(Order::Ascending) };
+    /// The nearest key on that side which the last lookup has met. An equal key counts as above.
     static BOUND: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 }
 
@@ -104,8 +110,8 @@ impl redb::Value for NotingKey {
 impl redb::Key for NotingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // A search only narrows, so the last such key is the least.
-        if order.is_le() {
+        // A search only narrows, so the last such key is the nearest.
+        if order.is_le() == (SIDE.get() == Order::Ascending) {
             BOUND.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
         order
@@ -118,7 +124,8 @@ pub struct Pages(ReadOnlyTable<NotingKey, &'static [u8]>);
 /// The result of a lookup that does not wait.
 struct Lookup {
     is_cold: bool,
-    /// Keys up to this one lead to the same page. `None` if all later keys do.
+    /// Ascending, the keys up to this one lead to the same page. Descending, those above it do. `None` if all further
+    /// keys do.
     bound: Option<Vec<u8>>,
 }
 
@@ -131,21 +138,29 @@ impl Pages {
     }
 
     /// Begins to read the first cold page on the way to `key`.
-    fn look_up(&self, key: &[u8]) -> Result<Lookup, EngineError> {
+    fn look_up(&self, key: &[u8], order: Order) -> Result<Lookup, EngineError> {
+        SIDE.set(order);
         let found = OnMiss::ReadAhead.run(|| self.0.get(key).map(drop));
         let bound = BOUND.take();
         Ok(Lookup { is_cold: found.transpose().map_err(EngineError::disk)?.is_none(), bound })
     }
 
-    /// Begins to read about so many `leaves` from `start` on, and none behind `end`. An empty `end` is no end.
-    pub fn read_ahead(&self, start: &[u8], end: &[u8], leaves: usize) -> Result<(), EngineError> {
-        let (mut key, mut lookups_left) = (start.to_vec(), leaves * LOOKUPS_PER_LEAF);
-        while lookups_left > 0 && (end.is_empty() || *key < *end) {
-            let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key)? else { break };
-            probe!(Engine, is_cold && key != start, "a scan has several leaves under way");
+    /// Begins to read about so many of the first `leaves` that a scan of `range` needs.
+    pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
+        let mut key = order.beginning(range).to_vec();
+        let mut lookups_left = leaves * LOOKUPS_PER_LEAF;
+        // No key leads to the end of all keys. That scan waits for its last leaf, and reads ahead from there.
+        while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
+            let Lookup { is_cold, bound: Some(bound) } = self.look_up(&key, order)? else { break };
+            probe!(Engine, is_cold && key != order.beginning(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cold { LOOKUPS_PER_LEAF } else { 1 });
             key = bound;
-            key.push(0);
+            if order == Order::Ascending {
+                key.push(0);
+            }
+            if !range.contains(&key) {
+                break;
+            }
         }
         Ok(())
     }
@@ -157,7 +172,7 @@ impl Pages {
             while let [key, others @ ..] = rest
                 && pages < PAGES_AT_ONCE
             {
-                let Lookup { is_cold, bound } = self.look_up(key)?;
+                let Lookup { is_cold, bound } = self.look_up(key, Order::Ascending)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
                 if is_cold {
                     cold.extend(&rest[..same_page]);

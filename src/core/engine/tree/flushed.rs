@@ -6,15 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use redb::{Database, ReadTransaction, ReadableDatabase as _};
 
-use crate::engine::{
-    EngineError, Table,
-    key::Key,
-    tree::{
-        deferred::Deferred,
-        index::{self, Flagged, Index},
-        table::{Definition, TreeTable},
+use crate::{
+    engine::{
+        EngineError, Table,
+        key::Key,
+        tree::{
+            deferred::Deferred,
+            index::{self, Flagged, Index},
+            table::{Definition, TreeTable},
+        },
+        value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},
     },
-    value_log::{Glimpse, Stored, ValueLog, pointer::ValuePointer},
+    types::Order,
 };
 
 /// The flushed rows of all tables.
@@ -167,23 +170,24 @@ impl Tables {
         self.values.iter().for_each(|values| values.count_passed_removal());
     }
 
-    /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
+    /// The rows with `start <= key < end` (an empty `end` is no end).
     pub fn scan<T: Scanned>(
         self: Arc<Self>,
         table: Table,
         start: &[u8],
         end: &[u8],
+        order: Order,
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        let mut tree = self.in_tree(table).cursor(start, end);
+        let mut tree = self.in_tree(table).cursor_in(order, start, end);
         let mut deferred = if table == Table::Data { self.deferred.between(start, end) } else { 0..0 };
         Ok(std::iter::from_fn(move || {
             let read =
                 |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
             loop {
-                let newer = (!deferred.is_empty()).then(|| self.deferred.row(deferred.start));
+                let newer = order.next(&mut deferred.clone()).map(|nth| self.deferred.row(nth));
                 match tree.peek() {
                     Err(error) => return Some(Err(error)),
-                    Ok(Some((key, row))) if newer.is_none_or(|newer| key < newer.key) => {
+                    Ok(Some((key, row))) if newer.is_none_or(|newer| order.compare(key, newer.key).is_lt()) => {
                         let row = read(key, row);
                         tree.advance();
                         return Some(row);
@@ -192,7 +196,7 @@ impl Tables {
                     Ok(_) => {}
                 }
                 let newer = newer?;
-                deferred.start += 1;
+                order.next(&mut deferred);
                 if let Some(row) = newer.value {
                     return Some(read(newer.key, row));
                 }

@@ -7,10 +7,13 @@ use std::{
 
 use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata as _, TableDefinition, TableError};
 
-use crate::engine::{
-    EngineError, Miss, Patience, Table,
-    key::end_of,
-    tree::cold_pages::{OnMiss, Pages},
+use crate::{
+    engine::{
+        EngineError, Miss, Patience, Table,
+        key::end_of,
+        tree::cold_pages::{OnMiss, Pages},
+    },
+    types::{KeyRange, Order},
 };
 
 /// A scan that meets a cold leaf begins to read so many. The number doubles, so that a short scan reads little in vain.
@@ -63,10 +66,24 @@ impl TreeTable {
         self.rows.get(key).map_err(EngineError::disk)
     }
 
-    /// The rows with `start <= key < end`. An empty `end` is no end.
+    /// The rows with `start <= key < end`, ascending. An empty `end` is no end.
     pub fn cursor(self: &Arc<Self>, start: &[u8], end: &[u8]) -> Cursor {
+        self.cursor_in(Order::Ascending, start, end)
+    }
+
+    /// As [`Self::cursor`], in either order.
+    pub fn cursor_in(self: &Arc<Self>, order: Order, start: &[u8], end: &[u8]) -> Cursor {
         let (start, end) = (start.to_vec(), end.to_vec());
-        Cursor { table: self.clone(), start, end, range: None, row: None, is_taken: true, leaves: LEAVES_AHEAD.0 }
+        Cursor {
+            table: self.clone(),
+            start,
+            end,
+            order,
+            range: None,
+            row: None,
+            is_taken: true,
+            leaves: LEAVES_AHEAD.0,
+        }
     }
 
     /// Brings the leaves of `keys`, which ascend, into the caches. It waits for the disk, but not for each of them.
@@ -88,6 +105,7 @@ pub struct Cursor {
     table: Arc<TreeTable>,
     start: Vec<u8>,
     end: Vec<u8>,
+    order: Order,
     /// It is opened again after a cold page.
     range: Option<redb::Range<'static, &'static [u8], &'static [u8]>>,
     /// The last row that was read; `None` before the first one and at the end.
@@ -122,13 +140,17 @@ impl Cursor {
         let range = match &mut self.range {
             Some(range) => range,
             None => {
-                let start =
-                    self.row.as_ref().map_or(Bound::Included(&self.start[..]), |(key, _)| Bound::Excluded(key.value()));
-                let range = self.table.rows.range::<&[u8]>((start, end_of(&self.end))).map_err(EngineError::disk)?;
+                let mut bounds = (Bound::Included(&self.start[..]), end_of(&self.end));
+                match (&self.row, self.order) {
+                    (None, _) => {}
+                    (Some((last, _)), Order::Ascending) => bounds.0 = Bound::Excluded(last.value()),
+                    (Some((last, _)), Order::Descending) => bounds.1 = Bound::Excluded(last.value()),
+                }
+                let range = self.table.rows.range::<&[u8]>(bounds).map_err(EngineError::disk)?;
                 self.range.insert(range)
             }
         };
-        self.row = range.next().transpose().map_err(EngineError::disk)?;
+        self.row = self.order.next(range).transpose().map_err(EngineError::disk)?;
         self.is_taken = false;
         Ok(())
     }
@@ -136,11 +158,16 @@ impl Cursor {
     #[cold]
     fn read_cold(&mut self) -> Result<(), EngineError> {
         self.range = None;
-        let next = self.row.as_ref().map_or_else(|| self.start.clone(), |(key, _)| [key.value(), &[0]].concat());
+        let mut rest = KeyRange { start: self.start.clone(), end: self.end.clone() };
+        match (&self.row, self.order) {
+            (None, _) => {}
+            (Some((last, _)), Order::Ascending) => rest.start = KeyRange::of_key(last.value()).end,
+            (Some((last, _)), Order::Descending) => rest.end = last.value().to_vec(),
+        }
         let table = self.table.counts_as;
-        let scan_end = Some(self.end.clone());
-        Patience::admit_wait(Miss { table, key: next.clone(), is_value: false, scan_end })?;
-        self.table.pages()?.read_ahead(&next, &self.end, self.leaves)?;
+        let scan_end = Some(rest.end.clone());
+        Patience::admit_wait(Miss { table, key: rest.start.clone(), is_value: false, scan_end })?;
+        self.table.pages()?.read_ahead(&rest, self.order, self.leaves)?;
         self.leaves = LEAVES_AHEAD.1.min(2 * self.leaves);
         self.read_next()
     }

@@ -7,7 +7,7 @@ use crate::{
     engine::{Depth, EngineError, Miss, Prefetcher, Table},
     shard::{Command, needs_old_value},
     store::budget::SLICE_ROWS,
-    types::KeyRange,
+    types::{KeyRange, Order},
     wire::{Op, RangeOp, ScanDetail, TxnOp, decode},
 };
 
@@ -24,12 +24,12 @@ pub fn request(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Result<(), Engi
         // A page does not count the heads of its rows.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
-        rows.range(Table::Data, (&range.start, &range.end), limits, depth)
+        rows.range_in(order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
     };
     only_fatal(|| match op {
         Op::Read(read) => rows.keys(Table::Data, &[(&read.key, Depth::Value)]),
         Op::Txn(op) => rows.keys(Table::Data, &Vec::from_iter(op.keys().map(|key| (&key[..], Depth::Value)))),
-        Op::Scan { range, rows_max, bytes_max, detail } => {
+        Op::Scan { range, rows_max, bytes_max, detail, .. } => {
             page(range, *rows_max, *bytes_max, if *detail == ScanDetail::Values { Depth::Value } else { Depth::Head })
         }
         Op::Export { from, bytes_max, .. } => {
@@ -51,8 +51,16 @@ pub fn rest_of_request(rows: &Prefetcher, op: &Op, miss: &Miss, page_bytes: usiz
         Op::Scan { detail, .. } if *detail != ScanDetail::Values && !miss.is_value => Depth::Head,
         _ => Depth::Value,
     };
-    let range = (&miss.key[..], miss.scan_end.as_deref().unwrap_or_default());
-    only_fatal(|| rows.range(miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth))
+    let behind_value = KeyRange::of_key(&miss.key).end;
+    let range = match (op, &miss.scan_end) {
+        (Op::Scan { range, order: Order::Descending, .. }, None) => (&range.start[..], &behind_value[..]),
+        (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
+    };
+    only_fatal(|| rows.range_in(order_of(op), miss.table, range, (page_bytes / SHORT_ROW_BYTES, page_bytes), depth))
+}
+
+fn order_of(op: &Op) -> Order {
+    if let Op::Scan { order, .. } = op { *order } else { Order::Ascending }
 }
 
 /// The row that an entry has missed, and those that the commands in `entries` name: about `keys_max`.

@@ -326,7 +326,7 @@ impl Cuts {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
             CutStep::Effects(holder) => &holder.anchor[..],
-            CutStep::Page { range, .. } => &range.start,
+            CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } => &range.start,
             _ => unreachable!("only these wait for a turn"),
         };
         let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.piece(key)).zip(view) else {

@@ -82,7 +82,7 @@ impl Store {
                 self.features.cuts.end(id, &mut self.out);
                 Some(CutReply::Over)
             }
-            CutStep::Page { .. } | CutStep::Effects(_) => {
+            CutStep::Page { .. } | CutStep::ReversePage { .. } | CutStep::Effects(_) => {
                 self.features.cuts.ask(ticket, id, step, self.config.requests_max)
             }
         };

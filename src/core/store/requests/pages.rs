@@ -7,7 +7,7 @@ use crate::{
     engine::{EngineError, View},
     shard::{NotOwned, Pinned, ShardView},
     store::{Ticket, contained::contained},
-    types::ShardId,
+    types::{Order, ShardId},
     wire::{CutId, CutPage, CutReply, CutRow, CutStep, DataReply, HeldView},
 };
 
@@ -56,9 +56,10 @@ fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) ->
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
             CutReply::Effects(effects)
         }),
-        CutStep::Page { range, rows_max, bytes_max } => {
+        CutStep::Page { range, rows_max, bytes_max } | CutStep::ReversePage { range, rows_max, bytes_max } => {
+            let order = Order::reversed_if(matches!(step, CutStep::ReversePage { .. }));
             let mut rows = Vec::new();
-            let scanned = shard.scan(range, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
+            let scanned = shard.scan(range, order, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
                 let is_taken = rows.len() < *rows_max as usize;
                 let Pinned { content, writer } = row.pinned();
                 let content = content.map(|content| content.found(time, true));

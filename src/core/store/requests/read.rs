@@ -52,8 +52,8 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     let since = Since { overdue: times.overdue, waited };
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
-        Op::Scan { range, rows_max, bytes_max, detail } => {
-            shard::scan(shard, range, page_limits(*rows_max, *bytes_max), since, *detail)?.map(DataReply::Done)
+        Op::Scan { range, rows_max, bytes_max, detail, order } => {
+            shard::scan(shard, range, *order, page_limits(*rows_max, *bytes_max), since, *detail)?.map(DataReply::Done)
         }
         Op::Export { .. } if shard.time()? < times.logged_min => Err(Unread::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_lifetimes, .. } => {

@@ -152,11 +152,13 @@ fn text_keys(api: &mut Description) {
     api.route("GET /scan", "scan", "Reads keys in their order.")
         .details("The rows of each shard show one moment, and in a cut those of all. A page has about 1 MB at most.")
         .needs(Role::Client)
-        .optional("query", "prefix", text(), "The beginning of the keys. It excludes `end`, but not `start`.")
+        .optional("query", "prefix", text(), "The beginning of the keys. It excludes `end`, except with `reverse`.")
         .optional("query", "prefix-base64", text(), "The beginning of the keys, in base64.")
         .optional("query", "start", text(), "The first key.")
         .optional("query", "start-base64", text(), "The first key, in base64.")
         .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
+        .optional("query", "end-base64", text(), "The first key beyond the range, in base64.")
+        .optional("query", "reverse", flag(), "Reads from the last key backwards. It excludes `count-only`.")
         .optional(
             "query",
             "limit",

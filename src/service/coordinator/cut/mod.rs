@@ -25,7 +25,7 @@ use crate::{
     planted,
     probe::probe,
     router::Router,
-    types::{ClusterVersion, KeyRange},
+    types::{ClusterVersion, KeyRange, Order},
     wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Lifetime, Request, Response},
 };
 
@@ -208,22 +208,51 @@ impl<E: Env> CutCoordinator<E> {
         }
     }
 
-    /// Rows from `range.start` on, as far as one shard had them in the cut. Each row has a content, and no writer.
+    /// The page of the piece with which a scan of `range` begins, as its store has it.
+    async fn stored_page(
+        &self,
+        cut: CutId,
+        range: KeyRange,
+        order: Order,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> Result<CutPage, Error> {
+        let mut part = range.clone();
+        loop {
+            if order == Order::Descending {
+                self.router.demand_version(ClusterVersion::REVERSE_SCANS)?;
+                part.start = lock(&self.known).last_boundary(cut, &part);
+            }
+            let step = CutStep::page(part.clone(), rows_max, bytes_max, order);
+            let CutReply::Page(mut page) = self.ask_piece(cut, &part.start, step).await? else {
+                return Err(Error::unexpected_reply("a cut"));
+            };
+            if order == Order::Descending && *part.start < *page.end && part.reaches_beyond(&page.end) {
+                // This node has not known the pieces. It does now, unless their stores are silent.
+                part.start = page.end.into();
+                continue;
+            }
+            if range.start < part.start {
+                probe!(Cuts, page.next.is_none(), "a reverse scan in a cut reaches the shard before");
+                page.next.get_or_insert(part.start.into());
+            }
+            return Ok(page);
+        }
+    }
+
+    /// The first rows of `range` in `order`, as far as one shard had them in the cut. Each row has a content, and no
+    /// writer.
     pub fn page(
         &self,
         cut: CutId,
         range: KeyRange,
+        order: Order,
         rows_max: u32,
         bytes_max: u32,
     ) -> BoxFuture<'_, Result<CutPage, Error>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
-            let start = range.start.clone();
-            let CutReply::Page(mut page) =
-                self.ask_piece(cut, &start, CutStep::Page { range, rows_max, bytes_max }).await?
-            else {
-                return Err(Error::unexpected_reply("a cut"));
-            };
+            let mut page = self.stored_page(cut, range, order, rows_max, bytes_max).await?;
             let (mut committed, mut bytes) = (BTreeMap::new(), 0);
             for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
                 planted!(CutIgnoresAnchor, let writer = None);
@@ -246,7 +275,7 @@ impl<E: Env> CutCoordinator<E> {
                 // The writes may be longer than the rows that the store has counted.
                 let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
                 if bytes > 0 && bytes + length > bytes_max as usize {
-                    page.next = Some(key);
+                    page.next = Some(order.position_of(key));
                     break;
                 }
                 bytes += length;

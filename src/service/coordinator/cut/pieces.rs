@@ -1,6 +1,6 @@
 //! A node's cache of which store has which piece (a shard's view) of a cut.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 use crate::{
     invariant::invariant,
@@ -67,6 +67,14 @@ impl KnownCuts {
 
     pub fn remove(&mut self, cut: CutId) {
         self.0.remove(&cut);
+    }
+
+    /// The start of the last known piece in `range`, or else the start of `range`.
+    pub fn last_boundary(&self, cut: CutId, range: &KeyRange) -> Vec<u8> {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+        let last =
+            self.0.get(&cut).and_then(|(pieces, _)| pieces.0.range::<Vec<u8>, _>((Bound::Unbounded, end)).next_back());
+        last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
     }
 
     /// Notes a read of `key`. Returns the address of its store, and whether the caller must remind all stores now.

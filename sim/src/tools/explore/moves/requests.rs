@@ -53,7 +53,11 @@ impl Player {
             Ask::Fetch => command!(self, "fetch {store} {key}"),
             Ask::Scan => {
                 let end = pick(&mut self.rng, &["", "", " to t", " to z"]);
-                command!(self, "scan {store} {from} {}{end}", pick(&mut self.rng, &[1, 2, 9]));
+                match pick(&mut self.rng, &[1, 2, 9]) {
+                    2 if end.is_empty() => command!(self, "reverse {store} {from} 2 through {key}"),
+                    2 => command!(self, "reverse {store} {from} 2{end}"),
+                    rows => command!(self, "scan {store} {from} {rows}{end}"),
+                }
             }
             Ask::Export => command!(self, "export {store} {from}"),
             Ask::List => command!(self, "list {store} {from} * {}", pick(&mut self.rng, &[1, 2, 9])),

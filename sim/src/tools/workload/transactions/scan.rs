@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::ClusterVersion;
+use matrixkv::types::{ClusterVersion, Order};
 use serde_json::Value;
 
 use super::teller::{End, Teller};
@@ -24,7 +24,7 @@ const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for anot
 
 /// A page of a scan.
 struct Page {
-    /// Each key from its start up to `next`.
+    /// Each key between its position and `next`.
     found: Vec<(Key, Content)>,
     next: Option<String>,
     cut: Option<String>,
@@ -33,11 +33,12 @@ struct Page {
 impl<G: Cluster> Teller<G> {
     /// Whether all pages were read.
     pub async fn scan_plainly(&mut self) -> bool {
-        let (began, mut start) = (self.now(), Some(PREFIX.to_owned()));
+        let began = self.now();
+        let (order, mut start) = self.begin_scan();
         let mut end = End::Done(Vec::new());
         while let Some(from) = start.take() {
             let asked = self.now();
-            match self.page(&from, "").await {
+            match self.page(&from, order, "").await {
                 Ok(page) => {
                     let (ledger, how) =
                         (&self.client.cluster.record().ledger, format!("a scan through node{}", self.node));
@@ -70,7 +71,8 @@ impl<G: Cluster> Teller<G> {
     }
 
     async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {
-        let (mut cut, mut start) = (None, Some(PREFIX.to_owned()));
+        let mut cut = None;
+        let (order, mut start) = self.begin_scan();
         if self.rng.chance(0.4) {
             cut = self.json("POST", "/cuts").await?["cut"].as_str().map(String::from);
             *moment_by = Some(self.now());
@@ -79,8 +81,9 @@ impl<G: Cluster> Teller<G> {
             if moment_by.is_some() && cut.is_none() {
                 return Err(End::Wrong("it has more pages, and names no cut".into()));
             }
-            let page =
-                self.page(&from, &cut.as_ref().map_or("&consistent=true".into(), |cut| format!("&cut={cut}"))).await?;
+            let page = self
+                .page(&from, order, &cut.as_ref().map_or("&consistent=true".into(), |cut| format!("&cut={cut}")))
+                .await?;
             moment_by.get_or_insert(self.now());
             found.extend(page.found);
             (cut, start) = (cut.or(page.cut), page.next);
@@ -99,20 +102,38 @@ impl<G: Cluster> Teller<G> {
         }
     }
 
-    async fn page(&mut self, start: &str, more: &str) -> Result<Page, End> {
+    /// The order of a new scan, and its first position.
+    fn begin_scan(&self) -> (Order, Option<String>) {
+        if self.node % 2 == 1 && self.client.cluster.knobs().all_know(ClusterVersion::REVERSE_SCANS) {
+            (Order::Descending, Some(END.to_owned()))
+        } else {
+            (Order::Ascending, Some(PREFIX.to_owned()))
+        }
+    }
+
+    async fn page(&mut self, position: &str, order: Order, more: &str) -> Result<Page, End> {
+        let (start, end, reverse) = match order {
+            Order::Ascending => (position, END, ""),
+            Order::Descending => (PREFIX, position, "&reverse=true"),
+        };
         let limit = self.rng.between(2, 12);
-        let body = self.json("GET", &format!("/scan?start={}&end={END}&limit={limit}{more}", encoded(start))).await?;
+        let body = self
+            .json("GET", &format!("/scan?start={}&end={}&limit={limit}{reverse}{more}", encoded(start), encoded(end)))
+            .await?;
         let text = |value: &Value| value.as_str().map(String::from);
         let next = text(&body["next"]);
         let rows = body["rows"].as_array().map_or(&[][..], Vec::as_slice);
-        let is_covered = |name: &str| start <= name && next.as_deref().is_none_or(|next| name < next);
+        let is_covered = |name: &str| match order {
+            Order::Ascending => start <= name && name < next.as_deref().unwrap_or(end),
+            Order::Descending => next.as_deref().unwrap_or(start) <= name && name < end,
+        };
         let covered = Key::all().into_iter().filter(|key| is_covered(&self.name(*key)));
         let content = |key| rows.iter().find(|row| row["key"] == self.name(key)).and_then(|row| text(&row["value"]));
         let found: Vec<_> = covered.map(|key| (key, content(key))).collect();
         let has_strangers = found.iter().filter(|(_, content)| content.is_some()).count() != rows.len();
-        let is_bad_next = |next: &str| next <= start || next >= END || next.contains(ANCHOR);
+        let is_bad_next = |next: &str| next <= start || next >= end || next.contains(ANCHOR);
         if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(is_bad_next) {
-            return Err(End::Wrong(format!("{:.600} from {start:.40} with the limit {limit}", body.to_string())));
+            return Err(End::Wrong(format!("{:.600} from {position:.40} with the limit {limit}", body.to_string())));
         }
         Ok(Page { found, next, cut: text(&body["cut"]) })
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use matrixkv::{
     api::watch::{Code, Event, Message, Parser, Position},
-    types::Role,
+    types::{ClusterVersion, Role},
 };
 use serde_json::json;
 
@@ -79,12 +79,17 @@ impl Users {
     /// Pages of one row end where a prefix ends, and the scan must go on in the next one.
     async fn scan_two_prefixes(&self, node: usize, address: &str) {
         self.demand(node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
-        let (mut keys, mut start) = (Vec::new(), Some("follow/".to_owned()));
+        let is_reverse = node % 2 == 1 && self.world.knobs().all_know(ClusterVersion::REVERSE_SCANS);
+        let position = if is_reverse { "reverse=true&end" } else { "start" };
+        let (mut keys, mut start) = (Vec::new(), Some(String::new()));
         while let Some(from) = start.take().filter(|_| keys.len() <= READABLE.len()) {
-            let call = Call::get(format!("/scan?prefix=follow%2F&limit=1&start={}", encoded(&from)));
+            let call = Call::get(format!("/scan?prefix=follow%2F&limit=1&{position}={}", encoded(&from)));
             let page = call.at(&self.world, address.to_owned(), PATIENCE).await.json();
             keys.extend(elements(&page["rows"]).iter().map(|row| row["key"].clone()));
             start = page["next"].as_str().map(String::from);
+        }
+        if is_reverse {
+            keys.reverse();
         }
         if keys != READABLE {
             self.violation(format!("a scan through node{node} by a user of {MORE} and {OWN} finds {keys:?}"));
