@@ -16,8 +16,8 @@ const HALF_LIFE_USES: usize = 1024;
 /// A later shard commits if its key has this many times the uses of those in the first shard. The margin keeps nodes
 /// whose counts differ a little from committing equal transactions in different shards, where they would all conflict.
 const FACTOR: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// So many further uses tell a hot key from chance.
-const USES_MIN: u32 = 4;
+/// The keys of the first shard count as used so many times more, which tells a hot key from chance.
+const HEAD_START: u32 = 2;
 
 /// The recent uses of keys by this node's transactions across shards.
 pub(super) struct HotKeys {
@@ -41,7 +41,7 @@ impl HotKeys {
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > FACTOR.get() * hottest.1 + USES_MIN {
+            if uses > FACTOR.get() * (hottest.1 + HEAD_START) {
                 hottest = (shard, uses);
             }
         }
