@@ -7,7 +7,7 @@ use std::fmt;
 
 use crate::{
     types::{Attempts, ClusterVersion, StoreId},
-    wire::{Refusal, StaleNumber},
+    wire::{BusyKey, Refusal, StaleNumber},
 };
 
 /// What a failed request has done.
@@ -50,6 +50,11 @@ pub enum Cause {
     NoProphet,
     /// Other requests hold or change the key.
     Contended,
+    /// The key cannot remember a further `Idempotency-Key`.
+    KeyIsBusy {
+        /// The wait until it can.
+        seconds: u64,
+    },
     /// A limit on requests, connections or watchers is reached.
     Overloaded,
     /// This node's share of `memory-max` for such requests is in use.
@@ -114,7 +119,10 @@ impl Error {
                 Cause::Unavailable
             }
             Refusal::Overloaded(_) => Cause::Overloaded,
-            Refusal::KeyIsBusy(_) | Refusal::Held => Cause::Contended,
+            Refusal::KeyIsBusy(why) => {
+                BusyKey::parse(why).map_or(Cause::Contended, |BusyKey { seconds }| Cause::KeyIsBusy { seconds })
+            }
+            Refusal::Held => Cause::Contended,
             Refusal::DiskFull(_) => Cause::DiskFull { store },
             Refusal::Lost(_) => Cause::ValueLost,
             Refusal::Panicked(_) => Cause::Internal,
@@ -186,6 +194,7 @@ impl Error {
             | Cause::Unavailable
             | Cause::NoProphet
             | Cause::Contended
+            | Cause::KeyIsBusy { .. }
             | Cause::Overloaded
             | Cause::NoMemory
             | Cause::DiskFull { .. }

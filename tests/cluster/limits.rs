@@ -191,9 +191,12 @@ fn a_key_with_too_many_remembered_writes_refuses_one_more_for_now() {
     let key = "k".repeat(4096);
     let mut delete = |id: usize| {
         line.send(format!("DELETE /kv/{key} HTTP/1.1\r\nhost: x\r\nidempotency-key: {id}\r\n\r\n").as_bytes());
-        line.answer().status
+        line.answer()
     };
-    within("the node takes such writes", || delete(0) == 200);
-    assert!((1..256).all(|id| delete(id) == 200));
-    assert_eq!([delete(256), delete(0)], [503, 200]);
+    within("the node takes such writes", || delete(0).status == 200);
+    assert!((1..256).all(|id| delete(id).status == 200));
+    let refusal = delete(256);
+    assert_eq!([refusal.status, delete(0).status], [503, 200]);
+    let seconds = refusal.head.lines().find_map(|line| line.strip_prefix("retry-after: ")).unwrap();
+    assert!(refusal.body.contains(&format!("another {seconds} s")) && seconds != "1", "{refusal:?}");
 }

@@ -73,7 +73,7 @@ pub use top::{Busy, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
-pub use write_id::{Sequence, StaleNumber, WriteId};
+pub use write_id::{BusyKey, Sequence, StaleNumber, WriteId};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,

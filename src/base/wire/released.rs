@@ -1,12 +1,19 @@
 //! Reads the sentences that stand for a type, because released nodes send nothing else. The fixtures below are their
 //! texts, which must stay byte for byte. No other module of this crate decides by a sentence.
 
-use super::{Goodbye, MergeRefusal, OperatorOutcome, Refusal, StaleNumber, StoreState, data::DISK_FULL};
+use super::{BusyKey, Goodbye, MergeRefusal, OperatorOutcome, Refusal, StaleNumber, StoreState, data::DISK_FULL};
 
 impl StaleNumber {
     /// The refusal with this text, if it is one.
     pub fn parse(text: &str) -> Option<StaleNumber> {
         Some(StaleNumber { next: text.strip_prefix(Self::TEXT)?.parse().ok()? })
+    }
+}
+
+impl BusyKey {
+    /// The refusal with this text; `None` for that of a release which names no wait.
+    pub fn parse(text: &str) -> Option<BusyKey> {
+        Some(BusyKey { seconds: text.strip_prefix(Self::BEFORE)?.strip_suffix(Self::AFTER)?.parse().ok()? })
     }
 }
 

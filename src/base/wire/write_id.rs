@@ -239,6 +239,26 @@ impl fmt::Display for StaleNumber {
     }
 }
 
+/// The refusal of a write with an `Idempotency-Key` that its key cannot remember for now. It travels as the text of
+/// [`Refusal::KeyIsBusy`](super::Refusal::KeyIsBusy), as all releases send it. [`Self::parse`] recovers it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BusyKey {
+    /// The wait until it can.
+    pub seconds: u64,
+}
+
+impl BusyKey {
+    pub(super) const BEFORE: &str = "the key cannot remember this Idempotency-Key for another ";
+    pub(super) const AFTER: &str =
+        " s, since it has too many, or a split has parted it from them; a Client-Session has no such limit";
+}
+
+impl fmt::Display for BusyKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}{}", Self::BEFORE, self.seconds, Self::AFTER)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::Cause,
-    wire::{Judged, WriteId},
+    wire::{BusyKey, Judged, WriteId},
 };
 
 /// A row with so many ids spills further ones. Each write of the key copies them.
@@ -112,11 +112,7 @@ pub(super) fn remember(writes: &mut RecentWrites, bucket: Option<&mut Bucket>, i
 }
 
 fn busy(millis: u64) -> Reply {
-    Reply::KeyIsBusy(format!(
-        "the key cannot remember this Idempotency-Key for another {} s, since it has too many, or a split has \
-         parted it from them; a Client-Session has no such limit",
-        millis.div_ceil(1000)
-    ))
+    Reply::KeyIsBusy(BusyKey { seconds: millis.div_ceil(1000) }.to_string())
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub(super) fn layer_error(error: Error) -> layer::Error {
         | Cause::Unavailable
         | Cause::NoProphet
         | Cause::Contended
+        | Cause::KeyIsBusy { .. }
         | Cause::Overloaded
         | Cause::NoMemory
         | Cause::ValueLost

@@ -73,8 +73,12 @@ fn without_value(ApiError { status, code, key, error, .. }: &ApiError, found: bo
 
 /// An error of anything but a read.
 pub(super) fn plain_error(error: &ApiError) -> Response {
-    let ApiError { status, code, key, error, next_number } = error;
-    json(*status, &Written { key, error, code: Some(*code), next_number: *next_number })
+    let ApiError { status, code, key, error, next_number, retry_after } = error;
+    let mut answer = json(*status, &Written { key, error, code: Some(*code), next_number: *next_number });
+    if let Some(seconds) = retry_after {
+        answer.headers_mut().insert(header::RETRY_AFTER, (*seconds).into());
+    }
+    answer
 }
 
 impl IntoResponse for ApiError {

@@ -20,6 +20,8 @@ pub struct ApiError {
     pub error: String,
     /// The next valid number of the client's session, if the request had a stale one.
     pub next_number: Option<u64>,
+    /// The seconds before which a retry is in vain, if they are known.
+    pub retry_after: Option<u64>,
 }
 
 impl ApiError {
@@ -36,7 +38,7 @@ impl ApiError {
             | StatusCode::NOT_IMPLEMENTED => ErrorCode::Unsupported,
             _ => ErrorCode::Invalid,
         };
-        ApiError { status, code, key: key.to_owned(), error: error.into(), next_number: None }
+        ApiError { status, code, key: key.to_owned(), error: error.into(), next_number: None, retry_after: None }
     }
 
     pub(super) fn bad(key: &str, error: impl Into<String>) -> ApiError {
@@ -64,7 +66,7 @@ impl ApiError {
             Cause::NoMajority => (LATER, ErrorCode::NoMajority),
             Cause::Unavailable => (LATER, ErrorCode::Unavailable),
             Cause::NoProphet => (LATER, ErrorCode::NoProphet),
-            Cause::Contended => (LATER, ErrorCode::Contended),
+            Cause::Contended | Cause::KeyIsBusy { .. } => (LATER, ErrorCode::Contended),
             Cause::Overloaded => (LATER, ErrorCode::Overloaded),
             Cause::NoMemory => (LATER, ErrorCode::NoMemory),
             Cause::DiskFull { .. } => (LATER, ErrorCode::DiskFull),
@@ -77,7 +79,8 @@ impl ApiError {
             (Outcome::NotDone, Cause::StaleNumber { next }) => (status, Some(next)),
             (Outcome::NotDone, _) => (status, None),
         };
-        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_number }
+        let retry_after = if let Cause::KeyIsBusy { seconds } = error.cause() { Some(seconds) } else { None };
+        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_number, retry_after }
     }
 }
 

@@ -216,7 +216,7 @@ impl<E: Env, H: Handler> Exchange<'_, E, H> {
             answer.headers_mut().insert("keep-alive", keep_alive.clone());
         }
         if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
-            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            answer.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
         if is_read {
             // An answer from a cache would not be linearizable.

@@ -19,6 +19,7 @@ pub(super) fn reply(error: &Error, is_alone: bool) -> Reply {
         | Cause::Unavailable
         | Cause::NoProphet
         | Cause::Contended
+        | Cause::KeyIsBusy { .. }
         | Cause::Overloaded
         | Cause::NoMemory
         | Cause::DiskFull { .. }
