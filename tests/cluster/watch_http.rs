@@ -80,7 +80,7 @@ impl Stream {
         }
     }
 
-    fn event(&mut self) -> Event {
+    pub fn event(&mut self) -> Event {
         // Keep-alives would let a test wait for ever.
         let mut events = std::iter::from_fn(|| self.message()).take(15).map(|message| message.event);
         events.find(|event| *event != Event::Position).expect("an event comes")

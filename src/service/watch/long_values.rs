@@ -24,6 +24,9 @@ use crate::{
 /// The end of the line `data`.
 const DATA_END: &str = "}\n";
 
+/// Bytes of a value that are escaped at once.
+const PIECE_BYTES: usize = 16 << 10;
+
 /// The texts that some watcher has yet to write.
 #[derive(Default)]
 pub(crate) struct LongValues {
@@ -92,10 +95,21 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
     out.write_all(fields.strip_suffix(b"}").expect("it is an object"))?;
     out.write_all(br#","value":"#)?;
     let lossy = fmt::from_fn(|text| {
-        value.utf8_chunks().try_for_each(|chunk| {
-            text.write_str(chunk.valid())?;
-            text.write_str(if chunk.invalid().is_empty() { "" } else { "\u{fffd}" })
-        })
+        // Binary values have a chunk every few bytes, and a call of the serializer costs more than these.
+        let mut piece = String::new();
+        for chunk in value.utf8_chunks() {
+            if piece.len() + chunk.valid().len() > PIECE_BYTES {
+                text.write_str(&piece)?;
+                text.write_str(chunk.valid())?;
+                piece.clear();
+            } else {
+                piece.push_str(chunk.valid());
+            }
+            if !chunk.invalid().is_empty() {
+                piece.push(char::REPLACEMENT_CHARACTER);
+            }
+        }
+        text.write_str(&piece)
     });
     serde_json::Serializer::new(&mut out).collect_str(&lossy)?;
     if str::from_utf8(value).is_err() {
@@ -104,24 +118,27 @@ fn write_text(mut out: impl Write, key: &Bytes, version: u64, value: &[u8]) -> i
     Ok(())
 }
 
-/// The length of what [`write_text`] writes.
+/// The length of what [`write_text`] writes. Each watcher that waits for memory asks again, so it escapes nothing.
 fn text_bytes(key: &Bytes, version: u64, value: &[u8]) -> usize {
-    struct Count(usize);
-
-    impl Write for Count {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0 += bytes.len();
-            Ok(bytes.len())
+    let mut without_value = Vec::new();
+    write_text(&mut without_value, key, version, &[]).expect("a vector takes all bytes");
+    let mut bytes = without_value.len();
+    for chunk in value.utf8_chunks() {
+        for byte in chunk.valid().as_bytes() {
+            bytes += match byte {
+                b'"' | b'\\' | b'\x08' | b'\x0c' | b'\n' | b'\r' | b'\t' => 2,
+                ..b' ' => r"\u0000".len(),
+                _ => 1,
+            };
         }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
+        if !chunk.invalid().is_empty() {
+            bytes += char::REPLACEMENT_CHARACTER.len_utf8();
         }
     }
-
-    let mut count = Count(0);
-    write_text(&mut count, key, version, value).expect("a count takes all bytes");
-    count.0
+    if str::from_utf8(value).is_err() {
+        bytes += r#","value-base64":"""#.len() + value.len().div_ceil(3) * 4;
+    }
+    bytes
 }
 
 impl LongValue {
@@ -142,8 +159,10 @@ mod tests {
 
     #[test]
     fn the_text_of_a_long_value_has_the_fields_of_any_event_and_its_announced_length() {
-        for piece in [&b"plain"[..], b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
-            let (key, value) = (Bytes::from_static(b"k\xff"), Bytes::from(piece.repeat(LIST_BYTES.get())));
+        let all_bytes = Vec::from_iter(0..=u8::MAX);
+        for piece in [&b"plain"[..], &all_bytes, b"\"\n\0\xc3\xa9", b"\xff\xc3(\xf0\x9f\0"] {
+            let (key, value) =
+                (Bytes::from_static(b"k\xff"), Bytes::from(piece.repeat(LIST_BYTES.get() / piece.len() + 1)));
             let long_values = LongValues::default();
             let announced = long_values.unshared_bytes(&key, 7, &value);
             let event = Event::Put { key, value, version: 7, ttl_ms: Some(5), listed: true };

@@ -3,6 +3,7 @@
 use std::{io::Read, net::TcpStream, sync::Barrier, thread};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use matrixkv::api::watch::Event;
 use matrixkv::etcd_layer::{
     Status,
     proto::{Empty, LeaseId, LeaseResponse, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse},
@@ -176,11 +177,15 @@ pub fn large_answers(folder: &Folder) {
     let node = start(single(folder, "memory-max = \"128MB\""));
     let host = &node.plan.host;
     // As JSON, bytes that are no text take four times their length.
-    assert_eq!(node.request("PUT", "/kv/long", &Vec::from_iter((0..8 * MB).map(|byte| byte as u8))).status, 200);
+    let long = Vec::from_iter(0..=u8::MAX).repeat(8 * MB / 256);
+    assert_eq!(node.request("PUT", "/kv/long", &long).status, 200);
     assert_eq!(Client::open(Column::Grpc, host).put("long", &"v".repeat(MB)), Reply::Done);
     thread::scope(|scope| {
         for _ in 0..12 {
-            scope.spawn(|| assert!(Stream::open(&node, "key=long&list=true").next::<1>()[0].len() > 8 * MB));
+            scope.spawn(|| match Stream::open(&node, "key=long&list=true").event() {
+                Event::Put { value, .. } => assert!(value == long, "the value has changed"),
+                other => panic!("{other:?}"),
+            });
         }
     });
     for column in COLUMNS {
