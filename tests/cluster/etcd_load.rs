@@ -72,10 +72,19 @@ fn a_list_at_an_old_revision_reads_the_log_once() {
     for _ in 0..HISTORY / MB {
         client.put("other", vec![1; MB / 2]).unwrap();
     }
-    let before = bytes_of(&node, "rchar:");
-    assert_eq!(client.range(RangeRequest { revision, ..everything() }).unwrap().kvs.len(), 8001);
-    let read = bytes_of(&node, "rchar:") - before;
-    assert!(read < 3 * HISTORY, "eight pages have read {} MB", read / MB);
+    // An applier that is behind reads the log too.
+    within("the log is applied", || asked(&node, "/keyspaces")["keyspaces"][0]["lag"] == 0);
+    let cost = |request: RangeRequest, keys: usize| {
+        let before = bytes_of(&node, "rchar:");
+        assert_eq!(client.range(request).unwrap().kvs.len(), keys);
+        (bytes_of(&node, "rchar:") - before) / MB
+    };
+    let eight_pages = cost(RangeRequest { revision, ..everything() }, 8001);
+    // One pass reads each row two to six times: a page reads the row after its last one too, and a node that takes its
+    // file for cold prefetches both. So the measure is a list of one page, at a revision of which nothing is kept.
+    let one_page = cost(RangeRequest { revision: revision - 1, range_end: "k00100".into(), ..everything() }, 100);
+    assert!(one_page >= HISTORY / MB / 2, "one page has read only {one_page} MB");
+    assert!(eight_pages < 3 * one_page, "eight pages have read {eight_pages} MB, and one page {one_page} MB");
 }
 
 #[test]
