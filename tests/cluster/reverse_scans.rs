@@ -1,8 +1,13 @@
 //! Scans that run backwards, over HTTP and in `ctl`.
 
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::support::{Folder, Node, asked, ctl, done, single};
+use crate::{
+    support::{Folder, Node, asked, ctl, done, single},
+    users::add,
+    watch_http::{bearer, send},
+};
 
 const KEYS: [&str; 7] = ["job", "jobs/1", "jobs/2", "jobs/3", "jobs/4", "jobs0", "k"];
 
@@ -64,4 +69,23 @@ fn ctl_prints_the_same_range_backwards() {
     let (code, out, error) = ctl(&node, &["scan", "--reverse", "--prefix", "jobs/", "--limit", "2", "--keys-only"]);
     assert_eq!((code, out.as_str()), (0, "jobs/4\njobs/3\n"));
     assert!(error.contains("before \"jobs/3\""), "{error}");
+}
+
+#[test]
+fn a_user_gets_text_as_next_between_two_prefixes() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    // No text lies just behind the first prefix.
+    assert!(["\u{bf}1", "\u{c0}", "\u{c1}1"].iter().all(|key| node.writes(key, "v")));
+    let root = add(None, &node, &["root", "--role", "admin"]);
+    let token = add(Some(&root), &node, &["app", "--read", "\u{bf}", "--read", "\u{c1}"]);
+    let mut keys = Vec::new();
+    let mut end = Some(String::new());
+    while let Some(before) = end {
+        let request = format!("GET /scan?reverse=true&end={}", utf8_percent_encode(&before, NON_ALPHANUMERIC));
+        let page: Value = serde_json::from_str(&send(&node, &request, &bearer(&token), "").answer().body).unwrap();
+        keys.extend(keys_of(&page));
+        end = page["next"].as_str().map(String::from);
+    }
+    assert_eq!(keys, ["\u{c1}1", "\u{bf}1"]);
 }

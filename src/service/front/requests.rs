@@ -273,14 +273,17 @@ impl<E: Env> Front<E> {
         let Some(first) = order.next(&mut parts) else {
             return Ok(Scanned::default());
         };
-        let subject = Subject(first.start.clone().into(), 0);
+        // The start of a part is a prefix, and so text as a rule. The end of a prefix often is not.
+        let start = Bytes::from(first.start.clone());
+        let subject = Subject(start.clone(), 0);
         let scan = match order {
             Order::Ascending => self.router.scan_for(self.origin(), first, rows_max, bytes_max, detail).boxed(),
             Order::Descending => self.router.scan_reverse(self.origin(), first, rows_max, bytes_max, detail).boxed(),
         };
         let mut page = self.measured_on("scan", subject, Scanned::bytes, scan).await?;
         if page.next.is_none() {
-            page.next = order.next(&mut parts).map(|part| Bytes::copy_from_slice(order.beginning(&part)));
+            page.next =
+                order.next(&mut parts).map(|part| if order == Order::Ascending { part.start.into() } else { start });
         }
         Ok(page)
     }
