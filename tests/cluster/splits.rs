@@ -3,7 +3,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::support::{Folder, Node, Plan, asked, next_host, within};
+use crate::support::{Answer, Folder, Line, Node, Plan, asked, next_host, within};
 
 /// One node whose shards may hold 16 bytes.
 fn tiny_shards(folder: &Folder) -> Node {
@@ -81,4 +81,28 @@ fn one_huge_value_at_either_end_or_in_the_middle() {
         pairs[huge].1 = "v".repeat(2 << 20);
         each_gets_a_shard_of_its_own(&pairs);
     }
+}
+
+#[test]
+fn no_split_parts_a_busy_key_from_its_write_ids() {
+    let folder = Folder::new();
+    let node = tiny_shards(&folder);
+    let mut line = Line::open(&node.plan.address());
+    let mut put = |id: usize| {
+        line.send(
+            format!("PUT /kv/k HTTP/1.1\r\nhost: x\r\nidempotency-key: {id}\r\ncontent-length: 1\r\n\r\nv").as_bytes(),
+        );
+        line.answer()
+    };
+    within("the node takes such writes", || put(0).status == 200);
+    assert!((1..40).all(|id| put(id).status == 200));
+    let first_try = put(40);
+    for child in ["k\0", "k\0\u{1}a", "k\0\u{1}b"] {
+        let body = json!({ "key": child, "value": "v".repeat(20) }).to_string();
+        within("it is written", || node.request("POST", "/set", body.as_bytes()).status == 200);
+    }
+    within("the later children have shards", || starts(&node).ends_with(&["k\0\u{1}a".into(), "k\0\u{1}b".into()]));
+    assert_eq!(put(41).status, 200);
+    let version = |answer: Answer| answer.head.lines().find(|line| line.starts_with("etag")).unwrap().to_owned();
+    assert_eq!(version(put(40)), version(first_try));
 }

@@ -22,8 +22,9 @@ const MAY_SPILL: [u8; 16] = [0xfc; 16];
 /// The hash of [`WriteId::SPILL_MARK`].
 const SPILLED: [u8; 16] = [0xfb; 16];
 
-/// Stands between a key and the number of its bucket. The zero byte keeps other texts from sorting between the two.
-const BUCKET_INFIX: &[u8] = b"\0!ids.";
+/// Stands between a key and the number of its bucket. The zeros keep other keys from sorting between the two, also
+/// tuples whose next part is a small binary number. No shard can be split among such keys.
+const BUCKET_INFIX: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
 /// The hexadecimal digits of that number.
 const BUCKET_DIGITS: usize = 3;
 
@@ -140,6 +141,11 @@ impl WriteId {
     pub fn bucket(self, key: &[u8]) -> Bytes {
         let number = u16::from_be_bytes([self.hash[0], self.hash[1]]) >> 4;
         [key, BUCKET_INFIX, format!("{number:03x}").as_bytes()].concat().into()
+    }
+
+    /// The last of all [buckets](Self::bucket) of `key`.
+    pub fn last_bucket(key: &[u8]) -> Bytes {
+        WriteId::named([u8::MAX; 16]).bucket(key)
     }
 
     /// Whether `key` has the form of a [bucket](Self::bucket).

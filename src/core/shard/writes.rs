@@ -69,6 +69,11 @@ impl RecentWrites {
         self.remembered(time).rfind(|write| write.id == WriteId::SPILL_MARK).map(|mark| mark.until - time + 1)
     }
 
+    /// Whether the key may have buckets.
+    pub fn has_spilled(&self) -> bool {
+        self.0.iter().any(|write| write.id == WriteId::SPILL_MARK)
+    }
+
     /// Notes that one of the key's buckets has got a write at `time`.
     pub fn mark_spill(&mut self, time: u64) {
         self.0.retain(|write| write.id != WriteId::SPILL_MARK);

@@ -87,6 +87,8 @@ struct Scan {
     sums: Sums,
     keys: usize,
     last: Vec<u8>,
+    /// The last bucket of the busy keys so far.
+    last_bucket: Bytes,
 }
 
 /// How far a scan got.
@@ -102,7 +104,7 @@ enum Progress {
 
 impl Scan {
     fn new(view: &View, range: KeyRange) -> Scan {
-        Scan { view: view.clone(), range, sums: Sums::default(), keys: 0, last: Vec::new() }
+        Scan { view: view.clone(), range, sums: Sums::default(), keys: 0, last: Vec::new(), last_bucket: Bytes::new() }
     }
 
     /// Reads rows until `stop` is true, the budget is used up, or none is left.
@@ -125,14 +127,18 @@ impl Scan {
     ) -> Result<Progress, EngineError> {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
-            // Each transaction has another anchor, so splits at anchors would leave empty shards without end. A key
-            // must look its ids up in its own shard.
-            let may_be_boundary = !row.is_anchor(&key) && !WriteId::is_bucket(&key) && !is_etcd_head(&key);
+            // A key must look its ids up in its own shard.
+            let parts_ids = WriteId::is_bucket(&key) || *key <= *self.last_bucket;
+            // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
+            let may_be_boundary = !row.is_anchor(&key) && !parts_ids && !is_etcd_head(&key);
             if may_be_boundary && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);
             }
             invariant!(!budget.is_over(), "a split reads more rows than its turn may");
+            if row.writes.has_spilled() {
+                self.last_bucket = WriteId::last_bucket(&key).max(self.last_bucket.clone());
+            }
             self.sums = self.sums.plus(sums);
             budget.take(key.len() + bytes);
             if may_be_boundary {
