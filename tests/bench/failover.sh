@@ -21,8 +21,7 @@ fail_over() {
     [ -n "$leader" ] || fail "no node leads the shard"
     struck=$(date +%s%N)
     if [ "$1" = kills ]; then kill_hard "$leader"; else kill -STOP "${pids[$leader]}"; fi
-    # The client retries by itself, since a node asks again only about once a second for a write that waits at a frozen leader.
-    within 20 "a write is done" curl -sf --max-time 0.2 "$(http $(((leader + 1) % 4)))/set" \
+    within 20 "a write is done" curl -sf "$(http $(((leader + 1) % 4)))/set" \
         -H "Idempotency-Key: $struck" -d '{"key":"k","value":"v"}'
     echo $((($(date +%s%N) - struck) / 1000000)) >>"$work/$1"
     if [ "$1" = kills ]; then start "$leader"; else kill -CONT "${pids[$leader]}"; fi

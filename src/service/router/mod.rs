@@ -422,7 +422,7 @@ impl<E: Env> Router<E> {
             return Next::Later(unavailable("no route to the key's shard is known"));
         };
         let must_ping = heard == Heard::LongAgo && !op.is_read();
-        let left = if must_ping { Box::pin(self.ping(&address, left)).await } else { Some(left) };
+        let left = if must_ping { Box::pin(self.ping(op.key(), peer.store, &address, left)).await } else { Some(left) };
         let next = match left {
             Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
             None => Next::Later(self.no_answer(&route, peer.store)),

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, State, unavailable};
+use super::{Router, State, successor::SEARCH_AFTER, unavailable};
 use crate::{
-    env::{Channel, Env},
+    env::{Channel, Env, within},
     error::{Cause, Error},
     mutex::lock,
     probe::probe,
@@ -61,12 +61,19 @@ impl State {
 }
 
 impl<E: Env> Router<E> {
-    /// The part of `left` that remains for a write after a ping; `None` if the store at `address` does not answer. A
-    /// cluster of an older version knows no ping.
-    pub(super) async fn ping(&self, address: &str, left: Duration) -> Option<Duration> {
-        let (until, patience) = (self.env.now() + left, self.rpc.patience(self.read_timeout(left / 2)).min(left / 2));
+    /// The part of `left` that remains for a write of `key` after a ping; `None` if `store` does not answer at `address`
+    /// before another one leads. A cluster of an older version knows no ping.
+    pub(super) async fn ping(&self, key: &[u8], store: StoreId, address: &str, left: Duration) -> Option<Duration> {
+        let until = self.env.now() + left;
+        let patience = self.rpc.patience(self.read_timeout(left / 2)).min(left / 2);
         let is_possible = self.knows(ClusterVersion::REPORTS) && !self.rpc.is_own(address);
-        let answers = !is_possible || self.detours.call(address, Forwarded::Ping, patience).await.is_ok();
+        // Followers name a frozen leader until they have elected the next one, so this may be the second ping to it.
+        let by_successor = async {
+            self.env.sleep(self.rpc.patience(SEARCH_AFTER)).await;
+            self.await_successor(key, store).await;
+        };
+        let end = async { within(&self.env, patience, by_successor).await.unwrap_or_default() };
+        let answers = !is_possible || self.detours.call_until(address, Forwarded::Ping, patience, end).await.is_ok();
         probe!(Routing, !answers, "a write is kept from a store that answers no ping");
         answers.then(|| until.since(self.env.now()))
     }
