@@ -127,6 +127,8 @@ def commands() -> None:
     for lost in [["node2"], ["node1", "node2"], ["node0", "node1", "node2"]]:
         call("preview_recovery", lost=lost)
     call("recover_prophet", body=models.Lost(lost=[]))
+    call("confirm_restore", 400, body=models.ConfirmRestore(name="none is under way"))
+    call("note_backup", body=models.BackupCommandType0(command="done"))
     call("change_setting", body=models.SettingChange(key="max-replicas", value="5"))
     for role, token in [("admin", TOKEN), ("viewer", "second"), ("client", "third")]:
         digits = hashlib.sha256(token.encode()).hexdigest()
