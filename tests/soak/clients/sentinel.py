@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 import redis
 
@@ -26,9 +27,18 @@ def port_after_a_write() -> int:
                 raise
 
 
+def wait_until_paused(pid: int) -> None:
+    """The signal reaches one thread, and the others serve until that one has run."""
+    end = time.monotonic() + 60
+    while not all("\nState:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status")):
+        assert time.monotonic() < end, "the node does not pause"
+        time.sleep(0.01)
+
+
 assert port_after_a_write() == ports[0]
 os.kill(pids[0], signal.SIGSTOP)
 try:
+    wait_until_paused(pids[0])
     port = port_after_a_write()
     assert port != ports[0]
 finally:
