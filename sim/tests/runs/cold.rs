@@ -12,7 +12,9 @@ use matrixkv::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Order, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId,
         StoreId,
     },
-    wire::{Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Removal, ScanDetail, StoreOrders, Write},
+    wire::{
+        Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Refusal, Removal, ScanDetail, StoreOrders, Write,
+    },
 };
 use matrixkv_sim::{
     engine::{path, powered},
@@ -57,6 +59,15 @@ struct Node {
 impl Node {
     /// Starts on `disk` with empty caches, and is elected.
     fn start(disk: SimDisk, incarnation: u64) -> Node {
+        let mut node = Node::open(disk, incarnation, 1);
+        for _ in 0..2 * Config::default().raft.election_timeout_ticks {
+            node.settle([Input::Tick]);
+        }
+        node
+    }
+
+    /// Its replica is the first of so many `voters`. The others never answer.
+    fn open(disk: SimDisk, incarnation: u64, voters: u64) -> Node {
         disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
         let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
         engine.allow_heads(&disk.mount(), &path()).unwrap();
@@ -64,7 +75,8 @@ impl Node {
         let mut store = Store::open(StoreId(1), Incarnation(incarnation), config, Rng::new(1), &engine.view()).unwrap();
         store.use_readers();
         let mut node = Node { disk, engine, store, now: Instant(1), cost: Cost::default() };
-        let peers = vec![Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter }];
+        let peers = (1..=voters).map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let peers = peers.collect();
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers };
         node.settle([Input::StoreOrders(StoreOrders {
             stores: vec![],
@@ -76,9 +88,6 @@ impl Node {
             folder: ClusterVersion::BUILD,
             settings: Box::new(Config::default().cluster),
         })]);
-        for _ in 0..2 * Config::default().raft.election_timeout_ticks {
-            node.settle([Input::Tick]);
-        }
         node
     }
 
@@ -109,11 +118,12 @@ impl Node {
         let count = requests.len();
         let answers = self.settle(requests);
         assert_eq!(answers.len(), count);
-        answers.into_values().collect()
+        let done = |reply| if let DataReply::Done(answer) = reply { answer } else { panic!("{reply:?}") };
+        answers.into_values().map(done).collect()
     }
 
     /// Does what a node does, until nothing is left. The jobs of a turn run one after the other, each before a turn.
-    fn settle(&mut self, inputs: impl IntoIterator<Item = Input>) -> BTreeMap<Ticket, Answer> {
+    fn settle(&mut self, inputs: impl IntoIterator<Item = Input>) -> BTreeMap<Ticket, DataReply> {
         let (mut answers, mut jobs) = (BTreeMap::new(), Vec::new());
         inputs.into_iter().for_each(|input| self.store.step(self.now, input));
         while self.store.has_work() || !jobs.is_empty() {
@@ -127,10 +137,9 @@ impl Node {
                     Send::Read(job) => jobs.push(job),
                     Send::Scan(scan) => {
                         let ScanResult::Page(page) = scan.read(Patience::Waits) else { panic!("no plain page") };
-                        answers.insert(scan.ticket, page);
+                        answers.insert(scan.ticket, DataReply::Done(page));
                     }
-                    Send::Reply { ticket, reply: DataReply::Done(answer) } => drop(answers.insert(ticket, answer)),
-                    Send::Reply { reply, .. } => panic!("{reply:?}"),
+                    Send::Reply { ticket, reply } => drop(answers.insert(ticket, reply)),
                     Send::AskSplitIds { shard, .. } => {
                         results.push(Input::SplitIds { shard, ids: Some((ShardId(8), vec![ReplicaId(2)])) });
                     }
@@ -267,6 +276,26 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     node.now = node.now + Duration::from_secs(61);
     node.settle([Input::Tick]);
     assert_eq!(node.rows() as u64, KEYS - TTLS);
+}
+
+/// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
+#[test]
+fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
+    let mut node = Node::open(powered(1, Trace::new()), 1, 3);
+    overwrite(&node.engine, &node.disk, (0..KEYS).collect());
+    let mut refused = 0;
+    for number in KEYS..KEYS + 10 * Config::default().raft.election_timeout_ticks as u64 {
+        let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), Op::get(key(number)));
+        let request = DataRequest { is_local: true, ..request };
+        let replies = node.settle([Input::Request { ticket: Ticket(0), arrived: node.now, request }, Input::Tick]);
+        match &replies[&Ticket(0)] {
+            DataReply::Done(Answer::Found(None, _)) => {}
+            DataReply::Refused(Refusal::NotLeader(_)) => refused += 1,
+            reply => panic!("{reply:?}"),
+        }
+    }
+    assert!(refused > 0, "no read was cold");
+    assert_eq!(node.store.status().quarantined, BTreeMap::new());
 }
 
 /// Commits these keys and flushes them. Gives the bytes that this writes for a byte.

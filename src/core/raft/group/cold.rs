@@ -73,9 +73,10 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Keeps a read that this turn has given out, until [`Self::resume_read`] or a change of role.
-    pub(crate) fn park_read(&mut self, token: Token) {
-        self.reads.parked.insert(token);
+    /// Keeps a read that this turn has given out, until [`Self::resume_read`] or a change of role. False on a
+    /// candidate, which can meet a [local read](Self::read_applied), but gives out no parked read during its election.
+    pub(crate) fn park_read(&mut self, token: Token) -> bool {
+        matches!(self.raft.state, StateRole::Leader | StateRole::Follower) && self.reads.parked.insert(token)
     }
 
     /// Forgets a parked read. False if it was given up already.

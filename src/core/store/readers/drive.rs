@@ -23,15 +23,18 @@ impl Store {
         self.readers.enable(&self.config, SCAN_BYTES_MAX.get() as u64);
     }
 
-    /// The confirmed read under `token` has missed a row of `view`. It is answered by a turn after the prefetch.
-    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<Miss>, view: &View) {
+    /// The confirmed read under `token` has missed a row of `view`. It is answered by a turn after the prefetch. False
+    /// if it is to be refused.
+    pub(in crate::store) fn prefetch_read(&mut self, token: u64, miss: Box<Miss>, view: &View) -> bool {
         probe!(Reads, "a read waits until its cold rows are read");
         let request = self.waiting.get(token).expect("it has just been tried");
         let (shard, op, rows) = (request.shard, request.op.clone(), view.prefetcher());
         let timeout = request.until.since(self.now);
+        if self.with_group(shard, |group| group.park_read(token)) != Some(true) {
+            return false;
+        }
         let is_first = self.waiting.prefetches(token) == 0;
         self.waiting.note_prefetch(token);
-        self.with_group(shard, |group| group.park_read(token));
         let read = move || {
             let result = match is_first {
                 true => prefetch::request(&rows, &op, SCAN_BYTES_MAX.get()),
@@ -41,6 +44,7 @@ impl Store {
         };
         self.readers.submit(Lane::Requests, Some(shard), read).expiry =
             Some((timeout, Done::LateRequest(shard, token)));
+        true
     }
 
     /// The first of these entries of `shard` has missed a row of `view`.

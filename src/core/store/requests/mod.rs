@@ -399,8 +399,8 @@ impl Store {
                 Ok(DataReply::Refused(self.damage.refusal(&key)))
             }
             Err(EngineError::Cold(miss)) => {
-                self.prefetch_read(token, miss, rows.view);
-                return Ok(None);
+                let is_waiting = self.prefetch_read(token, miss, rows.view);
+                return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
             }
             read => read?,
         };
