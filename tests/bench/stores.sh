@@ -29,7 +29,7 @@ first_ctl() { ctl "$(http "${nodes[0]}")" "$@"; }
 cpu_of() { awk '{ print $14 + $15 }' "/proc/${pids[$1]}/stat"; }
 sum() { awk '{ sum += $1 } END { printf "%.0f\n", sum }'; }
 
-# Puts the etcd of Debian 13 into PATH, unless ETCD names the folder of another one. The newest one reads more slowly, see figures.sh.
+# Puts the etcd of Debian 13 into PATH, unless ETCD names the folder of another one. figures.sh compares it with the newest one.
 use_etcd() {
     local folder
     folder=${ETCD:-$(bash tests/bench/newest-etcd.sh trixie)} || fail "no etcd was found; name its folder in ETCD"
