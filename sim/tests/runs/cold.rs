@@ -278,6 +278,24 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     assert_eq!(node.rows() as u64, KEYS - TTLS);
 }
 
+/// The head of a row with a write id is read from its value. Here a prefetch for a slice evicts its own first
+/// pages, but for those of the row that was missed.
+#[test]
+fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
+    const ROWS: u64 = 4000;
+    let mut node = Node::start(powered(1, Trace::new()), 1);
+    let put = |number| Op::Write(Write::plain(key(number), Edit::Put(vec![0; 1000].into())).once(b"id"));
+    for first in (0..ROWS).step_by(500) {
+        node.ask((first..first + 500).map(put));
+    }
+    let mut node = node.restart();
+    node.cost = Cost::default();
+    node.disk.set_page_cache(16, Duration::ZERO);
+    node.ask([Op::Split { key: "f".into(), pins: false }]);
+    assert!((ROWS / 8..8 * ROWS).contains(&node.cost.pages), "{:?}", node.cost);
+    assert_eq!(node.store.recount(&node.engine.view()).unwrap(), []);
+}
+
 /// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
 #[test]
 fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {

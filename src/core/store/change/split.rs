@@ -111,11 +111,12 @@ impl Scan {
     fn read(&mut self, budget: &mut Budget, stop: impl Fn(&Scan) -> bool) -> Result<Progress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
-        let Some(key) = counted else { return progress };
-        // The next slice begins after this key.
-        self.range.start = key;
-        self.range.start.push(0);
-        if let Err(EngineError::Cold(_)) = progress { Ok(Progress::More) } else { progress }
+        // The next slice begins after this key, also if this one has ended at a cold row.
+        if let Some(key) = counted {
+            self.range.start = key;
+            self.range.start.push(0);
+        }
+        progress
     }
 
     /// As [`Self::read`]. `counted` gets the key of the last row that it has counted.

@@ -280,19 +280,13 @@ impl Lifetimes {
             // The rest was split off.
             return Ok(());
         }
-        let began = from.clone();
         let must_pause = budget.is_over() || expiries.is_jammed();
         let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
         self.next.insert(shard);
-        let has_moved = from != began;
         if !matches!(is_done, Ok(true)) {
             self.walks.insert(shard, from);
         }
-        match is_done {
-            // The next slice begins at the cold row.
-            Err(EngineError::Cold(_)) if has_moved => Ok(()),
-            result => result.map(drop),
-        }
+        is_done.map(drop)
     }
 
     /// The walk of `shard` has met the damaged value of `key`, which may have a lock. It waits for the repair, unless

@@ -107,6 +107,9 @@ impl Readers {
 
     /// Does a slice of background work, which scans `view` up to `end` and about `bytes` at most. `None` if it has to
     /// wait for rows. So `work` must leave its state fit for another try when it fails with [`EngineError::Cold`].
+    ///
+    /// It must fail so even after some rows. If a prefetch evicts its own rows, each try does only one or two of them,
+    /// and nothing but the count of misses ends that.
     pub fn try_slice<T>(
         &mut self,
         slice: Slice,
