@@ -3,8 +3,9 @@
 //!
 //! A scrub works on views and never sees the store, so its node runs it beside the driver.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
+use super::keyspace::garbage::Garbage;
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
     planted,
@@ -64,6 +65,9 @@ pub struct Scrub {
     pub bytes_total: u64,
     /// Their number.
     pub replicas: usize,
+    /// The shards whose snapshots were arriving or being installed then. Their rows may be on the disk already, and a
+    /// pass misses them until their replica has data.
+    pub arriving: BTreeSet<ShardId>,
 }
 
 /// A replica whose rows are being read, all from one view.
@@ -90,20 +94,25 @@ impl Scrub {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
         let (bytes_total, replicas) = (all.iter().map(|replica| replica.sums.bytes).sum(), all.len());
-        Ok(Scrub {
-            from: Some(from),
-            listed: VecDeque::new(),
-            reading: None,
-            tables: (tables, Vec::new()),
-            bytes_total,
-            replicas,
-        })
+        let mut arriving = BTreeSet::from_iter(Garbage::unfinished(view)?);
+        for row in view.scan(Table::Install, &[], &[])? {
+            arriving.insert(shard_of(&row?.0)?);
+        }
+        let tables = (tables, Vec::new());
+        Ok(Scrub { from: Some(from), tables, bytes_total, replicas, arriving, ..Scrub::of_tables() })
     }
 
     /// A pass over a file without shards.
     pub fn of_tables() -> Scrub {
-        let tables = (Table::ALL.iter().copied().collect(), Vec::new());
-        Scrub { from: None, listed: VecDeque::new(), reading: None, tables, bytes_total: 0, replicas: 0 }
+        Scrub {
+            from: None,
+            listed: VecDeque::new(),
+            reading: None,
+            tables: (Table::ALL.iter().copied().collect(), Vec::new()),
+            bytes_total: 0,
+            replicas: 0,
+            arriving: BTreeSet::new(),
+        }
     }
 
     /// Whether all is read.

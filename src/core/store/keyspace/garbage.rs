@@ -88,6 +88,12 @@ impl Garbage {
         assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
     }
 
+    /// The shards whose snapshots are marked as unfinished. One that is given up has its mark until it is swept.
+    pub fn unfinished(view: &View) -> Result<Vec<ShardId>, EngineError> {
+        let owners = Garbage::open(view)?.ranges.into_keys();
+        Ok(owners.filter(|(_, replica)| *replica == UNFINISHED).map(|(shard, _)| shard).collect())
+    }
+
     /// Rows somewhere lose their owner in this batch; the replica's range could not be read.
     pub fn add_unknown(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         batch.put(Table::Garbage, key((shard, replica)), Bytes::new());
