@@ -59,7 +59,7 @@ struct Node {
 impl Node {
     /// Starts on `disk` with empty caches, and is elected.
     fn start(disk: SimDisk, incarnation: u64) -> Node {
-        let mut node = Node::open(disk, incarnation, 1);
+        let mut node = Node::open(disk, incarnation, 1, CACHED_PAGES);
         for _ in 0..2 * Config::default().raft.election_timeout_ticks {
             node.settle([Input::Tick]);
         }
@@ -67,8 +67,8 @@ impl Node {
     }
 
     /// Its replica is the first of so many `voters`. The others never answer.
-    fn open(disk: SimDisk, incarnation: u64, voters: u64) -> Node {
-        disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
+    fn open(disk: SimDisk, incarnation: u64, voters: u64, cached_pages: usize) -> Node {
+        disk.set_page_cache(cached_pages, Duration::ZERO);
         let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
         engine.allow_heads(&disk.mount(), &path()).unwrap();
         let config = StoreConfig::new(&Config::default(), Config::default().cluster);
@@ -278,6 +278,27 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     assert_eq!(node.rows() as u64, KEYS - TTLS);
 }
 
+/// The walk for TTLs reads the values of these rows, which are many times what one prefetch brings.
+#[test]
+fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
+    const ROWS: u64 = 800;
+    let mut node = Node::start(powered(1, Trace::new()), 1);
+    let put = |number| {
+        let write = Write::plain(key(number), Edit::Put(vec![0; 16 << 10].into()));
+        Op::Write(Write { lifetime: Lifetime::Millis(600_000), ..write }.once(b"id"))
+    };
+    for first in (0..ROWS).step_by(20) {
+        node.ask((first..first + 20).map(put));
+    }
+    let disk = node.disk.clone();
+    drop(node);
+    let mut node = Node::open(disk, 2, 1, 16 * CACHED_PAGES);
+    for _ in 0..2 * Config::default().raft.election_timeout_ticks {
+        node.settle([Input::Tick]);
+    }
+    assert!(node.cost.pages > 3 * ROWS && node.cost.waits_of_turns < ROWS / 20, "{:?}", node.cost);
+}
+
 /// The head of a row with a write id is read from its value. Here a prefetch for a slice evicts its own first
 /// pages, but for those of the row that was missed.
 #[test]
@@ -299,7 +320,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
 /// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
 #[test]
 fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
-    let mut node = Node::open(powered(1, Trace::new()), 1, 3);
+    let mut node = Node::open(powered(1, Trace::new()), 1, 3, CACHED_PAGES);
     overwrite(&node.engine, &node.disk, (0..KEYS).collect());
     let mut refused = 0;
     for number in KEYS..KEYS + 10 * Config::default().raft.election_timeout_ticks as u64 {

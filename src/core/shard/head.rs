@@ -48,6 +48,11 @@ impl Head {
         Ok(Head { row: head, sums: Sums::of_parts(key, &row, row.len() - head_bytes), bytes: row.len() })
     }
 
+    /// Whether it has to be read from a long value, unless only its numbers make it so long.
+    pub fn is_long(&self) -> bool {
+        self.row.hold.is_some() || !self.row.writes.is_empty() || self.row.named_end.is_some()
+    }
+
     /// The head of the row of `key`.
     pub fn read(view: &View, key: &[u8]) -> Result<Option<Head>, EngineError> {
         view.glimpse(Table::Data, key)?.map(|row| Head::new(key, row, || view.get(Table::Data, key))).transpose()

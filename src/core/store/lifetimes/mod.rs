@@ -152,9 +152,10 @@ impl Expiries {
             if budget.is_over() || self.is_jammed() {
                 return Ok(false);
             }
-            let Head { row, bytes, .. } = Head::read(view, &key)?.unwrap_or_default();
-            // A long value is not read.
-            budget.take(key.len() + bytes.min(KNOWN_BYTES));
+            let head = Head::read(view, &key)?.unwrap_or_default();
+            // A value that is read counts in full, or a slice would need more than one prefetch brings.
+            budget.take(key.len() + if head.is_long() { head.bytes } else { head.bytes.min(KNOWN_BYTES) });
+            let row = head.row;
             if let Some(hold) = row.hold {
                 probe!(Ttls, "a leader finds a hold on its walk");
                 planted!(MissOldHolds, continue);
