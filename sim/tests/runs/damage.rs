@@ -21,11 +21,14 @@ fn endure(fault: LastingFault, seed: u64) -> Report {
     report
 }
 
-/// Each node has damaged values at once, and loses power inside a repair. Aims at recovery and durability.
+/// Each node has damaged values at once, and loses power inside a repair. Then a verification has to find one in a
+/// snapshot that is still arriving. Aims at recovery and durability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn values_are_damaged_on_all_nodes() {
-    at_least(&endure(LastingFault::DamagedValues { nodes: 3 }, 1), "power cuts in repairs", 1);
+    let report = endure(LastingFault::DamagedValues { nodes: 3 }, 1);
+    at_least(&report, "power cuts in repairs", 1);
+    at_least(&report, "values damaged in an arriving snapshot", 1);
 }
 
 /// Two of three nodes have a damaged page, so they have to be refilled one after the other. Aims at recovery.

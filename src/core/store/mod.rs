@@ -57,7 +57,7 @@ pub use io::{
 };
 pub use readers::job::{Lane, ReadJob, ReadResult};
 pub use requests::scans::ScanResult;
-pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
+pub use scrub::{Scrub, Scrubbed, StoredReplica, arriving_ranges, stored_replicas};
 pub use ticket::Ticket;
 
 use self::{

@@ -3,15 +3,16 @@
 //!
 //! A scrub works on views and never sees the store, so its node runs it beside the driver.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use super::keyspace::garbage::Garbage;
+use super::{keyspace::garbage::Garbage, lifecycle::replica::Installing};
 use crate::{
     engine::{EngineError, Table, View, group_key, shard_of},
     planted,
+    probe::probe,
     raft::GroupRow,
     shard::{KvMachine, Sums},
-    types::{Shard, ShardId},
+    types::{KeyRange, Shard, ShardId},
     wire::decode,
 };
 
@@ -52,6 +53,17 @@ pub fn stored_replicas(view: &View) -> Result<Vec<StoredReplica>, EngineError> {
     Ok(replicas)
 }
 
+/// The ranges of the snapshots that arrive or are being installed. No replica owns their rows yet, but one will serve
+/// them without having read them.
+pub fn arriving_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
+    let mut ranges = Garbage::unfinished(view)?;
+    for row in view.scan(Table::Install, &[], &[])? {
+        // The replica of a row that cannot be decoded is quarantined.
+        ranges.extend(decode::<Installing>(&row?.1).ok().and_then(|installing| installing.head.range));
+    }
+    Ok(ranges)
+}
+
 /// One pass over a store.
 pub struct Scrub {
     /// The replicas before this key are read. `None` after the last one.
@@ -59,22 +71,21 @@ pub struct Scrub {
     /// The replicas from there on, as they were when they were listed.
     listed: VecDeque<Shard>,
     reading: Option<Reading>,
+    /// What is left to read of the snapshots that were under way when it began.
+    arriving: Vec<KeyRange>,
     /// The other tables, with the next key of the first one.
     tables: (VecDeque<Table>, Vec<u8>),
     /// Bytes of the keys and values of all replicas when it began.
     pub bytes_total: u64,
     /// Their number.
     pub replicas: usize,
-    /// The shards whose snapshots were arriving or being installed then. Their rows may be on the disk already, and a
-    /// pass misses them until their replica has data.
-    pub arriving: BTreeSet<ShardId>,
 }
 
 /// A replica whose rows are being read, all from one view.
 struct Reading {
     view: View,
     replica: StoredReplica,
-    next: Vec<u8>,
+    rest: KeyRange,
     /// `None` if they cannot be compared: a value is damaged, or a snapshot replaces the rows.
     sums: Option<Sums>,
 }
@@ -94,12 +105,13 @@ impl Scrub {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
         let (bytes_total, replicas) = (all.iter().map(|replica| replica.sums.bytes).sum(), all.len());
-        let mut arriving = BTreeSet::from_iter(Garbage::unfinished(view)?);
-        for row in view.scan(Table::Install, &[], &[])? {
-            arriving.insert(shard_of(&row?.0)?);
-        }
-        let tables = (tables, Vec::new());
-        Ok(Scrub { from: Some(from), tables, bytes_total, replicas, arriving, ..Scrub::of_tables() })
+        Ok(Scrub { from: Some(from), tables: (tables, Vec::new()), bytes_total, replicas, ..Scrub::of_tables() })
+    }
+
+    /// Adds the [`arriving_ranges`] of `view`. A snapshot that ends after the pass has left its keys would be missed
+    /// otherwise. Those that begin later write their rows anew.
+    pub fn with_arriving(self, view: &View) -> Result<Scrub, EngineError> {
+        Ok(Scrub { arriving: arriving_ranges(view)?, ..self })
     }
 
     /// A pass over a file without shards.
@@ -108,10 +120,10 @@ impl Scrub {
             from: None,
             listed: VecDeque::new(),
             reading: None,
+            arriving: Vec::new(),
             tables: (Table::ALL.iter().copied().collect(), Vec::new()),
             bytes_total: 0,
             replicas: 0,
-            arriving: BTreeSet::new(),
         }
     }
 
@@ -131,9 +143,9 @@ impl Scrub {
             self.reading = self.next_replica(&view)?;
         }
         let Some(mut reading) = self.reading.take() else {
-            return self.read_table(&view, bytes_max).map(|()| Scrubbed::default());
+            return self.read_other_rows(&view, bytes_max).map(|()| Scrubbed::default());
         };
-        let (bytes, is_done) = reading.read(bytes_max)?;
+        let (bytes, is_done) = read_rows(&reading.view, &mut reading.rest, &mut reading.sums, bytes_max)?;
         if !is_done {
             self.reading = Some(reading);
             return Ok(Scrubbed { bytes, miscounted: None });
@@ -161,11 +173,17 @@ impl Scrub {
             return Ok(None);
         };
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
-        let (next, sums) = (replica.shard.range.start.clone(), (!is_installing).then(Sums::default));
-        Ok(Some(Reading { view: view.clone(), replica, next, sums }))
+        let (rest, sums) = (replica.shard.range.clone(), (!is_installing).then(Sums::default));
+        Ok(Some(Reading { view: view.clone(), replica, rest, sums }))
     }
 
-    fn read_table(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
+    fn read_other_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
+        if let Some(mut rest) = self.arriving.pop() {
+            probe!(Damage, "a scrub reads the rows of an arriving snapshot");
+            let (_, is_done) = read_rows(view, &mut rest, &mut None, bytes_left)?;
+            self.arriving.extend((!is_done).then_some(rest));
+            return Ok(());
+        }
         while let Some(&table) = self.tables.0.front() {
             // The receiver of a snapshot reads its staged values soon.
             for row in view.scan_glimpses(table, &self.tables.1, &[])? {
@@ -183,28 +201,32 @@ impl Scrub {
     }
 }
 
-impl Reading {
-    /// Gives the bytes of the rows that were read, and whether they were the last ones.
-    fn read(&mut self, mut bytes_left: u64) -> Result<(u64, bool), EngineError> {
-        let mut bytes = 0;
-        for row in self.view.scrub(Table::Data, &self.next, &self.replica.shard.range.end)? {
-            let (key, sums) = match row {
-                Ok((key, row)) => {
-                    let sums = Sums::of(&key, &row);
-                    (key, Some(sums))
-                }
-                Err(EngineError::DamagedValue(key)) => (key.into(), None),
-                Err(error) => return Err(error),
-            };
-            let length = sums.map_or(0, |sums| sums.bytes);
-            self.sums = self.sums.zip(sums).map(|(before, sums)| before.plus(sums));
-            bytes += length;
-            bytes_left = bytes_left.saturating_sub(ROW_BYTES + length);
-            if bytes_left == 0 {
-                self.next = [&key[..], &[0]].concat();
-                return Ok((bytes, false));
+/// Reads about `bytes_left` bytes off the start of `rest`, and adds them to `found`. Gives the bytes of these rows, and
+/// whether they were the last ones.
+fn read_rows(
+    view: &View,
+    rest: &mut KeyRange,
+    found: &mut Option<Sums>,
+    mut bytes_left: u64,
+) -> Result<(u64, bool), EngineError> {
+    let mut bytes = 0;
+    for row in view.scrub(Table::Data, &rest.start, &rest.end)? {
+        let (key, sums) = match row {
+            Ok((key, row)) => {
+                let sums = Sums::of(&key, &row);
+                (key, Some(sums))
             }
+            Err(EngineError::DamagedValue(key)) => (key.into(), None),
+            Err(error) => return Err(error),
+        };
+        let length = sums.map_or(0, |sums| sums.bytes);
+        *found = found.zip(sums).map(|(before, sums)| before.plus(sums));
+        bytes += length;
+        bytes_left = bytes_left.saturating_sub(ROW_BYTES + length);
+        if bytes_left == 0 {
+            rest.start = [&key[..], &[0]].concat();
+            return Ok((bytes, false));
         }
-        Ok((bytes, true))
     }
+    Ok((bytes, true))
 }

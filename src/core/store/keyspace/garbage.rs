@@ -88,10 +88,10 @@ impl Garbage {
         assert!(earlier.is_none(), "{shard}: a snapshot has written its rows before those of the last one were swept");
     }
 
-    /// The shards whose snapshots are marked as unfinished. One that is given up has its mark until it is swept.
-    pub fn unfinished(view: &View) -> Result<Vec<ShardId>, EngineError> {
-        let owners = Garbage::open(view)?.ranges.into_keys();
-        Ok(owners.filter(|(_, replica)| *replica == UNFINISHED).map(|(shard, _)| shard).collect())
+    /// The ranges of the snapshots that are marked as unfinished. One that is given up has its mark until it is swept.
+    pub fn unfinished(view: &View) -> Result<Vec<KeyRange>, EngineError> {
+        let ranges = Garbage::open(view)?.ranges.into_iter();
+        Ok(ranges.filter(|((_, replica), _)| *replica == UNFINISHED).filter_map(|(_, range)| range).collect())
     }
 
     /// Rows somewhere lose their owner in this batch; the replica's range could not be read.

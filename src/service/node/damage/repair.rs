@@ -17,14 +17,15 @@ use futures_util::future::join_all;
 use super::disk_state::DiskState;
 use crate::{
     buggify::buggify,
-    engine::{DamagedValue, Engine, EngineError, Table},
+    engine::{DamagedValue, Engine, EngineError, Table, View},
     env::{Channel, Disk, Env, within},
     log,
     node::{NodeError, context::Context, data::folder::put, driver::mailbox::StoreMailbox},
     planted,
+    probe::probe,
     shard::readable_version,
-    store::{self, Damaged, StoredReplica, stored_replicas},
-    types::{ClusterVersion, DiskFact, Fact, Instant, StoreId, brief},
+    store::{self, Damaged, StoredReplica, arriving_ranges, stored_replicas},
+    types::{ClusterVersion, DiskFact, Fact, Instant, KeyRange, StoreId, brief},
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
@@ -50,6 +51,18 @@ struct Sought {
     value: DamagedValue,
     fate: Fate,
     due: Instant,
+}
+
+/// Those who need the rows of a store. Both lists come from one view, since a snapshot passes from one to the other.
+struct Owners {
+    replicas: Vec<StoredReplica>,
+    arriving: Vec<KeyRange>,
+}
+
+impl Owners {
+    fn read(view: &View) -> Result<Owners, EngineError> {
+        Ok(Owners { replicas: stored_replicas(view)?, arriving: arriving_ranges(view)? })
+    }
 }
 
 struct Repairer<E: Env> {
@@ -136,9 +149,9 @@ impl<E: Env> Repairer<E> {
             return Ok(());
         }
         let engine = self.context.engine.clone();
-        let replicas = self.context.env.disk().offload(move || stored_replicas(&engine.view())).await?;
+        let owners = self.context.env.disk().offload(move || Owners::read(&engine.view())).await?;
         buggify!(E, Damage, "repair-late");
-        let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &replicas))).await;
+        let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &owners))).await;
         for (offset, fate) in offsets.into_iter().zip(fates) {
             let Some(fate) = fate? else {
                 let gone = self.sought.remove(&offset).expect("it was due");
@@ -163,11 +176,11 @@ impl<E: Env> Repairer<E> {
     }
 
     /// Gives the fate of `value`; `None` if it is repaired, or if no replica needs it.
-    async fn seek_one(&self, value: &DamagedValue, replicas: &[StoredReplica]) -> Result<Option<Fate>, EngineError> {
+    async fn seek_one(&self, value: &DamagedValue, owners: &Owners) -> Result<Option<Fate>, EngineError> {
         if self.repair(value, None).await? {
             return Ok(None);
         }
-        let owner = replicas.iter().find(|replica| replica.shard.range.contains(&value.key));
+        let owner = owners.replicas.iter().find(|replica| replica.shard.range.contains(&value.key));
         let mut fate = Fate::Sought;
         if let Some(owner) = owner.filter(|_| self.context.router.knows(ClusterVersion::REPAIRS)) {
             let own = self.context.identity.get().store;
@@ -198,8 +211,14 @@ impl<E: Env> Repairer<E> {
                 }
             }
         }
+        // It stays listed until its replica can ask the peers, so that no verification passes meanwhile. Without repairs
+        // the store has to hear of it anew by then, to quarantine that replica.
+        let is_arriving = self.context.router.knows(ClusterVersion::REPAIRS)
+            && owners.arriving.iter().any(|range| range.contains(&value.key));
+        probe!(Damage, is_arriving, "a damaged value waits for the rest of its snapshot");
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
-        if owner.is_some() && self.context.env.disk().offload(move || engine.is_current(&damaged)).await? {
+        let is_needed = owner.is_some() || is_arriving;
+        if is_needed && self.context.env.disk().offload(move || engine.is_current(&damaged)).await? {
             return Ok(Some(fate));
         }
         self.context.engine.forget_damage(value);

@@ -35,10 +35,6 @@ const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
 const BLOCKS_BYTES: u64 = 1 << 20;
 /// The time for which a verification waits for the flush of a journal, which a steady load may put off.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The time for which it waits for snapshots. One that never ends must not keep it from reading the other replicas.
-const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The interval at which it looks whether such a wait is over.
-const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The slow scrub rests so many times as long as a step has taken, and at least for the given time. So it gives way
 /// where clients keep the disk or the CPU busy.
 const REST_FACTOR: u32 = 19;
@@ -135,7 +131,7 @@ impl<E: Env> Scrubber<E> {
 
     /// Reads all data at once. A later request ends it, and begins another one.
     async fn verify(&self) -> Result<(), EngineError> {
-        let of_store = self.begin_after_snapshots().await?;
+        let of_store = self.begin(Vec::new()).await?;
         let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
         let of_prophet = self.prophet.iter().map(|engine| (engine, Scrub::of_tables()));
         for (engine, mut scrub) in [(&self.context.engine, of_store)].into_iter().chain(of_prophet) {
@@ -156,21 +152,6 @@ impl<E: Env> Scrubber<E> {
         Ok(())
     }
 
-    /// A new replica keeps the rows that its snapshot has written, and nothing reads them before it serves. So a
-    /// verification waits for the snapshots that have begun before it. Later ones write their rows anew.
-    async fn begin_after_snapshots(&self) -> Result<Scrub, EngineError> {
-        let until = self.context.env.now() + SNAPSHOT_WAIT_MAX;
-        let mut scrub = self.begin(Vec::new()).await?;
-        let mut awaited = scrub.arriving.clone();
-        while !awaited.is_empty() && self.context.env.now() < until {
-            probe!(Damage, "a verification waits for a snapshot");
-            self.context.env.sleep(POLL_EVERY).await;
-            scrub = self.begin(Vec::new()).await?;
-            awaited.retain(|shard| scrub.arriving.contains(shard));
-        }
-        Ok(scrub)
-    }
-
     /// Waits until no start needs the old records of the journals, and each file with a wrong block is rewritten or
     /// lacks the space for that. The node's report names such a file.
     async fn wait_for_renewals(&self) -> Result<(), EngineError> {
@@ -186,7 +167,7 @@ impl<E: Env> Scrubber<E> {
             if !is_renewing {
                 return Ok(());
             }
-            self.context.env.sleep(POLL_EVERY).await;
+            self.context.env.sleep(REST_MIN * 20).await;
         }
     }
 
@@ -217,7 +198,11 @@ impl<E: Env> Scrubber<E> {
 
     async fn begin(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
         let engine = self.context.engine.clone();
-        self.context.env.disk().offload(move || Scrub::of_store(&engine.view(), from)).await
+        let begin = move || {
+            let view = engine.view();
+            Scrub::of_store(&view, from)?.with_arriving(&view)
+        };
+        self.context.env.disk().offload(begin).await
     }
 
     async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, Scrubbed), EngineError> {

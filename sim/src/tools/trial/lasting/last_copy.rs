@@ -3,10 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use madsim::time::sleep;
-use matrixkv::{
-    engine::{Batch, Engine, EngineError, Table},
-    types::ShardId,
-};
+use matrixkv::engine::{Batch, Engine, EngineError, Table};
 use serde_json::json;
 
 use super::{
@@ -56,7 +53,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
             world.restart(keeper);
         }
         Keeper::Removed => {
-            let shard = shard_of(load, number);
+            let shard = load.shard_of(number);
             world.record().observer.checks().members.may_shrink(shard);
             let order = json!({ "command": "remove-replica", "shard": shard.0, "store": store });
             load.insist(Call::post("/operators", order)).await?;
@@ -157,7 +154,7 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
     world.kill(node, KillKind::Process).await;
     assert!(
-        world.record().observer.checks().quarantine.damage(node, shard_of(load, number)),
+        world.record().observer.checks().quarantine.damage(node, load.shard_of(number)),
         "no other replica is damaged"
     );
     delete_at_rest(world, node, load.key(number)).expect("the disk was sound");
@@ -187,16 +184,7 @@ fn delete_at_rest(world: &World, node: usize, key: String) -> Result<(), EngineE
     Ok(())
 }
 
-fn shard_of(load: &Load, number: u64) -> ShardId {
-    let (key, observer) = (load.key(number), &load.world.record().observer);
-    let mut shards = observer.model().shards.unabsorbed().into_iter();
-    shards
-        .find(|shard| shard.id != ShardId::METADATA && shard.range.contains(key.as_bytes()))
-        .expect("shards cover all keys")
-        .id
-}
-
-async fn demand_whole(world: &World) -> Result<(), Broken> {
+pub(super) async fn demand_whole(world: &World) -> Result<(), Broken> {
     let broken = |why| (Invariant::Recovery, why);
     verification::wait_until_sound(world, World::SETTLES_WITHIN).await.map_err(broken)?;
     probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop).map_err(broken)

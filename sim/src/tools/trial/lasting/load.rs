@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use madsim::time::sleep;
+use matrixkv::types::ShardId;
 
 use super::Broken;
 use crate::{
@@ -47,6 +48,15 @@ impl Load {
     pub fn key(&self, number: u64) -> String {
         let knobs = self.world.knobs();
         format!("{}-{number}", knobs.key(number as usize % knobs.keys))
+    }
+
+    pub fn shard_of(&self, number: u64) -> ShardId {
+        let (key, observer) = (self.key(number), &self.world.record().observer);
+        let mut shards = observer.model().shards.unabsorbed().into_iter();
+        shards
+            .find(|shard| shard.id != ShardId::METADATA && shard.range.contains(key.as_bytes()))
+            .expect("shards cover all keys")
+            .id
     }
 
     fn path(&self, number: u64) -> String {

@@ -3,6 +3,7 @@
 //! disks. Only the progress of replicas is what the nodes report.
 
 mod administrator;
+mod arriving;
 mod damage;
 mod greed;
 mod last_copy;
@@ -65,7 +66,10 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }
         LastingFault::SmallDisk { holes, majority } => recovery::free_space(&load, node, holes, majority).await,
-        LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
+        LastingFault::DamagedValues { nodes } => match damage::repair_values(&load, node, nodes).await {
+            Ok(()) => arriving::verify(&load, node).await,
+            broken => broken,
+        },
         LastingFault::DamagedFiles { nodes } => last_copy::refill_and_rebuild(&load, node, nodes).await,
         LastingFault::WrongBlock {} => damage::rewrite(&load, node).await,
         LastingFault::LostValues { stalls } => loss::give_up(&load, node, stalls).await,

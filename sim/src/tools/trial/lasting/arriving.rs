@@ -1,0 +1,70 @@
+//! Damage in the rows of a snapshot that is still arriving. No replica owns them yet, and one will serve them unread.
+
+use std::{num::NonZeroU64, time::Duration};
+
+use madsim::time::sleep;
+use serde_json::json;
+
+use super::{
+    Broken,
+    damage::COLD_VALUES,
+    last_copy::demand_whole,
+    load::{Load, VALUE_BYTES},
+    recovery::GRACE,
+};
+use crate::{
+    check::{Invariant, sums::VALUES},
+    cluster::{Cluster, call::Call, verification},
+    env::KillKind,
+    fault::store_of,
+    world::World,
+};
+
+/// Bytes a second. The snapshot takes longer than several verifications.
+const BANDWIDTH: Option<NonZeroU64> = NonZeroU64::new(200_000);
+const GLANCE: Duration = Duration::from_millis(200);
+/// Until its flush ends, a value is read from memory and counts as being written.
+const FLUSH_TIME: Duration = Duration::from_secs(2);
+
+/// A new replica on `node` gets its snapshot over a narrow link, and a bit flips in the first value that is flushed. No
+/// verification may pass before that value is repaired.
+pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
+    let (world, knobs) = (&load.world, load.world.knobs());
+    // The others have to go on without this node.
+    if knobs.nodes < 3 || knobs.prophet_nodes < 3 {
+        return Ok(());
+    }
+    let store = store_of(world, node).await.ok_or((Invariant::Converged, format!("node{node} has no store")))?;
+    // These keys are neighbours, and the node has never had their values.
+    let numbers = (1..=COLD_VALUES).map(|number| (COLD_VALUES + number) * knobs.keys as u64);
+    let first = numbers.clone().min_by_key(|number| load.key(*number)).expect("there are values");
+    world.kill(node, KillKind::Process).await;
+    for number in numbers {
+        load.insist(load.put(number, VALUE_BYTES)).await?;
+    }
+    let shard = load.shard_of(first);
+    world.record().observer.checks().members.may_shrink(shard);
+    load.insist(Call::post("/operators", json!({ "command": "remove-replica", "shard": shard.0, "store": store })))
+        .await?;
+    sleep(GRACE).await;
+    world.net().set_bandwidth(node, BANDWIDTH);
+    world.restart(node);
+    let until = world.now() + World::SETTLES_WITHIN;
+    let place = || world.disk(node).find(VALUES, Load::marker(first).as_bytes());
+    while place().is_none() && world.now() < until {
+        sleep(GLANCE).await;
+    }
+    sleep(FLUSH_TIME).await;
+    world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);
+    // That look reads only the rows of replicas.
+    let is_arriving = verification::damaged_value(world).is_none();
+    world.record().count("values damaged in an arriving snapshot", is_arriving.into());
+    demand_whole(world).await?;
+    world.net().set_bandwidth(node, None);
+    match verification::damaged_value(world) {
+        Some((node, key)) => {
+            Err((Invariant::Recovery, format!("a verification passes while {key} arrives damaged on node{node}")))
+        }
+        None => Ok(()),
+    }
+}
