@@ -229,7 +229,9 @@ impl Judge<'_> {
     fn watch(&self, Watch { node, asked, request, responses }: &Watch) -> Result<(), String> {
         let wrong =
             |why: String| Err(format!("{}, sent to node{node} at {}, gets {why}", brief(request), show::time(*asked)));
-        let mut next = request.start_revision;
+        // The revision at which a restored keyspace goes on has no events, and a watch may begin there.
+        let restored = self.history.restore.as_ref().map(|restore| restore.revision);
+        let mut next = request.start_revision + i64::from(restored == Some(request.start_revision));
         for response in responses {
             let revisions: Vec<_> = response.events.iter().map(revision_of_event).collect();
             let last = revisions.last().copied().unwrap_or(revision_of(&response.header));
@@ -313,4 +315,36 @@ fn brief(message: &impl Debug) -> String {
         !field.contains('{') && [": 0", ": false", ": None", ": b\"\"", ": []"].iter().any(|end| field.ends_with(end))
     };
     text.split(", ").filter(|field| !is_unset(field)).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::etcd_layer::proto::{KeyValue, WatchResponse};
+
+    use super::*;
+
+    /// Judges a watch from `start_revision` that gets one event, in a keyspace that was restored as revision 100.
+    fn judge_watch(start_revision: i64, mod_revision: i64) -> Result<(), String> {
+        let kv = KeyValue { key: "k".into(), mod_revision, ..KeyValue::default() };
+        let events = vec![Event { kv: Some(kv), ..Event::default() }];
+        let history = History {
+            log: [(mod_revision, Revision { events: events.clone(), heard: Duration::ZERO })].into(),
+            restore: Some(Restore { backed_up: 2..=2, ended: Duration::ZERO, revision: 100, keys: None }),
+            ..History::default()
+        };
+        let RangeRequest { key, range_end, .. } = all_keys();
+        let request = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+        let responses = vec![WatchResponse { events, ..WatchResponse::default() }];
+        let clocks = &FastClocks::default();
+        let judge = Judge { history: &history, clocks, retention: Duration::ZERO, states: BTreeMap::new() };
+        judge.watch(&Watch { node: 0, asked: Duration::ZERO, request, responses })
+    }
+
+    #[test]
+    fn a_watch_lacks_no_revision_but_that_of_a_restore() {
+        assert_eq!(judge_watch(100, 101), Ok(()));
+        for (start, event) in [(100, 100), (100, 102), (99, 101), (101, 102)] {
+            assert!(judge_watch(start, event).is_err(), "a watch from {start} may begin with {event}");
+        }
+    }
 }
