@@ -223,18 +223,22 @@ pub fn nodes_start_on_full_disks() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_bit_flips_at_rest() {
-    let flip = |part, seed: u64, value_bytes_max| {
-        let fault = BitFlip { node: Target::Node(seed as usize % 4), part };
+    let knobs = |seed: u64, value_bytes_max| Knobs {
+        key_shape: KeyShape::Short,
+        value_bytes_max,
+        ..patient(eager(moving(280 + seed)))
+    };
+    let flip = |part, knobs: Knobs| {
+        let fault = BitFlip { node: Target::Node(knobs.seed as usize % 4), part };
         // The second fault is for runs in which shards were moving at the time of the first.
         let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
-        let knobs = Knobs { key_shape: KeyShape::Short, value_bytes_max, ..patient(eager(moving(280 + seed))) };
         let report = must_hold(knobs, plan);
         at_least(&report, "fault bit-flip", 1);
         report.counters
     };
     let noticed = |part, seeds: std::ops::Range<u64>, value_bytes_max| -> u64 {
         let noticed = seeds.map(|seed| {
-            let counters = flip(part, seed, value_bytes_max);
+            let counters = flip(part, knobs(seed, value_bytes_max));
             let noticed = counters.get("flipped bits that were noticed");
             if part == Part::Log {
                 assert_eq!(noticed, counters.faults("bit-flip"), "a node reads all of its logs when it starts");
@@ -248,8 +252,12 @@ pub fn a_bit_flips_at_rest() {
     assert!(noticed(Part::ProphetJournal, 12..15, 200) > 0, "no member of Prophet's reads its journal when it starts");
     // A short value lies in a page, whose damage costs the node its files. A long one lies apart, and is repaired alone.
     assert!(noticed(Part::Data, 8..10, 16) > 0, "no key was read on the node whose row it was");
-    let is_repaired = |seed| flip(Part::Data, seed, 200).reaches("a damaged value is repaired").runs > 0;
-    assert!((8..10).any(is_repaired), "no long value was repaired");
+    for seed in 8..10 {
+        // Busy clients would replace the value before its repair.
+        let cold = Knobs { keys: 1000, skew: 1, think_max: millis(200), ..knobs(seed, 4000) };
+        let repairs = flip(Part::Data, cold).reaches("a damaged value is repaired").runs;
+        assert!(repairs > 0, "seed {seed}: no long value was repaired");
+    }
 }
 
 /// A node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice. The
