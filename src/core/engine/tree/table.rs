@@ -5,7 +5,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata as _, TableDefinition, TableError};
+use redb::{
+    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata as _, StorageError, TableDefinition, TableError,
+};
 
 use crate::{
     engine::{
@@ -21,14 +23,18 @@ const LEAVES_AHEAD: (usize, usize) = (4, 64);
 
 pub type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 type Guard = AccessGuard<'static, &'static [u8]>;
+type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
-    rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    /// `None` if the table has one row, and is opened for each read. redb keeps the root page of an open table in
+    /// memory, outside its cache. It splits a leaf that outgrows a page, so a root is long when it is a single row. A
+    /// raft entry of 8 MB would then take 16 MB in each state that a view holds.
+    rows: Option<Rows>,
     /// The table whose patience its reads have, and which their misses name.
     counts_as: Table,
     definition: Definition,
     transaction: Arc<ReadTransaction>,
-    /// It is opened at the first cold read.
+    /// It is opened at the first cold read, unless `rows` are closed.
     pages: OnceLock<Pages>,
 }
 
@@ -43,27 +49,34 @@ impl TreeTable {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             rows => rows.map_err(EngineError::disk)?,
         };
+        let rows = (rows.len().map_err(EngineError::disk)? != 1).then_some(rows);
         let transaction = transaction.clone();
         Ok(Some(Arc::new(TreeTable { rows, counts_as, definition, transaction, pages: OnceLock::new() })))
     }
 
     pub fn len(&self) -> Result<u64, EngineError> {
-        self.rows.len().map_err(EngineError::disk)
+        self.rows.as_ref().map_or(Ok(1), Rows::len).map_err(EngineError::disk)
+    }
+
+    #[inline]
+    fn with_rows<T>(&self, read: impl FnOnce(&Rows) -> Result<T, StorageError>) -> Result<T, EngineError> {
+        let found = match &self.rows {
+            Some(rows) => read(rows),
+            None => read(&self.transaction.open_table(self.definition).map_err(EngineError::disk)?),
+        };
+        found.map_err(EngineError::disk)
     }
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
         let on_miss = if Patience::of(self.counts_as) == Patience::Waits { OnMiss::Wait } else { OnMiss::Leave };
-        match on_miss.run(|| self.rows.get(key)) {
-            Some(found) => found.map_err(EngineError::disk),
-            None => self.get_cold(key),
-        }
+        on_miss.run(|| self.with_rows(|rows| rows.get(key))).unwrap_or_else(|| self.get_cold(key))
     }
 
     #[cold]
     fn get_cold(&self, key: &[u8]) -> Result<Option<Guard>, EngineError> {
         Patience::admit_wait(Miss { table: self.counts_as, key: key.to_vec(), is_value: false, scan_end: None })?;
-        self.rows.get(key).map_err(EngineError::disk)
+        self.with_rows(|rows| rows.get(key))
     }
 
     /// The rows with `start <= key < end`, ascending. An empty `end` is no end.
@@ -88,15 +101,15 @@ impl TreeTable {
 
     /// Brings the leaves of `keys`, which ascend, into the caches. It waits for the disk, but not for each of them.
     pub fn prefetch(&self, keys: Vec<&[u8]>) -> Result<(), EngineError> {
-        self.pages()?.prefetch(keys)
+        self.with_pages(|pages| pages.prefetch(keys))
     }
 
-    fn pages(&self) -> Result<&Pages, EngineError> {
+    fn with_pages(&self, read: impl FnOnce(&Pages) -> Result<(), EngineError>) -> Result<(), EngineError> {
         if let Some(pages) = self.pages.get() {
-            return Ok(pages);
+            return read(pages);
         }
         let pages = Pages::open(&self.transaction, self.definition)?;
-        Ok(self.pages.get_or_init(|| pages))
+        if self.rows.is_some() { read(self.pages.get_or_init(|| pages)) } else { read(&pages) }
     }
 }
 
@@ -146,7 +159,7 @@ impl Cursor {
                     (Some((last, _)), Order::Ascending) => bounds.0 = Bound::Excluded(last.value()),
                     (Some((last, _)), Order::Descending) => bounds.1 = Bound::Excluded(last.value()),
                 }
-                let range = self.table.rows.range::<&[u8]>(bounds).map_err(EngineError::disk)?;
+                let range = self.table.with_rows(|rows| rows.range::<&[u8]>(bounds))?;
                 self.range.insert(range)
             }
         };
@@ -167,7 +180,7 @@ impl Cursor {
         let table = self.table.counts_as;
         let scan_end = Some(rest.end.clone());
         Patience::admit_wait(Miss { table, key: rest.start.clone(), is_value: false, scan_end })?;
-        self.table.pages()?.read_ahead(&rest, self.order, self.leaves)?;
+        self.table.with_pages(|pages| pages.read_ahead(&rest, self.order, self.leaves))?;
         self.leaves = LEAVES_AHEAD.1.min(2 * self.leaves);
         self.read_next()
     }
