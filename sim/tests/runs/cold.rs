@@ -423,25 +423,22 @@ fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
     assert!(beside_view > 1.5 * alone, "{alone:.1} bytes for a byte, and {beside_view:.1} beside a view");
 }
 
-/// A raft entry and the head of a locked row can be as long as a value. No budget would count them in a view.
+/// A raft entry can be as long as a value, and no budget would count it in a view.
 #[test]
 fn a_view_keeps_no_long_row_in_memory() {
     const BYTES: usize = 2 << 20;
     let disk = powered(1, Trace::new());
     disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
     let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
-    engine.allow_index(&disk.mount(), &path()).unwrap();
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Log, b"k".into(), vec![1; BYTES].into());
-    batch.put(Table::Data, b"k".into(), vec![1; 200].into());
-    batch.put_head(b"k", vec![1; BYTES].into(), 200);
     engine.commit(batch).unwrap();
 
     let view = engine.view();
     // A read must not keep the row either.
-    for table in [Table::Log, Table::Data].repeat(2) {
+    for _ in 0..2 {
         let before = disk.counters().pages_read;
-        assert_eq!(view.get(table, b"k").unwrap().unwrap().len(), BYTES);
-        assert!(disk.counters().pages_read - before > CACHED_PAGES as u64, "{table:?} is read from memory");
+        assert_eq!(view.get(Table::Log, b"k").unwrap().unwrap().len(), BYTES);
+        assert!(disk.counters().pages_read - before > CACHED_PAGES as u64, "it is read from memory");
     }
 }

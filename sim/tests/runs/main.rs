@@ -35,6 +35,7 @@ mod quarantine;
 mod reference;
 mod regressions;
 mod releases;
+mod rewrite;
 mod scale;
 mod searches;
 mod seeds;

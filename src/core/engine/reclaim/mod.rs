@@ -8,7 +8,7 @@ pub mod usage;
 use std::{path::Path, sync::atomic::Ordering};
 
 use self::{
-    shrink::Shrinking,
+    shrink::{Shrinking, may_postpone},
     usage::{LIVE_SHARE_IF_SHORT, Live, Usage, calibrate, flush_bytes},
 };
 use super::{
@@ -61,6 +61,8 @@ pub struct Reclaimer {
     last_rows: (u64, u32),
     /// The rows for which the last shrinking has worked, until the next look.
     shrunk_for: Option<Live>,
+    /// The last shrinking has postponed its rewrite.
+    is_rewrite_postponed: bool,
     /// The bytes of redb's file at the last look.
     last_pages: Option<u64>,
 }
@@ -75,6 +77,7 @@ impl Reclaimer {
             last_flush: (0, 0),
             last_rows: (0, 0),
             shrunk_for: None,
+            is_rewrite_postponed: false,
             last_pages: None,
         }
     }
@@ -141,6 +144,10 @@ impl Reclaimer {
                 available >= self.reserve / 2 || available >= flush_bytes(*backlog, self.reserve) && growth > 0;
             return Ok((slack, shrinking(LIVE_SHARE_IF_SHORT).filter(|_| has_gain)));
         }
+        // The floor includes the slack that this rewrite would return, so there may be no growth.
+        if self.is_rewrite_postponed && !may_postpone(tree, pages, available, self.reserve) {
+            return Ok((slack, shrinking(LIVE_SHARE)));
+        }
         // Under load the flushes collect garbage by themselves, at a third of the cost.
         if growth > self.slack_bytes_max.max(occupied / GROWN_PART) && (is_calm || slack > occupied / 2) {
             return Ok((slack, shrinking(LIVE_SHARE)));
@@ -153,6 +160,9 @@ impl Reclaimer {
     /// A shrinking is done. The next look finds what it has left.
     pub fn has_shrunk(&mut self, shrinking: &Shrinking) {
         self.shrunk_for = shrinking.collects().then_some(shrinking.live);
+        if shrinking.collects() {
+            self.is_rewrite_postponed = shrinking.is_postponed();
+        }
     }
 }
 

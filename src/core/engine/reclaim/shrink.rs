@@ -3,7 +3,8 @@
 //! alone. If much of redb's file is free then, it is [rewritten](crate::engine::tree::rewrite).
 //!
 //! A rewrite also helps against an old view. redb reuses no page while an older transaction reads, but that view stays
-//! with the old file.
+//! with the old file. Such a file keeps its page cache, which redb can neither empty nor shrink. So the next rewrite is
+//! *postponed* until the old file is closed, as long as the disk has ample space.
 
 use std::path::Path;
 
@@ -26,6 +27,12 @@ use crate::{
 
 /// A file is rewritten if it is larger than its copy by this part of the copy.
 const WASTED_PART: u64 = 3;
+
+/// Whether the rewrite of a file that occupies `pages` bytes may wait for old files to be closed. The disk must keep
+/// room for the copy while the file grows, and stay well above the 1.25 reserves at which a store ends its views.
+pub(super) fn may_postpone(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
+    tree.bytes_of_old_files() > 0 && available / 2 > reserve.saturating_add(pages)
+}
 
 /// The progress of [`Engine::shrink`](crate::engine::Engine::shrink).
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +57,8 @@ enum Step {
         awaited: FlushNumber,
     },
     Rewrite,
+    /// It is done, except for the rewrite.
+    Postponed,
     Done,
 }
 
@@ -83,7 +92,11 @@ impl Shrinking {
 
     /// Whether nothing is left to do.
     pub fn is_done(&self) -> bool {
-        self.step == Step::Done
+        matches!(self.step, Step::Postponed | Step::Done)
+    }
+
+    pub(super) fn is_postponed(&self) -> bool {
+        self.step == Step::Postponed
     }
 }
 
@@ -110,7 +123,7 @@ impl Shrinking {
             Step::Begin => self.collect(tree, (disk, path), tree.last_flush(), tree.last_flush())?,
             Step::Collect { began, awaited } => self.collect(tree, (disk, path), began, awaited)?,
             Step::Rewrite => self.rewrite(tree, (disk, path), flush_bytes(backlog, self.reserve), remedies)?,
-            Step::EndSegment | Step::Done => self.step,
+            Step::EndSegment | Step::Postponed | Step::Done => self.step,
         };
         Ok(())
     }
@@ -166,13 +179,17 @@ impl Shrinking {
             let slack_max = if available < self.reserve { self.reserve / 16 } else { u64::MAX };
             let is_wasteful =
                 before.saturating_sub(needed) > self.slack_bytes_max.min(slack_max).max(needed / WASTED_PART);
-            if !is_wasteful && self.remedy != Remedy::Rewrite || available < kept + needed {
-                if self.remedy == Remedy::Rewrite {
+            let is_repair = self.remedy == Remedy::Rewrite;
+            let is_postponed = is_wasteful && !is_repair && may_postpone(tree, before, available, self.reserve);
+            probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
+            if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
+                if is_repair {
                     remedies.await_space(kept + needed);
                 }
                 // A checkpoint may have ended a copy.
                 let removed = disk.open(&aside(path)).map_or(Ok(()), |_| disk.remove(&aside(path)));
-                return removed.map(|()| Step::Done).map_err(EngineError::disk);
+                removed.map_err(EngineError::disk)?;
+                return Ok(if is_postponed { Step::Postponed } else { Step::Done });
             }
             return tree.begin_rewrite(disk, path).map(|()| Step::Rewrite);
         }

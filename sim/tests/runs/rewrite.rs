@@ -1,0 +1,78 @@
+//! When redb's file is rewritten, while a view keeps the file that the last rewrite has replaced.
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Engine, Live, Reclaimer, Sizes, Table},
+    env::{Disk as _, File as _},
+};
+use matrixkv_sim::{
+    engine::{path, powered},
+    env::{SimDisk, Trace},
+};
+
+const RESERVE: u64 = 16 << 20;
+
+struct Files {
+    disk: SimDisk,
+    engine: Engine,
+    reclaimer: Reclaimer,
+}
+
+impl Files {
+    fn new() -> Files {
+        let disk = powered(1, Trace::new()).mount();
+        let sizes = Sizes { segment_bytes: 256 << 10, ..Sizes::default() };
+        let engine = Engine::open_with(&disk, &path(), &sizes).unwrap();
+        Files { disk, engine, reclaimer: Reclaimer::new(256 << 10, RESERVE) }
+    }
+
+    /// Leaves 5 MB of free pages.
+    fn waste(&self) {
+        for value in [Some(Bytes::from(vec![1; 10_000])), None] {
+            let mut batch = Batch::new(self.engine.view());
+            for key in (0..500u32).map(|number| number.to_be_bytes().to_vec()) {
+                match value.clone() {
+                    Some(value) => batch.put(Table::Log, key, value),
+                    None => batch.delete(Table::Log, key),
+                }
+            }
+            self.engine.commit(batch).unwrap();
+        }
+    }
+
+    /// Whether the free pages are gone after a node's looks of some seconds.
+    fn is_rewritten(&mut self) -> bool {
+        let Files { disk, engine, reclaimer } = self;
+        for _ in 0..10 {
+            engine.release().unwrap();
+            let (_, due) = engine.look_for_slack(reclaimer, disk, &path(), Some(Live::default())).unwrap();
+            let Some(mut shrinking) = due else { continue };
+            while !shrinking.is_done() {
+                while engine.flush().unwrap() {}
+                shrinking = engine.shrink(disk, &path(), shrinking).unwrap();
+            }
+            reclaimer.has_shrunk(&shrinking);
+        }
+        disk.open(&path()).unwrap().len().unwrap() < 2_000_000
+    }
+}
+
+/// Each old file has a cache of its own, with a quarter of the node's memory. The wait must end without further slack,
+/// and before the disk is so full that the store ends its views.
+#[test]
+fn a_rewrite_waits_until_the_old_file_is_closed_or_the_disk_needs_it() {
+    for does_disk_fill in [false, true] {
+        let mut files = Files::new();
+        files.waste();
+        let view = files.engine.view();
+        assert!(files.is_rewritten());
+        files.waste();
+        assert!(!files.is_rewritten());
+        if does_disk_fill {
+            files.disk.fill_up(2 * RESERVE);
+        } else {
+            drop(view);
+        }
+        assert!(files.is_rewritten(), "the disk fills: {does_disk_fill}");
+    }
+}
