@@ -1,5 +1,5 @@
-//! The mutation test: each bug of [`matrixkv::planted`] is planted alone, and seeds are run until an invariant fails. A
-//! bug that no seed finds shows a gap in the checks.
+//! The mutation test: each bug of [`mod@matrixkv::planted`] is planted alone, and seeds are run until an invariant
+//! fails. A bug that no seed finds shows a gap in the checks.
 
 use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex};
 
