@@ -100,7 +100,8 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
                 Test("causes.rs"),
             ],
         ),
-        Bug::ExportFromNewest => (&[Linearizable], &[Scenario("moves::exports_go_on_while_replicas_move")]),
+        // After a split, a later page from the newest state names another end of the shard.
+        Bug::ExportFromNewest => (&[Linearizable, Answer], &[Scenario("moves::exports_go_on_while_replicas_move")]),
         Bug::SkipReadHolds => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_held_too")]),
         Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold => {
             (&[Transactions, Linearizable], &[Story("no_read_passes_a_write_that_may_be_committed")])
