@@ -41,6 +41,18 @@ impl StoredReplica {
             sums: machine.sums(),
         }))
     }
+
+    /// How far this store has followed the log of `shard`, for the row of `key`. A replica that was merged into the
+    /// present owner of that key is past every index. Without any replica it is zero.
+    pub fn progress(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
+        if let Some(replica) = StoredReplica::read(view, shard)? {
+            return Ok(replica.applied);
+        }
+        // Without a tombstone, the owner is a parent that has yet to apply its split.
+        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some()
+            && stored_replicas(view)?.iter().any(|replica| replica.shard.range.contains(key));
+        Ok(if is_merged { u64::MAX } else { 0 })
+    }
 }
 
 /// All replicas with data, by their first keys.

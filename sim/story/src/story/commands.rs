@@ -106,6 +106,7 @@ impl Cluster {
             "recover-all" => self.recover_all(words.number(1)),
             "recover-empty" => self.recover_empty(words.number(1)),
             "seek" => self.seek(words.number(1)),
+            "progress" => self.show_progress(words.number(1), words.number(2), words.word(3)),
             "rehearse" => self.show_copy_in_log(words.number(1), words.word(2), words.number(3)),
             "left" => self.show_disk(words.number(1)),
             "rows" => self.show_rows(words.number(1)),

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Table, group_key, log_key, row_hash},
     raft::GroupRow,
-    store::{Rehearsed, Rescued, rehearse, rescue},
+    store::{Rehearsed, Rescued, StoredReplica, rehearse, rescue},
+    types::ShardId,
     wire::{RaftMessage, SnapshotId, decode, encode},
 };
 use protobuf::Message as _;
@@ -61,6 +62,16 @@ impl Cluster {
         let copy = rehearse(&self.node(id).disk.view(), SHARD, key.as_bytes(), hash, &[]).unwrap();
         let found = if copy == Rehearsed::Found(row) { "a" } else { "no" };
         self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
+    }
+
+    /// Shows what store `id` would tell a replica of `shard` that asks it in vain for a copy of `key`.
+    pub(super) fn show_progress(&mut self, id: u64, shard: u64, key: &str) {
+        let view = self.node(id).disk.view();
+        let progress = match StoredReplica::progress(&view, ShardId(shard), key.as_bytes()).unwrap() {
+            u64::MAX => "past its end".to_owned(),
+            index => format!("up to {index}"),
+        };
+        self.write_line(|| format!("  {id} has followed shard-{shard} {progress}"));
     }
 
     pub(super) fn show_rows(&mut self, id: u64) {

@@ -150,6 +150,5 @@ fn find_copy(
         Err(EngineError::DamagedValue(_)) => false,
         row => row?.is_some(),
     };
-    let applied = StoredReplica::read(&view, shard)?.map_or(0, |replica| replica.applied);
-    Ok(DiskReply::NoCopy { applied, has_other })
+    Ok(DiskReply::NoCopy { applied: StoredReplica::progress(&view, shard, key)?, has_other })
 }

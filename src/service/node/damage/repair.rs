@@ -202,11 +202,17 @@ impl<E: Env> Repairer<E> {
                 if self.repair_from(&replies, value).await? {
                     return Ok(None);
                 }
+                // The shard may have moved on to stores that this replica has not heard of.
+                let is_superseded = fate_by(&replies, owner.applied) == Fate::Superseded;
                 // A node that still searches, or that is silent, may have the last copy.
                 let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // So may this one, if its disk only fails to read it.
                 let (engine, damaged) = (self.context.engine.clone(), value.clone());
-                if is_undecided || !self.context.env.disk().offload_read(move || engine.is_destroyed(&damaged)).await {
+                if is_superseded {
+                    fate = Fate::Superseded;
+                } else if is_undecided
+                    || !self.context.env.disk().offload_read(move || engine.is_destroyed(&damaged)).await
+                {
                     fate = Fate::Sought;
                 }
             }
