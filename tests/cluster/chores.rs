@@ -136,6 +136,7 @@ fn a_backup_user_backs_up_and_changes_nothing() {
 /// A command that tried again would report that it waits.
 #[test]
 fn no_command_waits_after_a_refusal_that_cannot_change() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let (dir, elsewhere) = (folder.0.join("certs"), folder.0.join("elsewhere"));
     for dir in [&dir, &elsewhere] {
@@ -161,6 +162,7 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
 
 #[test]
 fn a_client_dials_with_its_renewed_certificate() {
+    needs_linux!();
     let (folder, host) = (Folder::new(), next_host());
     let (dir, refused) = (folder.0.join("certs"), folder.0.join("refused"));
     for dir in [&dir, &refused] {
