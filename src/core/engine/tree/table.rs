@@ -6,14 +6,18 @@ use std::{
 };
 
 use redb::{
-    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata as _, StorageError, TableDefinition, TableError,
+    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTable as _, ReadableTableMetadata as _, StorageError,
+    TableDefinition, TableError,
 };
 
 use crate::{
     engine::{
         EngineError, Miss, Patience, Table,
         key::end_of,
-        tree::cold_pages::{OnMiss, Pages},
+        tree::{
+            backend::BLOCK_BYTES,
+            cold_pages::{OnMiss, Pages},
+        },
     },
     types::{KeyRange, Order},
 };
@@ -26,9 +30,9 @@ type Guard = AccessGuard<'static, &'static [u8]>;
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub struct TreeTable {
-    /// `None` if the table has one row, and is opened for each read. redb keeps the root page of an open table in
-    /// memory, outside its cache. It splits a leaf that outgrows a page, so a root is long when it is a single row. A
-    /// raft entry of 8 MB would then take 16 MB in each state that a view holds.
+    /// `None` if the table has a single, long row, and is opened for each read. redb keeps the root page of an open
+    /// table in memory, outside its cache. It splits a leaf that outgrows a page, so only such a root is long. A raft
+    /// entry of 8 MB would take 16 MB in each state that a view holds.
     rows: Option<Rows>,
     /// The table whose patience its reads have, and which their misses name.
     counts_as: Table,
@@ -36,6 +40,10 @@ pub struct TreeTable {
     transaction: Arc<ReadTransaction>,
     /// It is opened at the first cold read, unless `rows` are closed.
     pages: OnceLock<Pages>,
+}
+
+fn is_one_long_row(rows: &Rows) -> Result<bool, StorageError> {
+    Ok(rows.len()? == 1 && rows.first()?.is_some_and(|(_, row)| row.value().len() > BLOCK_BYTES))
 }
 
 impl TreeTable {
@@ -49,7 +57,7 @@ impl TreeTable {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             rows => rows.map_err(EngineError::disk)?,
         };
-        let rows = (rows.len().map_err(EngineError::disk)? != 1).then_some(rows);
+        let rows = (!is_one_long_row(&rows).map_err(EngineError::disk)?).then_some(rows);
         let transaction = transaction.clone();
         Ok(Some(Arc::new(TreeTable { rows, counts_as, definition, transaction, pages: OnceLock::new() })))
     }
