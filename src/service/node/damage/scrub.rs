@@ -117,16 +117,26 @@ impl<E: Env> Scrubber<E> {
                 return Ok(Position { from: from.to_vec(), due });
             }
             if scrub.is_done() {
-                self.check_blocks(engine, REST_FACTOR).await?;
+                self.check_blocks(engine, true).await?;
                 let Some(prophet) = next.take() else {
                     probe!(Damage, "a slow scrub has read all data of a node");
                     return Ok(Position { from: Vec::new(), due });
                 };
                 (engine, scrub) = (prophet, Scrub::of_tables());
             }
-            env.sleep((env.now().since(step_began) * REST_FACTOR).max(REST_MIN)).await;
+            self.rest(env.now().since(step_began)).await;
         }
         Ok(Position { from, due })
+    }
+
+    /// Rests after a step of the slow scrub. On a slow disk that takes minutes, so a verification ends it.
+    async fn rest(&self, worked: Duration) {
+        let DiskState { wake_scrub, must_verify, .. } = &*self.disk_state;
+        within(&self.context.env, (worked * REST_FACTOR).max(REST_MIN), wake_scrub.notified()).await;
+        // The next wait must end at once too.
+        if must_verify.load(Ordering::Acquire) {
+            wake_scrub.notify_one();
+        }
     }
 
     /// Reads all data at once. A later request ends it, and begins another one.
@@ -144,7 +154,7 @@ impl<E: Env> Scrubber<E> {
                     return Ok(());
                 }
             }
-            self.check_blocks(engine, 0).await?;
+            self.check_blocks(engine, false).await?;
         }
         self.wait_for_renewals().await?;
         probe!(Damage, "a node has verified all its data");
@@ -171,16 +181,16 @@ impl<E: Env> Scrubber<E> {
         }
     }
 
-    /// Checks the blocks of the file of `engine`, and rests so many times as long as that takes.
-    async fn check_blocks(&self, engine: &Engine, rest_factor: u32) -> Result<(), EngineError> {
+    /// Checks the blocks of the file of `engine`, with the rests of the slow scrub or without.
+    async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<(), EngineError> {
         let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
         let mut next = Some(0);
         while let Some(offset) = next {
             let (engine, disk, path, began) = (engine.clone(), env.disk().clone(), path.clone(), env.now());
             next = env.disk().offload(move || engine.check_blocks(&disk, &path, offset, BLOCKS_BYTES)).await?;
-            if rest_factor > 0 {
-                env.sleep((env.now().since(began) * rest_factor).max(REST_MIN)).await;
+            if is_slow {
+                self.rest(env.now().since(began)).await;
             }
         }
         Ok(())
