@@ -13,6 +13,8 @@ use crate::{
 
 /// After so many misses an entry waits for the disk, since the caches may be too small for all its rows.
 const MISSES_MAX: u8 = 3;
+/// Entries whose rows are read together at most.
+const WINDOW_MAX: usize = 1024;
 
 pub(super) struct ApplyQueue {
     /// Those that the last turn has put off, and then those that raft-rs has reported since.
@@ -31,6 +33,8 @@ pub(super) struct ApplyQueue {
     cold: Cold,
     /// The number of times that the next entry has missed a row.
     misses: u8,
+    /// The number of entries whose rows the next prefetch reads.
+    window: usize,
 }
 
 /// What has become of the prefetch for an entry.
@@ -83,6 +87,7 @@ impl ApplyQueue {
             puts_off_cold: false,
             cold: Cold::No,
             misses: 0,
+            window: WINDOW_MAX,
         }
     }
 
@@ -197,6 +202,10 @@ impl ApplyQueue {
         &self.entries
     }
 
+    pub fn window(&self) -> usize {
+        self.window
+    }
+
     /// That of the reads of the next entry.
     #[inline]
     pub fn patience(&self) -> Patience {
@@ -213,6 +222,8 @@ impl ApplyQueue {
     pub fn wait_for_row(&mut self, miss: Box<Miss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
         self.cold = Cold::Missed(miss);
+        // A prefetch that exceeds the caches evicts its own first rows, and each entry of a backlog would repeat it.
+        self.window = if self.misses == 0 { WINDOW_MAX.min(2 * self.window) } else { self.window.div_ceil(4) };
         self.misses += 1;
     }
 
@@ -300,5 +311,30 @@ impl ApplyQueue {
         if let Some(stall) = &mut self.stall {
             (stall.may_retry, stall.must_discard) = (true, true);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Table;
+
+    #[test]
+    fn prefetches_shrink_while_they_do_not_help_and_grow_again() {
+        let mut queue = ApplyQueue::new();
+        let mut window_after = |entries: usize, misses: u8| {
+            for _ in 0..entries {
+                for _ in 0..misses {
+                    let miss = Miss { table: Table::Data, key: Vec::new(), is_value: false, scan_end: None };
+                    queue.wait_for_row(Box::new(miss));
+                    queue.retry_cold(Prefetch::Done);
+                }
+                queue.note_applied();
+            }
+            queue.window()
+        };
+        assert_eq!(window_after(4, 1), WINDOW_MAX);
+        assert_eq!(window_after(4, MISSES_MAX), 1);
+        assert_eq!(window_after(10, 1), WINDOW_MAX);
     }
 }

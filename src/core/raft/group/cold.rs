@@ -4,8 +4,7 @@
 use super::*;
 use crate::probe::probe;
 
-/// Entries whose rows are read together, and their bytes apart from the first entry.
-const ENTRIES_MAX: usize = 1024;
+/// Bytes of the entries whose rows are read together, apart from the first entry.
 const ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// Whether a follower waits for old entries that are in no cache.
@@ -35,7 +34,7 @@ impl<M: Machine> Group<M> {
             fits
         };
         let entries = self.unapplied.entries().iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
-        Some((miss, entries.take(ENTRIES_MAX).take_while(fits).map(|entry| entry.data.clone()).collect()))
+        Some((miss, entries.take(self.unapplied.window()).take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
     /// The next turn tries the entry of [`Self::take_miss`] again.
