@@ -57,7 +57,7 @@ enum Stored {
 /// The clock of the checkpoints.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseClock {
-    /// See [`Head::lease_clock`].
+    /// See [`crate::format::rows::Head::lease_clock`].
     pub name: u64,
     /// Its milliseconds at the moment `since`, which each outage moves on.
     pub time: u64,
@@ -203,7 +203,7 @@ impl Leases {
         self.by_deadline = self.by_id.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
     }
 
-    /// The next [`Head::lease_time`]. It leaves out an outage that has not ended yet.
+    /// The next [`crate::format::rows::Head::lease_time`]. It leaves out an outage that has not ended yet.
     pub fn time(&self, now: Instant) -> Option<u64> {
         self.clock.map(|clock| clock.at(now.min(self.confirmed + OUTAGE)))
     }

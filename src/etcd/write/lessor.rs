@@ -40,7 +40,7 @@ pub(super) fn clock_after(mirror: &Mirror, head: &Head) -> (u64, u64) {
     if head.lease_clock == 0 { (mirror.host().random(), 0) } else { (head.lease_clock, head.lease_time) }
 }
 
-/// See [`Checkpoint::rollbacks`]. `None` if a route is missing.
+/// See [`crate::format::rows::Checkpoint::rollbacks`]. `None` if a route is missing.
 pub(super) fn rollbacks(mirror: &Mirror, id: i64) -> Option<u64> {
     let host = mirror.host();
     let recoveries = host.recoveries(&mirror.rows.head())? + host.recoveries(&mirror.rows.lease(id))?;

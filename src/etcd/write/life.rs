@@ -167,7 +167,8 @@ impl Life {
         self.leases.hand_over(now)
     }
 
-    /// The next [`Head::lease_time`], if the sequencer with this `name` is in office and keeps checkpoints.
+    /// The next [`crate::format::rows::Head::lease_time`], if the sequencer with this `name` is in office and keeps
+    /// checkpoints.
     pub fn lease_time(&self, name: u64, now: Instant) -> Option<u64> {
         self.leases.time(now).filter(|_| self.is_in_office(name))
     }
