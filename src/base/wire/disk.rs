@@ -38,7 +38,7 @@ pub enum DiskReply {
     AlsoDamaged,
     /// The store lacks that row.
     NoCopy {
-        /// The index that its replica has applied; zero if it has none.
+        /// The index that its replica has applied; zero if it has none, and the highest if that was merged.
         applied: u64,
         /// Whether it has another row of that key. Stores may keep the same locked row in different forms.
         has_other: bool,
