@@ -176,3 +176,14 @@ pub fn entries_of_many_commands_meet_damaged_values() {
     let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
     at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "fault bit-rot", 1);
 }
+
+/// The slow scrub rests 19 times as long as a step that has met a hanging disk. The verification after the rot must not
+/// wait for that. Aims at recovery.
+#[test]
+fn a_verification_ends_the_rest_of_the_slow_scrub() {
+    let text = "heal-at = '36s'\nend-at = '37s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '4s' }, \
+        { at = '10s', fault = 'disk-stall', node = 1, lasts = '25s' }]\n[knobs]\nnodes = 3\nshards = 1\nclients = 1\n\
+        keys = 60\njournal-bytes-max = 8192\nscrub-interval = '1ms'";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+    at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "verifications that found all data sound", 1);
+}

@@ -113,18 +113,22 @@ impl<E: Env> Scrubber<E> {
             buggify!(E, Damage, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.step(engine, scrub).await?;
+            // The check of the blocks has rests of its own.
+            let worked = env.now().since(step_began);
             if let Some(from) = scrub.resting_at() {
                 return Ok(Position { from: from.to_vec(), due });
             }
             if scrub.is_done() {
-                self.check_blocks(engine, true).await?;
+                if !self.check_blocks(engine, true).await? {
+                    break;
+                }
                 let Some(prophet) = next.take() else {
                     probe!(Damage, "a slow scrub has read all data of a node");
                     return Ok(Position { from: Vec::new(), due });
                 };
                 (engine, scrub) = (prophet, Scrub::of_tables());
             }
-            self.rest(env.now().since(step_began)).await;
+            self.rest(worked).await;
         }
         Ok(Position { from, due })
     }
@@ -154,7 +158,9 @@ impl<E: Env> Scrubber<E> {
                     return Ok(());
                 }
             }
-            self.check_blocks(engine, false).await?;
+            if !self.check_blocks(engine, false).await? {
+                return Ok(());
+            }
         }
         self.wait_for_renewals().await?;
         probe!(Damage, "a node has verified all its data");
@@ -181,19 +187,23 @@ impl<E: Env> Scrubber<E> {
         }
     }
 
-    /// Checks the blocks of the file of `engine`, with the rests of the slow scrub or without.
-    async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<(), EngineError> {
+    /// Checks the blocks of the file of `engine`, with the rests of the slow scrub or without. False if a request
+    /// for a verification has ended that, which checks them all itself.
+    async fn check_blocks(&self, engine: &Engine, is_slow: bool) -> Result<bool, EngineError> {
         let (env, is_store) = (&self.context.env, std::ptr::eq(engine, &self.context.engine));
         let path = self.context.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
         let mut next = Some(0);
         while let Some(offset) = next {
+            if self.disk_state.must_verify.load(Ordering::Acquire) {
+                return Ok(false);
+            }
             let (engine, disk, path, began) = (engine.clone(), env.disk().clone(), path.clone(), env.now());
             next = env.disk().offload(move || engine.check_blocks(&disk, &path, offset, BLOCKS_BYTES)).await?;
             if is_slow {
                 self.rest(env.now().since(began)).await;
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// False if a later request wants the rows that this scrub has passed.
