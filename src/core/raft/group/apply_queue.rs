@@ -3,7 +3,7 @@
 //! [damaged value](super::stall).
 
 use bytes::Bytes;
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, EntryType};
 
 use crate::{
     engine::{Miss, Patience},
@@ -198,12 +198,9 @@ impl ApplyQueue {
         !matches!(self.cold, Cold::No)
     }
 
-    pub fn entries(&self) -> &[Entry] {
-        &self.entries
-    }
-
-    pub fn window(&self) -> usize {
-        self.window
+    /// The entries whose rows the next prefetch reads.
+    pub fn ahead(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal).take(self.window)
     }
 
     /// That of the reads of the next entry.
@@ -321,7 +318,7 @@ mod tests {
 
     #[test]
     fn prefetches_shrink_while_they_do_not_help_and_grow_again() {
-        let mut queue = ApplyQueue::new();
+        let mut queue = ApplyQueue { entries: vec![Entry::default(); 2 * WINDOW_MAX], ..ApplyQueue::new() };
         let mut window_after = |entries: usize, misses: u8| {
             for _ in 0..entries {
                 for _ in 0..misses {
@@ -331,7 +328,7 @@ mod tests {
                 }
                 queue.note_applied();
             }
-            queue.window()
+            queue.ahead().count()
         };
         assert_eq!(window_after(4, 1), WINDOW_MAX);
         assert_eq!(window_after(4, MISSES_MAX), 1);

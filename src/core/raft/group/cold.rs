@@ -33,8 +33,7 @@ impl<M: Machine> Group<M> {
             bytes += entry.data.len();
             fits
         };
-        let entries = self.unapplied.entries().iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
-        Some((miss, entries.take(self.unapplied.window()).take_while(fits).map(|entry| entry.data.clone()).collect()))
+        Some((miss, self.unapplied.ahead().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
     /// The next turn tries the entry of [`Self::take_miss`] again.
