@@ -25,7 +25,7 @@ use crate::{
     probe::probe,
     shard::readable_version,
     store::{self, Damaged, StoredReplica, arriving_ranges, stored_replicas},
-    types::{ClusterVersion, DiskFact, Fact, Instant, KeyRange, StoreId, brief},
+    types::{ClusterVersion, DiskFact, Epoch, Fact, Instant, KeyRange, StoreId, brief},
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
@@ -203,7 +203,9 @@ impl<E: Env> Repairer<E> {
                     return Ok(None);
                 }
                 // The shard may have moved on to stores that this replica has not heard of.
-                let is_superseded = fate_by(&replies, owner.applied) == Fate::Superseded;
+                let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
+                let is_superseded =
+                    fate_by(&replies, owner.applied) == Fate::Superseded || has_later_owner(routed, owner.shard.epoch);
                 // A node that still searches, or that is silent, may have the last copy.
                 let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // So may this one, if its disk only fails to read it.
@@ -327,6 +329,13 @@ fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     }
 }
 
+/// Whether a key has been through a split or merge since the epoch `own`, if its route has the epoch `routed`. The
+/// stores of a shard that was merged and then moved know nothing of the old shard, so their answers cannot say that.
+fn has_later_owner(routed: Option<Epoch>, own: Epoch) -> bool {
+    // The route may be that of a neighbour which owned the key earlier, and has had more changes of its members.
+    routed.is_some_and(|routed| routed.version > own.version)
+}
+
 /// Deletes the key of a value that was given up, unless a client has written it since. Where the version is damaged
 /// too, the leader removes the row when the entry stalls at it, and the condition fails.
 fn delete<E: Env>(context: &Context<E>, value: &DamagedValue) {
@@ -350,5 +359,14 @@ mod tests {
         assert_eq!(fate_by(&[also(), Some(DiskReply::Report(Box::default()))], 7), Fate::Sought);
         assert_eq!(fate_by(&[None, at(8, false)], 7), Fate::Superseded);
         assert_eq!(fate_by(&[also(), at(7, true)], 7), Fate::Superseded);
+    }
+
+    #[test]
+    fn only_a_later_split_or_merge_gives_a_key_a_later_owner() {
+        let own = Epoch { conf_ver: 3, version: 5 };
+        assert!(has_later_owner(Some(Epoch { conf_ver: 3, version: 6 }), own));
+        for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {
+            assert!(!has_later_owner(routed, own), "{routed:?}");
+        }
     }
 }
