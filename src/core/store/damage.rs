@@ -150,10 +150,15 @@ impl Store {
             self.with_group(shard, |group| group.set_awaits_deletion(worst == Some(Fate::Discarded)));
             self.with_group(shard, |group| match fate {
                 None => group.retry_stalled(),
-                Some(Fate::Superseded) if worst.is_some() && !group.leads() => group.forgo_snapshot(),
+                Some(Fate::Superseded) if worst.is_some() && !group.leads() => {
+                    probe!(Damage, "a stalled replica waits for the removal of another lost value");
+                    group.forgo_snapshot();
+                }
                 Some(Fate::Superseded) if may_ask => group.catch_up_by_snapshot(),
                 Some(Fate::Discarded) => group.discard(),
-                Some(Fate::Sought | Fate::Superseded | Fate::Lost) => {}
+                // A store that seemed to be ahead was not. Until this replica appends again, no leader can commit.
+                Some(Fate::Lost) => group.forgo_snapshot(),
+                Some(Fate::Sought | Fate::Superseded) => {}
             });
             self.touch(shard);
         }

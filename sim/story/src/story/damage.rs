@@ -4,9 +4,9 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Table, group_key, log_key, row_hash},
     raft::GroupRow,
-    store::{Rehearsed, Rescued, StoredReplica, rehearse, rescue},
+    store::{Damaged, Input, Rehearsed, Rescued, StoredReplica, rehearse, rescue},
     types::ShardId,
-    wire::{RaftMessage, SnapshotId, decode, encode},
+    wire::{Fate, RaftMessage, SnapshotId, decode, encode},
 };
 use protobuf::Message as _;
 
@@ -43,6 +43,23 @@ impl Cluster {
             other => panic!("no such damage: {other}"),
         }
         node.disk.commit(batch);
+    }
+
+    pub(super) fn rot(&mut self, id: u64, key: &str) {
+        let node = self.node(id);
+        node.is_damaged = true;
+        node.disk.rot(key.as_bytes());
+    }
+
+    /// Tells store `id` what its node has found out about its only damaged value.
+    pub(super) fn tell_fate(&mut self, id: u64, key: &str, fate: &str) {
+        let fate = match fate {
+            "superseded" => Fate::Superseded,
+            "lost" => Fate::Lost,
+            "discarded" => Fate::Discarded,
+            other => panic!("no such fate: {other}"),
+        };
+        self.input(id, Input::Damage([(key.to_owned().into(), Damaged { fate, can_overwrite: true })].into()));
     }
 
     pub(super) fn show_disk(&mut self, id: u64) {

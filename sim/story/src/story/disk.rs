@@ -5,11 +5,13 @@ use std::{path::Path, sync::Mutex};
 use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, Sizes, Table, View},
-    env::MemoryDisk,
+    env::{Disk as _, File, MemoryDisk},
 };
 
 /// Engines that no story uses. To open one takes longer than most stories do, so each is emptied and used again.
 static SPARE: Mutex<Vec<Engine>> = Mutex::new(Vec::new());
+
+const FILE: &str = "/store/store.redb";
 
 /// Scans step over removed rows until the engine writes its rows to redb, which it does after twice this many.
 const SEGMENT_ROWS: usize = 128;
@@ -21,6 +23,8 @@ pub(super) struct Disk {
     /// The rows as of the last sync, if there were commits since and `keeps_synced` is set.
     synced: Option<Rows>,
     keeps_synced: bool,
+    /// No other story gets such an engine.
+    has_rotted: bool,
 }
 
 impl Disk {
@@ -29,9 +33,9 @@ impl Disk {
         let spare = SPARE.lock().expect("no holder panics").pop();
         let engine = spare.unwrap_or_else(|| {
             let sizes = Sizes { segment_rows: SEGMENT_ROWS, ..Sizes::default() };
-            Engine::open_with(&MemoryDisk::default(), Path::new("/store/store.redb"), &sizes).unwrap()
+            Engine::open_with(&MemoryDisk::default(), Path::new(FILE), &sizes).unwrap()
         });
-        let mut disk = Disk { engine, synced: None, keeps_synced };
+        let mut disk = Disk { engine, synced: None, keeps_synced, has_rotted: false };
         disk.replace_rows(Vec::new());
         disk
     }
@@ -61,6 +65,21 @@ impl Disk {
         }
     }
 
+    /// Flips a bit in the value of `key`, which has to be long enough for `store.values`.
+    pub fn rot(&mut self, key: &[u8]) {
+        let (files, path, values) = (MemoryDisk::default(), Path::new(FILE), Path::new("/store/store.values"));
+        let open = || Engine::open_with(&files, path, &Sizes { must_checkpoint: true, ..Sizes::default() }).unwrap();
+        let (rows, row) = (rows(&self.view()), self.view().get(Table::Data, key).unwrap().expect("no such key"));
+        // A spare engine has an older format, in which all values are in the tree.
+        (self.engine, self.has_rotted) = (open(), true);
+        self.engine.allow_heads(&files, path).unwrap();
+        self.replace_rows(rows);
+        self.engine = open();
+        let start = files.read(values).unwrap().windows(row.len()).position(|bytes| bytes == row);
+        let last = start.expect("no such value in store.values") + row.len() - 1;
+        files.open(values).unwrap().write_at(last as u64, &[row[row.len() - 1] ^ 1]).unwrap();
+    }
+
     fn replace_rows(&mut self, new: Rows) {
         let mut batch = Batch::new(self.view());
         rows(batch.view()).into_iter().for_each(|(table, key, _)| batch.delete(table, key));
@@ -71,7 +90,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        if let Ok(mut spare) = SPARE.lock() {
+        if !self.has_rotted
+            && let Ok(mut spare) = SPARE.lock()
+        {
             spare.push(self.engine.clone());
         }
     }

@@ -120,6 +120,7 @@ impl Cluster {
             "read" => Op::Read(Read { key, detail: ReadDetail::Version }),
             "fetch" => Op::Read(Read { key, detail: ReadDetail::Lifetime }),
             "set" => set(words.word(2), words.word(3)),
+            "fill" => set(words.word(2), &"v".repeat(words.number(3) as usize)),
             "delete" => Op::delete(key),
             "write" => Op::Write(write(put(), Lifetime::Forever, WriteDetail::Version)),
             "remove" => Op::Write(write(Edit::Remove, Lifetime::Forever, WriteDetail::Version)),

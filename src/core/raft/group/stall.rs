@@ -41,7 +41,6 @@ impl<M: Machine> Group<M> {
 
     /// The shard has a lost value, so its leader can send no snapshot.
     pub(crate) fn forgo_snapshot(&mut self) {
-        probe!(Damage, "a stalled replica waits for the removal of another lost value");
         self.unapplied.set_needs_snapshot(false);
     }
 
