@@ -297,7 +297,7 @@ impl Store {
 /// The shard's route as this replica knows it.
 fn route(group: &Group<KvMachine>) -> Option<ShardRoute> {
     let shard = group.machine()?.shard().clone();
-    let (leader, term) = group.leadership();
+    let (leader, term) = group.routed_leadership();
     let leader = shard.peer(leader).copied();
     Some(ShardRoute { shard, leader, term })
 }

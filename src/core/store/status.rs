@@ -34,7 +34,7 @@ impl Reported {
             let group = replicas.group(shard);
             match group.and_then(|group| Some((group, group.machine()?.shard().epoch))) {
                 Some((group, epoch)) => {
-                    let (leader, term) = group.leadership();
+                    let (leader, term) = group.routed_leadership();
                     let leadership = (epoch, leader, term);
                     if self.leaderships.insert(shard, leadership) != Some(leadership) {
                         change.changed.extend(route(group));

@@ -110,6 +110,7 @@ impl Cluster {
             "rehearse" => self.show_copy_in_log(words.number(1), words.word(2), words.number(3)),
             "left" => self.show_disk(words.number(1)),
             "rows" => self.show_rows(words.number(1)),
+            "routes" => self.show_routes(words.number(1)),
             "peers" => self.input(words.number(1), Input::Checkup(Ticket(0))),
             "hush" => self.is_hushed = true,
             "loud" => self.is_hushed = false,

@@ -125,6 +125,13 @@ impl Cluster {
         std::time::Duration::from_nanos(self.now)
     }
 
+    fn show_routes(&mut self, id: u64) {
+        for route in self.store(id).status().routes {
+            let leader = route.leader.map_or("nobody".to_owned(), |leader| leader.store.0.to_string());
+            self.write_line(|| format!("  {id} says that {leader} leads {} in term {}", route.shard.id, route.term));
+        }
+    }
+
     /// The line is made only if the output is written down.
     fn write_line(&mut self, line: impl FnOnce() -> String) {
         if let Some(output) = &mut self.output {

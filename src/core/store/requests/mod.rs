@@ -102,7 +102,7 @@ impl Store {
         let is_removed = here.peer(group.replica()).is_none();
         planted!(ReadAfterRemoval, let is_removed = false);
         if is_removed {
-            let (_, term) = group.leadership();
+            let (_, term) = group.routed_leadership();
             return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
         let is_merging = self.is_merging(shard);
