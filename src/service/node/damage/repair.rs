@@ -198,14 +198,14 @@ impl<E: Env> Repairer<E> {
             }
             fate = fate_by(&replies, owner.applied);
             if fate == Fate::Lost {
-                let replies = self.ask_refilled_stores(owner, value).await;
+                let (of_peers, replies) = (replies, self.ask_refilled_stores(owner, value).await);
                 if self.repair_from(&replies, value).await? {
                     return Ok(None);
                 }
                 // The shard may have moved on to stores that this replica has not heard of.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
-                let is_superseded =
-                    fate_by(&replies, owner.applied) == Fate::Superseded || has_later_owner(routed, owner.shard.epoch);
+                let is_superseded = fate_by(&replies, owner.applied) == Fate::Superseded
+                    || has_later_owner(routed, owner.shard.epoch, of_peers.iter().chain(&replies).flatten());
                 // A node that still searches, or that is silent, may have the last copy.
                 let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // So may this one, if its disk only fails to read it.
@@ -329,11 +329,13 @@ fn fate_by(replies: &[Option<DiskReply>], own: u64) -> Fate {
     }
 }
 
-/// Whether a key has been through a split or merge since the epoch `own`, if its route has the epoch `routed`. The
-/// stores of a shard that was merged and then moved know nothing of the old shard, so their answers cannot say that.
-fn has_later_owner(routed: Option<Epoch>, own: Epoch) -> bool {
+/// Whether a value is replaced in a shard that has split or merged since the epoch `own`, if the key's route has the
+/// epoch `routed`. The stores of a shard that was merged and then moved cannot say that they are ahead of the old one.
+fn has_later_owner<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
     // The route may be that of a neighbour which owned the key earlier, and has had more changes of its members.
-    routed.is_some_and(|routed| routed.version > own.version)
+    let is_later = routed.is_some_and(|routed| routed.version > own.version);
+    // A split reads no values, so the later owner may have lost this one too.
+    is_later && replies.all(|reply| *reply != DiskReply::AlsoDamaged)
 }
 
 /// Deletes the key of a value that was given up, unless a client has written it since. Where the version is damaged
@@ -363,10 +365,12 @@ mod tests {
 
     #[test]
     fn only_a_later_split_or_merge_gives_a_key_a_later_owner() {
-        let own = Epoch { conf_ver: 3, version: 5 };
-        assert!(has_later_owner(Some(Epoch { conf_ver: 3, version: 6 }), own));
+        let (own, later) = (Epoch { conf_ver: 3, version: 5 }, Some(Epoch { conf_ver: 3, version: 6 }));
+        let replies = [DiskReply::NoCopy { applied: 0, has_other: true }, DiskReply::AlsoDamaged];
+        assert!(has_later_owner(later, own, replies[..1].iter()));
+        assert!(!has_later_owner(later, own, replies.iter()));
         for routed in [None, Some(own), Some(Epoch { conf_ver: 9, version: 4 })] {
-            assert!(!has_later_owner(routed, own), "{routed:?}");
+            assert!(!has_later_owner(routed, own, replies[..1].iter()), "{routed:?}");
         }
     }
 }
