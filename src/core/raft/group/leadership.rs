@@ -10,12 +10,11 @@ impl<M: Machine> Group<M> {
         (ReplicaId(self.raft.leader_id), self.raft.term)
     }
 
-    /// As [`Self::leadership`], for routes. The term of a campaign may be lost with its candidate, and a router that
-    /// knew it would take each leader of an earlier term for outdated. So a candidate names its last entry's term.
+    /// As [`Self::leadership`], for routes, which name only terms that had a leader. That of a campaign may be lost
+    /// with the replicas that know it, and a router would then take each leader of an earlier term for outdated.
     pub(crate) fn routed_leadership(&self) -> (ReplicaId, u64) {
         let (leader, term) = self.leadership();
-        let is_own_campaign = leader.is_none() && self.raft.vote == self.raft.id;
-        (leader, if is_own_campaign { self.log_end().0 } else { term })
+        (leader, if leader.is_none() { self.log_end().0 } else { term })
     }
 
     /// Whether this replica leads.
