@@ -135,6 +135,11 @@ impl SideCluster {
         self.state().placement.moved_at >= at
     }
 
+    /// Whether some shard was merged into one on other stores since `at`.
+    pub fn has_merged_away_since(&self, at: Duration) -> bool {
+        self.state().placement.merged_away_at >= at
+    }
+
     /// The keys that merges and raft snapshots have taken from a store since `at`.
     pub fn dropped_keys_since(&self, at: Duration) -> Vec<KeyRange> {
         let dropped = &self.state().placement.dropped_keys;

@@ -11,6 +11,8 @@ pub struct Placement {
     peers: BTreeMap<ShardId, Vec<Peer>>,
     /// The last change of these.
     pub moved_at: Duration,
+    /// The last merge into a shard on other stores.
+    pub merged_away_at: Duration,
     /// The keys that a merge or a raft snapshot has taken from a store, with the time.
     pub dropped_keys: Vec<(Duration, KeyRange)>,
     /// The keys of each replica.
@@ -30,6 +32,7 @@ impl Placement {
             }
             Fact::Merged { left, right, .. } if right.peers.iter().any(|peer| left.peer_on(peer.store).is_none()) => {
                 self.dropped_keys.push((now, right.range.clone()));
+                self.merged_away_at = now;
             }
             _ => {}
         }

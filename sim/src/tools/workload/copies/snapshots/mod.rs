@@ -28,8 +28,8 @@ pub async fn with_key(cluster: &SideCluster, rng: &mut Rng) -> Judged {
 pub async fn without_key(cluster: &SideCluster, rng: &mut Rng) -> Judged {
     let between = pick(rng, &[Between::Writes, Between::Writes, Between::Boundaries]);
     let series = Series::take(cluster, between, false, rng).await?;
-    if series.has_moves {
-        // The old and the new replicas of a shard may each have a majority, which only the key prevents.
+    if series.has_new_owners {
+        // The old and the new stores of a key may each have a majority, which only the key prevents.
         return restore::run(cluster, &series, "after-moves", rng).await;
     }
     series.put_back(cluster, Trust::Stale).await;

@@ -35,6 +35,8 @@ pub struct Series {
     pub began: Duration,
     /// Whether replicas have moved between them.
     pub has_moves: bool,
+    /// Whether keys have moved to other stores between them, with a replica or in a merge.
+    pub has_new_owners: bool,
     /// The keys that merges and raft snapshots have taken from a store between them.
     pub dropped_keys: Vec<KeyRange>,
     /// The stores that were drained between them.
@@ -89,6 +91,7 @@ impl Series {
         // A log may have a move that is applied only after its snapshot.
         client::write(cluster, 4, rng).await?;
         series.has_moves = cluster.has_moved_since(all_knew);
+        series.has_new_owners = series.has_moves || cluster.has_merged_away_since(all_knew);
         series.dropped_keys = cluster.dropped_keys_since(all_knew);
         Ok(series)
     }
