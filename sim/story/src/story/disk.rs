@@ -67,13 +67,18 @@ impl Disk {
 
     /// Flips a bit in the value of `key`, which has to be long enough for `store.values`.
     pub fn rot(&mut self, key: &[u8]) {
-        let (files, path, values) = (MemoryDisk::default(), Path::new(FILE), Path::new("/store/store.values"));
+        let files = MemoryDisk::default();
+        let path = Path::new(FILE);
+        let values = Path::new("/store/store.values");
         let open = || Engine::open_with(&files, path, &Sizes { must_checkpoint: true, ..Sizes::default() }).unwrap();
-        let (rows, row) = (rows(&self.view()), self.view().get(Table::Data, key).unwrap().expect("no such key"));
+        let rows = rows(&self.view());
+        let row = self.view().get(Table::Data, key).unwrap().expect("no such key");
         // A spare engine has an older format, in which all values are in the tree.
-        (self.engine, self.has_rotted) = (open(), true);
+        self.engine = open();
+        self.has_rotted = true;
         self.engine.allow_heads(&files, path).unwrap();
         self.replace_rows(rows);
+        // The checkpoint of this start moves the values from the journal to their file.
         self.engine = open();
         let start = files.read(values).unwrap().windows(row.len()).position(|bytes| bytes == row);
         let last = start.expect("no such value in store.values") + row.len() - 1;

@@ -198,16 +198,16 @@ impl<E: Env> Repairer<E> {
             }
             fate = fate_by(&replies, owner.applied);
             if fate == Fate::Lost {
-                let (of_peers, replies) = (replies, self.ask_refilled_stores(owner, value).await);
-                if self.repair_from(&replies, value).await? {
+                let further = self.ask_refilled_stores(owner, value).await;
+                if self.repair_from(&further, value).await? {
                     return Ok(None);
                 }
                 // The shard may have moved on to stores that this replica has not heard of.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
-                let is_superseded = fate_by(&replies, owner.applied) == Fate::Superseded
-                    || has_later_owner(routed, owner.shard.epoch, of_peers.iter().chain(&replies).flatten());
+                let is_superseded = fate_by(&further, owner.applied) == Fate::Superseded
+                    || has_later_owner(routed, owner.shard.epoch, replies.iter().chain(&further).flatten());
                 // A node that still searches, or that is silent, may have the last copy.
-                let is_undecided = replies.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
+                let is_undecided = further.iter().any(|reply| matches!(reply, None | Some(DiskReply::Report(_))));
                 // So may this one, if its disk only fails to read it.
                 let (engine, damaged) = (self.context.engine.clone(), value.clone());
                 if is_superseded {
@@ -365,7 +365,8 @@ mod tests {
 
     #[test]
     fn only_a_later_split_or_merge_gives_a_key_a_later_owner() {
-        let (own, later) = (Epoch { conf_ver: 3, version: 5 }, Some(Epoch { conf_ver: 3, version: 6 }));
+        let own = Epoch { conf_ver: 3, version: 5 };
+        let later = Some(Epoch { conf_ver: 3, version: 6 });
         let replies = [DiskReply::NoCopy { applied: 0, has_other: true }, DiskReply::AlsoDamaged];
         assert!(has_later_owner(later, own, replies[..1].iter()));
         assert!(!has_later_owner(later, own, replies.iter()));
