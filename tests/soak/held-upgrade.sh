@@ -5,7 +5,7 @@
 #   RELEASE=COMMIT   an earlier release, from 0.1.2 on
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=${RELEASE:-2002c912}
+release=${RELEASE:-2b8eb62b}
 git cat-file -e "$release^{commit}" 2>/dev/null || { echo "this checkout lacks the release $release"; exit 77; }
 # shellcheck source=tests/support/nodes.sh
 . tests/support/nodes.sh
