@@ -94,6 +94,11 @@ fn commands_of_2002c912_work() {
 }
 
 #[test]
+fn commands_of_2b8eb62b_work() {
+    replay("2b8eb62b", |_| ());
+}
+
+#[test]
 fn every_fault_profile_and_target_of_a_release_is_read() {
     for path in files("vocabulary") {
         PlanFile::read(&path).unwrap();

@@ -3,6 +3,8 @@
 
 #[path = "../../releases/28b82ad/client.rs"]
 mod client_28b82ad;
+#[path = "../../releases/2b8eb62b/client.rs"]
+mod client_2b8eb62b;
 #[path = "../../releases/819765a0/client.rs"]
 mod client_819765a0;
 #[path = "../../releases/abd7be7/client.rs"]
@@ -122,6 +124,13 @@ fn requests_commands_and_a_program_of_819765a0_work() {
 #[test]
 fn requests_and_commands_of_2002c912_work() {
     serve("2002c912", &Folder::new());
+}
+
+#[test]
+fn requests_commands_and_a_program_of_2b8eb62b_work() {
+    let folder = Folder::new();
+    let node = serve("2b8eb62b", &folder);
+    runtime().block_on(client_2b8eb62b::main(&format!("token-of-root@{}", node.plan.address())));
 }
 
 #[test]
@@ -308,4 +317,16 @@ fn an_increment_builds_on_a_backup_of_version_15_with_all_its_history() {
         expected.is_some()
     });
     within("the new cluster has the same keys", || keys(&new) == expected);
+}
+
+#[test]
+fn a_killed_cluster_of_version_16_opens_whole_with_its_keyspaces() {
+    needs_linux!();
+    open_killed_cluster("version16");
+}
+
+#[test]
+fn a_chain_of_backups_of_version_16_is_restored_whole_with_its_keyspaces() {
+    needs_linux!();
+    restore_backup("version16", |host| format!("etcd.addr = \"{host}:2479\""));
 }
