@@ -111,6 +111,29 @@ fn every_fault_profile_and_target_of_a_release_is_read() {
     }
 }
 
+fn plan_aimed_at(probe: &str) -> Result<PlanFile, String> {
+    let fault = format!("{{ at = '1s', fault = 'at-probe', probe = {probe:?}, patience = '200ms' }}");
+    PlanFile::parse(&format!("heal-at = '2s'\nknobs = {{ nodes = 3, clients = 1 }}\nfault = [{fault}]"))
+}
+
+#[test]
+fn a_plan_may_name_each_probe_of_a_release() {
+    let lists = fs::read_dir(RELEASES).unwrap().map(|release| release.unwrap().path().join("probes.txt"));
+    let names = String::from_iter(lists.filter(|list| list.exists()).map(|list| fs::read_to_string(list).unwrap()));
+    assert!(!names.is_empty());
+    let refused = Vec::from_iter(names.lines().filter(|name| !name.starts_with('#') && plan_aimed_at(name).is_err()));
+    assert!(refused.is_empty(), "add these probes to RETIRED in sim/src/fault/at_probe.rs: {refused:#?}");
+    assert!(plan_aimed_at("no release has this probe").is_err());
+}
+
+#[test]
+fn a_plan_with_a_retired_probe_passes() {
+    let PlanFile { knobs, plan, .. } =
+        plan_aimed_at("rows are read from the disk before their input reaches the store").unwrap();
+    let report = run(Options::of_plan(knobs, plan));
+    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+}
+
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn plans_of_each_release_pass() {
