@@ -1,6 +1,6 @@
 //! The chores of a running cluster: a dead machine is replaced, credentials change, and a secure cluster is watched.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use matrixkv::{
     client::Client,
@@ -12,7 +12,7 @@ use crate::{
     keyspaces::{put, with_etcd},
     members::three,
     security::{self, cert, matrixkv, section},
-    support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, within},
+    support::{Answer, Folder, Line, Node, Plan, asked, ctl, done, next_host, single, wait, within},
     users::add,
 };
 
@@ -148,8 +148,11 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
     within("it has a user", || security::ctl(&node, &dir, "alice", &["user", "add", "root", "--role", "admin"]).0);
     let place = folder.0.join("backup").display().to_string();
     for command in [&["settled"][..], &["backup", &place], &["restored"], &["drain", &host], &["upgrade", "--finish"]] {
-        let (is_done, printed) = security::ctl(&node, &dir, "alice", &[&["--token", "wrong"], command].concat());
-        assert!(!is_done && printed.contains("401") && !printed.contains("waiting"), "{command:?}: {printed}");
+        // `settled` waits for a node to learn of a new token, which the next test shows.
+        if command != ["settled"] {
+            let (is_done, printed) = security::ctl(&node, &dir, "alice", &[&["--token", "wrong"], command].concat());
+            assert!(!is_done && printed.contains("401") && !printed.contains("waiting"), "{command:?}: {printed}");
+        }
         let (is_done, printed) = security::ctl(&node, &elsewhere, "alice", command);
         assert!(
             !is_done && printed.contains("unknown authority") && !printed.contains("waiting"),
@@ -158,6 +161,33 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
         let plain = matrixkv(&[&["ctl", "--node", &node.plan.address()], command].concat());
         assert!(String::from_utf8_lossy(&plain.stderr).contains("speaks TLS"), "{command:?}: {plain:?}");
     }
+}
+
+#[test]
+fn settled_waits_for_a_node_that_lacks_a_new_user_and_gives_up_on_a_wrong_token() {
+    needs_linux!();
+    let folder = Folder::new();
+    let mut nodes = three(&folder);
+    let admin = add(None, &nodes[0], &["root", "--role", "admin"]);
+    within("the last node has users", || nodes[2].get("k").status == 401);
+    let behind = nodes.pop().unwrap().stop();
+    let token = add(Some(&admin), &nodes[0], &["deploy", "--role", "admin"]);
+    let others: Vec<_> = nodes.into_iter().map(Node::kill).collect();
+    let behind = behind.start();
+    within("it goes by its old users", || by(&token, &behind, &["status"]).2.contains("401"));
+
+    let settled = |token: &str, name: &str| {
+        let mut ctl = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+        ctl.args(["ctl", "--node", &behind.plan.address(), "--token", token]);
+        ctl.args(["settled", "--calm", "0", "--even", "100", "--wait", "50"]);
+        ctl.stderr(fs::File::create(folder.0.join(name)).unwrap()).spawn().unwrap()
+    };
+    let said = |name: &str| fs::read_to_string(folder.0.join(name)).unwrap();
+    let (mut new, mut wrong) = (settled(&token, "new"), settled("wrong", "wrong"));
+    within("it names the refusal", || said("new").contains("401"));
+    let _others: Vec<_> = others.iter().map(Plan::start).collect();
+    assert_eq!([wait(&mut new).code(), wait(&mut wrong).code()], [Some(0), Some(1)], "{}", said("new"));
+    assert!(said("wrong").contains("401") && !said("wrong").contains("not settled after"), "{}", said("wrong"));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{
     goal::{Asker, Goal, Store},
     print_done, reason,
     show::json,
-    waiting::{Progress, Unseen},
+    waiting::{Denials, Progress, Unseen},
 };
 use crate::{
     api::{
@@ -227,8 +227,11 @@ impl<E: Env> Asker<'_, E> {
     async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, delivery: Delivery) -> Looked {
         let mut failures = 0;
         let mut progress = Progress::new(began);
+        let mut denials = Denials::default();
         loop {
-            let why = match self.reached(goal).await {
+            let reached = self.reached(goal).await;
+            let is_final = denials.are_final(self.env, self.nodes, reached.as_ref().err()).await;
+            let why = match reached {
                 Ok(None) => {
                     print_line!("{goal}");
                     return Looked::End(End::Done);
@@ -264,10 +267,12 @@ impl<E: Env> Asker<'_, E> {
                         },
                     }
                 }
-                Err(Unseen { why, is_final: true }) => {
+                Err(Unseen { why, .. }) if is_final => {
                     eprintln!("matrixkv: the command may take effect, but its progress cannot be seen: {why}");
                     return Looked::End(End::Unknown);
                 }
+                // As failures, these would end the wait before the node can know the token.
+                Err(Unseen { why, is_denied: true }) => why,
                 Err(Unseen { why, .. }) => {
                     if let Some(shard) = goal.shard()
                         && self.is_gone(shard).await

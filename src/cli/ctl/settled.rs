@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{
     End,
     operate::refused,
-    waiting::{Progress, Unseen, look as get},
+    waiting::{Denials, Progress, Unseen, look as get},
 };
 use crate::{
     api::{
@@ -67,10 +67,13 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
     let began = env.now();
     let mut progress = Progress::new(began);
     let mut calm = None;
+    let mut denials = Denials::default();
     loop {
         let now = env.now();
-        let wrong = match look(env, nodes, demand).await {
-            Err(Unseen { why, is_final: true }) => return refused(&why),
+        let looked = look(env, nodes, demand).await;
+        let is_final = denials.are_final(env, nodes, looked.as_ref().err()).await;
+        let wrong = match looked {
+            Err(Unseen { why, .. }) if is_final => return refused(&why),
             Ok(Look { wrong: Some(why), .. }) | Err(Unseen { why, .. }) => Some(why),
             Ok(look) => {
                 let calm = calm.get_or_insert(Calm { since: now, begun: look.begun, shards: look.shards });
