@@ -17,6 +17,17 @@ fn value(node: &Node, name: &str) -> Option<f64> {
     line.map(|value| value.parse().unwrap())
 }
 
+/// The parser of `promtool check metrics` knows only the text format 0.0.4, and drops the page for any other type.
+#[test]
+fn each_metric_has_a_type_of_the_older_text_format() {
+    let folder = Folder::new();
+    let text = metrics(&single(&folder, ""));
+    for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
+        assert!(matches!(line.rsplit(' ').next(), Some("counter" | "gauge" | "histogram" | "summary")), "{line}");
+    }
+    assert!(text.lines().any(|line| line.starts_with("matrixkv_build_info{version=") && line.ends_with("} 1")));
+}
+
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn metrics_show_what_a_node_does() {

@@ -10,7 +10,7 @@ use std::{
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::{Registry, Unit},
 };
 
@@ -62,7 +62,10 @@ impl ProcessGauges {
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("cluster_version", ClusterVersion::BUILD.0.to_string()),
         ];
-        own.register("build", "The release of this node, and the newest versions that it knows", Info::new(build));
+        // The type `info` exists only in OpenMetrics, and a parser of Prometheus' text format drops the whole page for it.
+        let info = Family::<_, Gauge>::default();
+        info.get_or_create(&build).set(1);
+        own.register("build_info", "The release of this node, and the newest versions that it knows", info);
         own.register("requests_in_flight", "Requests of clients under way", self.in_flight.clone());
         own.register_with_unit("memory_limit", "limits.memory-max", Unit::Bytes, self.memory_limit.clone());
         let expiry = "When the first certificate of this node's chain expires; zero without TLS";
