@@ -3,7 +3,11 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use crate::{edn::Edn, source::exact_time};
+use crate::{
+    edn::Edn,
+    history::EventType,
+    source::{event_type, exact_time},
+};
 
 /// Without times, clients that never take turns are suspect if they have this many events on average.
 const EVENTS_OF_A_LOG: usize = 20;
@@ -12,12 +16,14 @@ const EVENTS_OF_A_LOG: usize = 20;
 #[derive(Default)]
 pub struct Joined {
     events: usize,
-    /// The number of each client's first event.
-    first_events: BTreeMap<u64, usize>,
+    /// The number of each client's first event, and of its latest one.
+    turns: BTreeMap<u64, RangeInclusive<usize>>,
     /// The time of each client's first event, and of its latest one.
     spans: BTreeMap<u64, RangeInclusive<i128>>,
-    /// Whether a client's time falls back over most of its log, as when two recorders use one process number.
-    pub has_shared_number: bool,
+    /// The last time that a client's time has fallen back over most of its log.
+    restart: Option<Restart>,
+    /// The number of the last event at which time has gone back.
+    last_step: usize,
     last_client: Option<u64>,
     last_time: Option<i128>,
     /// Whether a client has come back after the event of another.
@@ -28,21 +34,33 @@ pub struct Joined {
     seams: Vec<(usize, usize)>,
 }
 
+/// A client that begins again at an earlier time: another recorder has used its number, or the clock was set back.
+#[derive(Clone, Copy)]
+struct Restart {
+    client: u64,
+    /// The number of the event at which the time of the file has gone back.
+    step: usize,
+}
+
 impl Joined {
     pub fn observe(&mut self, client: u64, line: usize, event: &Edn) {
         self.events += 1;
         if let Some(time) = exact_time(event) {
+            if self.last_time.replace(time) > Some(time) {
+                self.goes_back.get_or_insert(line);
+                self.seams.push((self.events, line));
+                self.last_step = self.events;
+            }
             let span = self.spans.entry(client).or_insert(time..=time);
-            self.has_shared_number |= span.start() < span.end() && time < span.start().midpoint(*span.end());
+            let falls_far = span.start() < span.end() && time < span.start().midpoint(*span.end());
+            // No log begins with an answer.
+            if falls_far && event_type(event) == EventType::Invoke {
+                self.restart = Some(Restart { client, step: self.last_step });
+            }
             *span = *span.start()..=time;
         }
-        if let Some(time) = exact_time(event)
-            && self.last_time.replace(time) > Some(time)
-        {
-            self.goes_back.get_or_insert(line);
-            self.seams.push((self.events, line));
-        }
-        let first = *self.first_events.entry(client).or_insert(self.events);
+        let first = self.turns.get(&client).map_or(self.events, |turns| *turns.start());
+        self.turns.insert(client, first..=self.events);
         self.seams.truncate(self.seams.partition_point(|(seam, _)| *seam <= first));
         self.is_interleaved |= self.last_client.replace(client) != Some(client) && first < self.events;
     }
@@ -50,6 +68,13 @@ impl Joined {
     /// Whether one log ends and another begins. In a single log time may go back too, since its threads race.
     pub fn has_seam(&self) -> bool {
         !self.seams.is_empty()
+    }
+
+    /// Whether two recorders seem to have used one process number. If another client takes turns with that process both
+    /// before and after time goes back, the file is one log, whose clock was set back.
+    pub fn has_shared_number(&self) -> bool {
+        let Some(Restart { client, step }) = self.restart else { return false };
+        !self.turns.iter().any(|(other, turns)| *other != client && *turns.start() < step && step <= *turns.end())
     }
 
     /// The sign that logs were joined, with the remedy.
@@ -61,7 +86,7 @@ impl Joined {
                 line + 1
             ));
         }
-        let clients = self.first_events.len();
+        let clients = self.turns.len();
         let is_in_blocks = clients > 1 && !self.is_interleaved && self.events >= clients * EVENTS_OF_A_LOG;
         (is_in_blocks && self.last_time.is_none()).then(|| {
             "Each client ends before the next begins; if the logs of several clients were joined, record times and \

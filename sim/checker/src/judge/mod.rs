@@ -89,8 +89,9 @@ fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
     }
     let report = draft.finish(name, model, &survey);
     // Such logs cannot be sorted, and in their present order they may hide a stale read.
-    if survey.joined.has_shared_number && report.status == Status::Valid {
-        sort_by_time(text).map_err(|error| with_warning(error.to_string()))?;
+    if survey.joined.has_shared_number() && report.status == Status::Valid {
+        sort_by_time(text)
+            .map_err(|error| format!("{error}. If this is one log, and its clock was set back, remove the times"))?;
     }
     if survey.joined.has_seam() && judge_by_time(name, text, options).is_ok_and(|other| other.status != report.status) {
         return Err(with_warning("the lines and the times of the events lead to different verdicts".into()));

@@ -604,3 +604,22 @@ fn joined_logs_with_one_process_number_hide_no_stale_read() {
     let stale = joined("1 :write 1 | 0 :read nil", |n| n.to_string());
     assert_text(&stale.replace(":process 1", ":process 0"), Unreadable, "give each client a number of its own");
 }
+
+#[test]
+fn clients_that_take_turns_are_one_log_although_its_clock_is_set_back() {
+    let steps = "0 :write 1 | 1 :read nil > 1 | 0 :write 2 | 1 :read nil > 2 | 0 :write 3 | 1 :read nil > 3";
+    let set_back_at = |steps: &str, step: usize| {
+        let event = |(number, line): (usize, &str)| {
+            let [process, kind, f, value] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let time = if number < step { 100 + number } else { number };
+            format!("{{:process {process}, :type {kind}, :f {f}, :value {value}, :time {time}}}\n")
+        };
+        history(steps).lines().enumerate().map(event).collect::<String>()
+    };
+    for step in [4, 5, 6, 7, 8, 9, 11] {
+        assert_text(&set_back_at(steps, step), Valid, "time goes back");
+    }
+    assert_text(&set_back_at(&steps.replace("> 3", "> 2"), 4), Violation, "time goes back");
+    // The client 1 has ended before the number 0 begins again.
+    assert_text(&set_back_at("0 :write 1 | 1 :write 2 | 0 :read nil > 2", 4), Unreadable, "remove the times");
+}
