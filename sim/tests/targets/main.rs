@@ -35,6 +35,17 @@ const REFUSES: &str = r#"while read -r line; do
     case $line in *'"get"'*) echo '{"done":true}' ;; *) echo '{"done":false}' ;; esac
 done"#;
 
+/// A client script that keeps each key in a file, and refuses `cas` and `delete`.
+const FILES_WITHOUT_CAS: &str = r#"while read -r line; do
+    key=${line#*'"key":"'} value=${line#*'"value":'}
+    key=${key%%'"'*} value=${value%%[,\}]*}
+    case $line in
+    *'"get"'*) { read -r value <"$key"; } 2>/dev/null || value=null; echo "{\"done\":true,\"value\":$value}" ;;
+    *'"set"'*) echo "$value" >"$key.$$"; mv "$key.$$" "$key"; echo '{"done":true}' ;;
+    *) echo '{"done":false}' ;;
+    esac
+done"#;
+
 /// A folder for one test.
 fn folder(name: &str) -> PathBuf {
     let folder = std::env::temp_dir().join(format!("matrixkv-targets-{}-{name}", std::process::id()));
@@ -133,6 +144,12 @@ fn an_answer_that_cannot_be_understood_is_no_verdict() {
 fn a_store_that_refuses_all_writes_is_not_called_linearizable() {
     let why = error("refuses", &format!("ready-within = '5s'\n{}", client(REFUSES)));
     assert!(why.contains("only 0 writes were done"), "{why}");
+}
+
+#[test]
+fn a_program_that_refuses_each_cas_is_told_how_to_leave_it_out() {
+    let why = error("lacks-cas", &client(FILES_WITHOUT_CAS));
+    assert!(why.contains("calls of cas worked") && why.contains(r#"`without = ["cas"]`"#), "{why}");
 }
 
 /// The number that a node writes into this file when it starts.

@@ -63,7 +63,7 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Finished, 
         cluster.record().violation(Invariant::Program, cluster.now(), message);
     }
     let never_worked = lock(&traffic).never_worked();
-    Ok(Finished::new(report(&cluster, options), never_worked))
+    Ok(Finished::new(report(&cluster, options), never_worked, ""))
 }
 
 /// The exit status of the command, unless the run is interrupted.

@@ -41,6 +41,7 @@ use crate::{
     check::Invariant,
     cluster::Cluster,
     fault::Breakable,
+    foreign::Protocol,
     interrupt,
     knobs::Knobs,
     plan::Plan,
@@ -54,6 +55,10 @@ pub use self::{
     places::{nested_cargo, server},
     software::{Server, Software},
 };
+
+/// A client's program can only refuse a function that its store lacks, which looks like a store that is broken.
+const WITHOUT_HINT: &str =
+    r#"; if the store lacks cas or delete, say so beside `command` in the target file, as in `without = ["cas"]`"#;
 
 /// The options of a run.
 pub struct Options {
@@ -83,11 +88,12 @@ pub struct Finished {
 }
 
 impl Finished {
-    fn new(mut report: Report, never_worked: Option<String>) -> Self {
+    /// `hint` follows the name of a function that never worked.
+    fn new(mut report: Report, never_worked: Option<String>, hint: &str) -> Self {
         let why = if interrupt::is_interrupted() {
             Some("the run was interrupted, and no violation was found until then".to_owned())
         } else {
-            never_worked.map(|why| format!("{why}, so the run shows too little"))
+            never_worked.map(|why| format!("{why}, so the run shows too little{hint}"))
         };
         let no_verdict = why.filter(|_| report.verdict() != Verdict::Failed).map(|why| format!("undecided: {why}"));
         report.undecided = report.undecided.or(no_verdict.clone());
@@ -135,7 +141,8 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     }
     let refused_cas = || cas_refused_in_vain(&operations(&report.recorded.as_ref()?.history).ok()?);
     let never_worked = report.counters.never_worked().or_else(refused_cas);
-    Ok(Finished::new(report, never_worked))
+    let has_program = cluster.foreign().is_some_and(|store| matches!(store.file.client, Protocol::Program { .. }));
+    Ok(Finished::new(report, never_worked, if has_program { WITHOUT_HINT } else { "" }))
 }
 
 /// Takes `course` with the processes of `options`. No process and no task is left then, so the record is complete.
