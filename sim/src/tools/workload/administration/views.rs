@@ -272,11 +272,18 @@ impl Look<'_> {
     }
 
     fn users(&self, view: &Value) -> Judged {
-        let is_plain =
-            |user: &Value| user.as_object().is_some_and(|user| user.keys().all(|key| !key.contains("token")));
-        demand(view["users"].is_array() && elements(&view["users"]).iter().all(is_plain), "a token is shown")?;
+        demand(view["users"].is_array() && elements(&view["users"]).iter().all(hides_tokens), "a token may be shown")?;
         demand(self.world.knobs().has_users || elements(&view["users"]).is_empty(), "no user was added")
     }
+}
+
+/// Whether the only texts and lists of `user` are its name and its rights. A number or a flag has no room for a token or
+/// its hash, whatever the field is called.
+fn hides_tokens(user: &Value) -> bool {
+    let is_harmless = |(field, value): (&String, &Value)| {
+        value.is_number() || value.is_boolean() || ["name", "role", "read", "write", "keyspace"].contains(&&**field)
+    };
+    user.as_object().is_some_and(|user| user.iter().all(is_harmless))
 }
 
 fn status(view: &Value) -> Judged {
@@ -294,4 +301,30 @@ fn metrics(text: &str) -> Judged {
         |line: &str| line.rsplit_once(' ').is_some_and(|(_, value)| value.parse::<f64>().is_ok_and(|n| n >= 0.0));
     demand(text.contains("matrixkv_requests_in_flight") && text.ends_with("# EOF\n"), "the metrics are not complete")?;
     samples.try_for_each(|line| demand(is_sample(line), &format!("{line:?} is no sample")))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::api::users::{Role, User};
+
+    use super::*;
+
+    #[test]
+    fn a_user_may_show_each_of_its_fields_and_no_hash() {
+        let user = json!(User {
+            name: "ann".into(),
+            role: Role::Client,
+            read: vec!["a".into()],
+            write: vec!["b".into()],
+            keyspace: Some("ben".into()),
+            backup: true,
+            old_tokens_end: Some(1),
+        });
+        assert!(hides_tokens(&user));
+        for (field, secret) in [("token-sha256", json!("ab")), ("old-tokens", json!([[1, 2]])), ("hash", json!("ab"))] {
+            let mut user = user.clone();
+            user[field] = secret;
+            assert!(!hides_tokens(&user), "{field}");
+        }
+    }
 }
