@@ -118,7 +118,9 @@ impl Drop for Holder {
 /// `ctl lock` with a script, which runs in `folder`. It cannot write its messages.
 fn hold(node: &Node, folder: &Folder, ttl: &str, script: &str) -> Holder {
     let arguments = ["ctl", "--node", &node.plan.address(), "lock", "job", "--ttl", ttl, "--", "sh", "-c", script];
-    let (mut ctl, full) = (Command::new(env!("CARGO_BIN_EXE_matrixkv")), fs::File::create("/dev/full").unwrap());
+    let (mut ctl, full) = (Command::new("env"), fs::File::create("/dev/full").unwrap());
+    // `ctl` and its script keep ignoring a signal that the test has inherited as ignored, such as SIGHUP under `nohup`.
+    ctl.args(["--default-signal", env!("CARGO_BIN_EXE_matrixkv")]);
     Holder(ctl.args(arguments).current_dir(&folder.0).stderr(full).spawn().unwrap())
 }
 
