@@ -80,6 +80,34 @@ fn peers_found_one_cluster_and_write_once_it_is_replicated() {
     within("it is in the old cluster", || asked(&first, "/prophet")["cluster-id"] == cluster);
 }
 
+/// A cluster has grown from one node, which has kept its first list.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn a_founder_that_lists_only_itself_returns_to_its_cluster() {
+    needs_linux!();
+    let (folder, hosts) = (Folder::new(), hosts::<3>());
+    let [first] = started(&folder, hosts.first_chunk().unwrap(), &hosts[..1], &[]);
+    let others: [Node; 2] = started(&folder, hosts.last_chunk().unwrap(), &hosts, &[]);
+    within("all vote", || count(&first, "/prophet", r#""voter":true"#) == 3);
+    within("each has a replica", || count(&first, "/shards", r#""learner":false"#) >= 3);
+    within("it is written", || first.writes("k", "v"));
+
+    // It has lost its disk, and starts before the others.
+    let (first, others) = (first.kill(), others.map(Node::kill));
+    fs::remove_dir_all(first.data()).unwrap();
+    let mut founder = first.start();
+    founder.wait_until_ready();
+    let _others = others.each_ref().map(Plan::start);
+    let log = founder.ends_with(1);
+    assert!(log.contains("holds a second cluster") && log.contains("or in `peers`"), "{log}");
+
+    // It starts beside them, and waits long enough for their call.
+    fs::remove_dir_all(first.data()).unwrap();
+    let mut returned = plan(&folder, &hosts[0], &hosts[..1], &["MATRIXKV_PROPHET_FOUNDING_WAIT=1h"]).start();
+    returned.wait_until_ready();
+    within("it has the key", || returned.reads("k", "v"));
+}
+
 #[test]
 fn peers_with_different_lists_found_nothing() {
     needs_linux!();

@@ -99,14 +99,14 @@ pub(in crate::node) fn ignored(name: &str, why: Ignored) -> String {
 
 /// The remedy of a refusal is an empty folder, with which the first member would found a cluster of its own.
 pub(in crate::node) fn warn_of_founding(config: &Config, error: NodeError) -> NodeError {
+    // Other `peers` imply a `join`.
     let would_found = config.prophet.prophet_node
-        && config.peers.is_empty()
         && config.join_addresses().is_empty()
         && config.prophet.embed_etcd.initial_cluster_state != "existing";
     let warn = |why: String| {
         format!(
-            "{why}. Before this node starts with an empty folder, name a running member of its cluster in `join`. \
-             Otherwise it may found a second cluster"
+            "{why}. Before this node starts with an empty folder, name a running member of its cluster in `join`, or in \
+             `peers` if that is set. Otherwise it may found a second cluster"
         )
     };
     match error {

@@ -17,7 +17,7 @@ use crate::{
         context::Context,
         damage::disk_requests::DiskRequests,
         driver::mailbox::{ProphetMailbox, ReplyTo, StoreMailbox},
-        join::{moves, peers::Peers},
+        join::{moves, peer_list::has_other_peers, peers::Peers},
         monitor::{checkup::Checkups, sampler},
         store_tasks::{addresses, ranges, transactions, users::Users},
     },
@@ -109,8 +109,8 @@ impl<E: Env> Dispatcher<E> {
             NetworkEvent::Refused { peer, address, channels, why } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, why, "a connection was refused");
-                // A node with `peers` is not ready beside other clusters, and must go on for a backup of its keys.
-                let may_end = channels == [Channel::Member] && self.context.config.peers.is_empty();
+                // A node with other `peers` is not ready beside other clusters, and must go on for a backup of its keys.
+                let may_end = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_end && self.may_be_second_cluster()) {
                     self.context.network.overhear(peer.cluster);
                 }

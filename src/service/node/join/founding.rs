@@ -49,72 +49,75 @@ enum Attempt {
 }
 
 impl<E: Env> ProphetTask<E> {
-    /// Joins a cluster or founds one.
+    /// Joins a cluster or founds one. A node with other `peers` decides by the rule of [`peer_list`].
     pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
-        let members = self.context.config.join_addresses();
-        if !self.context.config.peers.is_empty() {
-            return self.enter_with_peers(engine, inbox, members).await;
-        }
-        if !members.is_empty() {
-            return self.join(engine, inbox, members).await;
-        }
-        match self.listen(inbox).await? {
-            Some(member) => {
-                probe!(Founding, "a founder with an empty folder returns to the cluster that calls it");
-                log::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
-                self.join(engine, inbox, vec![member]).await
-            }
-            None => self.found(engine).await,
-        }
-    }
-
-    /// As [`Self::enter`], by the rule of [`peer_list`].
-    async fn enter_with_peers(
-        &self,
-        engine: &Engine,
-        inbox: &mut Inbox<Input>,
-        mut members: Vec<String>,
-    ) -> Result<(), NodeError> {
         let Context { env, config, .. } = &*self.context;
         let (began, mut logged) = (env.now(), String::new());
-        // Without peers that answer, a call from a member still shows where the cluster is.
-        let mut is_called = false;
+        let mut members = config.join_addresses();
         let mut rounds = peer_list::Rounds::new();
+        // A call decides for good. Prophet removes a lost member before its node can join, and that ends the calls.
+        let mut is_called = false;
         loop {
-            let answers = rounds.ask(&self.context).await;
-            let why = match peer_list::judge(config.host.as_deref().unwrap_or_default(), &config.peers, &answers) {
-                Verdict::Wait(why) if !is_called => why,
-                Verdict::Found if !is_called => match self.obstacle_to_founding(env.now().since(began))? {
+            let verdict = if peer_list::has_other_peers(config) && !is_called {
+                let answers = rounds.ask(&self.context).await;
+                peer_list::judge(config.host.as_deref().unwrap_or_default(), &config.peers, &answers)
+            } else if members.is_empty() {
+                Verdict::Found
+            } else {
+                Verdict::Join
+            };
+            let waited = env.now().since(began);
+            let why = match verdict {
+                Verdict::Wait(why) => why,
+                Verdict::Found => match self.obstacle_to_founding(waited)? {
                     Some(why) => why,
                     None => return self.found(engine).await,
                 },
-                _ => match self.try_to_join(engine, &mut members).await? {
+                Verdict::Join => match self.try_to_join(engine, &mut members).await? {
                     Attempt::Joined => return Ok(()),
                     Attempt::Later(why) => why,
                     Attempt::Refused { address, why } => return Err(refused(&address, &why)),
                 },
             };
             self.report_wait(why, &mut logged);
-            is_called = self.listen_for_members(inbox, &mut members).await?;
+            if !members.is_empty() {
+                is_called |= self.listen_for_members(inbox, &mut members).await?;
+                continue;
+            }
+            // This node has nobody to ask, so it listens for the rest of `founding-wait` in one piece.
+            let rest = config.prophet.founding_wait.saturating_sub(waited);
+            if let Some(member) = self.next_caller(inbox, if rest.is_zero() { JOIN_PAUSE } else { rest }).await? {
+                probe!(Founding, "a founder with an empty folder returns to the cluster that calls it");
+                log::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
+                members.push(member);
+            }
         }
     }
 
-    /// The reason not to found a cluster although no peer has one. This node has been looking for `waited`.
+    /// The reason not to found a cluster although this node knows of none to join. It has been looking for `waited`.
     fn obstacle_to_founding(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
+        let wait = config.prophet.founding_wait;
+        let contact = *self.contact.borrow();
+        planted!(FoundTwice, let contact = None);
+        // A new cluster would answer that the keys of the old one are missing.
         Ok(if DamagedFiles::new(&self.context.env, config).has_files_aside()? {
-            Some("it has set damaged files aside, and no peer has the cluster, see docs/disasters.md".into())
+            Some("it has set damaged files aside, and waits for its old cluster, see docs/disasters.md".into())
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
-            Some("no peer has a cluster, and initial-cluster-state = \"existing\" forbids to found one".into())
-        } else if let Some(store) = *self.contact.borrow() {
+            Some("it waits for its old cluster, since initial-cluster-state = \"existing\" forbids to found one".into())
+        } else if let Some(store) = contact {
+            // Other peers may still return with the cluster. Without any, the configuration must name a member.
+            if !peer_list::has_other_peers(config) && waited >= wait + wait.max(CALL_MARGIN) {
+                return Err(refuse_to_found(&store));
+            }
             Some(format!(
-                "no peer has a cluster, but a store of {} still calls this node, so none is founded. Bring the members' \
-                 folders back, see docs/disasters.md; for a new cluster stop that store and restart this node",
+                "it knows no member of a cluster, but a store of {} still calls this node, so none is founded. Bring the \
+                 members' folders back, see docs/disasters.md; for a new cluster stop that store and restart this node",
                 store.cluster
             ))
         } else {
-            // The stores of a cluster whose members have all lost their folders call within this time.
-            (waited < config.prophet.founding_wait).then(|| "it is about to found a new cluster".into())
+            // The members and the stores of an old cluster call within this time.
+            (waited < wait).then(|| "it is about to found a new cluster".into())
         })
     }
 
@@ -124,41 +127,6 @@ impl<E: Env> ProphetTask<E> {
             log::info!(why, "not a member of Prophet yet");
             self.context.status().explain_wait(&why);
             *logged = why;
-        }
-    }
-
-    /// Waits for a call from a running cluster, and gives the caller's address. `None` if this node must found a
-    /// cluster.
-    async fn listen(&self, inbox: &mut Inbox<Input>) -> Result<Option<String>, NodeError> {
-        // A new cluster would answer that the keys of the old one are missing.
-        let has_had_cluster = DamagedFiles::new(&self.context.env, &self.context.config).has_files_aside()?;
-        let may_found = !has_had_cluster && self.context.config.prophet.embed_etcd.initial_cluster_state != "existing";
-        let mut wait = self.context.config.prophet.founding_wait;
-        if has_had_cluster {
-            log::warn!("the damaged files of this node are set aside: it waits for its cluster to call");
-            wait = wait.max(CALL_MARGIN);
-        } else if !may_found {
-            log::warn!(
-                "prophet.embed-etcd.initial-cluster-state = \"existing\": this node founds no cluster, and waits for its \
-                 old one to call"
-            );
-        }
-        let mut is_contacted = false;
-        loop {
-            if let Some(member) = self.next_caller(inbox, wait).await? {
-                return Ok(Some(member));
-            }
-            let contact = *self.contact.borrow();
-            planted!(FoundTwice, let contact = None);
-            match contact {
-                _ if !may_found => {}
-                None => return Ok(None),
-                Some(_) if !is_contacted => {
-                    is_contacted = true;
-                    wait = wait.max(CALL_MARGIN);
-                }
-                Some(peer) => return Err(refuse_to_found(&peer)),
-            }
         }
     }
 
@@ -205,20 +173,7 @@ impl<E: Env> ProphetTask<E> {
         self.become_member(cluster, founder.id).await
     }
 
-    /// Asks `members`, and all that call meanwhile, until one takes this node in.
-    async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
-        let mut logged = String::new();
-        loop {
-            match self.try_to_join(engine, &mut members).await? {
-                Attempt::Joined => return Ok(()),
-                Attempt::Later(why) => self.report_wait(why, &mut logged),
-                Attempt::Refused { address, why } => return Err(refused(&address, &why)),
-            }
-            self.listen_for_members(inbox, &mut members).await?;
-        }
-    }
-
-    /// As [`Self::join`], for a member that was replaced. Its store serves meanwhile, so no refusal ends the node. False if
+    /// Joins again after this member was replaced. Its store serves meanwhile, so no refusal ends the node. False if
     /// an administrator has removed the member since.
     pub(super) async fn join_again(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<bool, NodeError> {
         probe!(Membership, "a member of Prophet that was replaced joins again");
@@ -320,7 +275,8 @@ fn refused(address: &str, why: &str) -> NodeError {
 fn refuse_to_found(peer: &Identity) -> NodeError {
     NodeError::Identity(format!(
         "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
-         beside it is refused. Name a member of that cluster in `join`; if a new cluster is wanted, give it other addresses",
+         beside it is refused. Name a member of that cluster in `join`, or in `peers` if that is set; if a new cluster is \
+         wanted, give it other addresses",
         peer.node, peer.cluster
     ))
 }

@@ -32,6 +32,12 @@ pub(super) enum Verdict {
     Wait(String),
 }
 
+/// Whether `peers` names another host than this node's. A list without one cannot show where a cluster is, so it counts
+/// as no list.
+pub(in crate::node) fn has_other_peers(config: &Config) -> bool {
+    config.peers.iter().any(|peer| Some(peer) != config.host.as_ref())
+}
+
 /// This node's own answer. `had_cluster` says whether it has set damaged files aside.
 pub(in crate::node) fn standing<E: Env>(context: &Context<E>, had_cluster: bool) -> Standing {
     let Config { host, peers, .. } = &context.config;
