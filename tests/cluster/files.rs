@@ -72,6 +72,16 @@ fn saved_files_are_loaded(node: &Node) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(1) && stderr.contains("line 2") && stderr.contains("UTF-8"), "{stderr}");
     assert!(node.has_nothing_at("a"), "a bad file writes nothing");
+    for command in ["load", "verify"] {
+        let cut = b"# matrixkv rows\na\t1\nb\t25";
+        let output = fed(Command::new(MATRIXKV).args(["ctl", "--node", &node.plan.host, command, "-"]), cut);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(1) && stderr.contains("input:3: the last line has no line end"),
+            "{stderr}"
+        );
+    }
+    assert!(node.has_nothing_at("b"), "a file that is cut off writes nothing");
 }
 
 fn a_deletion_goes_beyond_its_count(node: &Node) {

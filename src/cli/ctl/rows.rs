@@ -3,7 +3,9 @@
 //! Invariants:
 //! - a file whose first row has a TAB is read literally, unless an option or the header of escaped rows says otherwise.
 //!   A form that looks like a mistake there gets a warning, since it may be meant;
-//! - the whole file is read before a key is written, so a file with a bad line writes nothing.
+//! - the whole file is read before a key is written, so a file with a bad line writes nothing;
+//! - a file with escaped rows comes from our own tools, which end each line. If its last line has no end, the file was cut
+//!   off, and is refused (test `an_export_that_is_cut_off_gives_no_shortened_value`).
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +17,8 @@ use clap::{Args, ValueEnum};
 
 use super::csv::{self, Record};
 use crate::{
-    backup::{INCREMENT, PairReader, Pairs},
+    backup::{END_OF_ESCAPES, INCREMENT, PairReader, Pairs},
+    http::rows::FIRST_LINE,
     text::{self, MARK},
 };
 
@@ -35,6 +38,11 @@ const QUOTES: &str = "the quotes are kept; --format csv removes those of a sprea
 const MORE_COLUMNS: &str = "a further TAB and all behind it are part of the value; --format tsv accepts that";
 const LONE_CR: &str = "a CR is part of this row, since the file's line ends are LF; --format tsv accepts that";
 const SPACES: &str = "the spaces beside the separator are part of the key or the value; --format csv accepts that";
+const UNCLOSED: &str = "the escaped rows that begin here have no closing line, so the file may have been cut off";
+
+/// The remedy for a file that was cut off within a line.
+const WHOLE_LINES: &str =
+    "load or verify the whole lines, remove the last one, as in `sed '$d' FILE | matrixkv ctl load -`";
 
 /// A file of rows and its layout.
 #[derive(Clone, Debug, Default, Args)]
@@ -96,11 +104,18 @@ impl RowsFile {
         let unreadable = |error| format!("{}: {error}", self.name());
         let mut rows = Rows::new(self);
         for (place, piece) in text::lines(input).map_err(unreadable)?.enumerate() {
-            let piece = piece.map_err(unreadable)?;
+            // A cut within a character leaves bytes that are no text.
+            let piece = piece.map_err(|error| match rows.has_escaped_rows {
+                true => format!("{}. Or it was cut off in that line: to {WHOLE_LINES}", unreadable(error)),
+                false => unreadable(error),
+            })?;
             rows.piece(&piece, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
         }
         if rows.record.is_open() {
             return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
+        }
+        if let Some(line) = rows.unclosed_header {
+            rows.doubts.insert(UNCLOSED, line);
         }
         Ok((rows.reader.pairs, rows.doubts))
     }
@@ -126,6 +141,10 @@ struct Rows<'a> {
     has_rows: bool,
     /// The line of the first row, if it has no value and is the only row so far.
     bare_first_row: Option<usize>,
+    /// It stays set behind a closing line, since `scan` prints its later pages without escapes where it can.
+    has_escaped_rows: bool,
+    /// The line of a header of `scan` whose closing line has not come yet.
+    unclosed_header: Option<usize>,
 }
 
 impl<'a> Rows<'a> {
@@ -141,6 +160,8 @@ impl<'a> Rows<'a> {
             row_line: 0,
             has_rows: false,
             bare_first_row: None,
+            has_escaped_rows: false,
+            unclosed_header: None,
         }
     }
 
@@ -199,9 +220,26 @@ impl<'a> Rows<'a> {
     }
 
     fn tsv_line(&mut self, line: &str) -> Result<(), String> {
+        let has_end = line.ends_with(['\n', '\r']);
         let line = line.strip_suffix('\n').unwrap_or(line);
         let line = line.strip_suffix('\r').unwrap_or(line);
-        let Some((key, value)) = self.reader.row(line)? else { return Ok(()) };
+        let row = self.reader.row(line);
+        self.has_escaped_rows |= self.reader.is_escaped;
+        // The other tools write more in their header, and no such closing line.
+        if line == FIRST_LINE {
+            self.unclosed_header.get_or_insert(self.row_line);
+        } else if !self.reader.is_escaped {
+            self.unclosed_header = None;
+        }
+        // This comes before the line's own error, which a cut may have caused. A shell's `$(...)` drops the end of a
+        // closing line, and all rows are whole then.
+        if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
+            return Err(format!(
+                "the last line has no line end, so the file seems to be cut off. To {WHOLE_LINES}. If that line is whole, \
+                 add its line end"
+            ));
+        }
+        let Some((key, value)) = row? else { return Ok(()) };
         if self.skips(key, value, false) {
             return Ok(());
         }
@@ -353,6 +391,27 @@ mod tests {
         assert_eq!(parse("", "title,\nkey,value\n"), Ok(("key=value|title=".into(), vec![TITLE])));
         assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
         assert_eq!(parse("", "id,name\na, 1\n"), Ok(("a= 1|id=name".into(), vec![SPACES, HEADER_LOADED])));
+    }
+
+    #[test]
+    fn an_export_that_is_cut_off_gives_no_shortened_value() {
+        let scan = "# matrixkv rows\na\t25\\né\nb\t\\x41\n# end of escaped rows\nc\t300\n";
+        let backup = "# matrixkv rows\t\t\n# ttl 50ms\na\t25\n# end 1 0a1b2c3d\n";
+        for text in [scan, backup, "# matrixkv rows of data\na\t25\n"] {
+            let read = |length: usize| RowsFile::default().parse(&text.as_bytes()[..length]).map(|(pairs, _)| pairs);
+            let whole = read(text.len()).unwrap();
+            for length in FIRST_LINE.len()..text.len() {
+                let kept = &text.as_bytes()[..length];
+                if kept.ends_with(b"\n") || kept.ends_with(END_OF_ESCAPES.as_bytes()) {
+                    assert!(read(length).unwrap().iter().all(|(key, entry)| whole[key] == *entry));
+                } else {
+                    assert!(read(length).unwrap_err().contains(WHOLE_LINES), "{length} bytes of {text:?}");
+                }
+            }
+        }
+        assert_eq!(parse("", "# matrixkv rows\na\t1\n"), Ok(("a=1".into(), vec![UNCLOSED])));
+        assert_eq!(parse("", "# matrixkv rows of data\na\t1\n"), Ok(("a=1".into(), vec![])));
+        assert_eq!(parse("", "# matrixkv rows\ra\t1\r# end of escaped rows"), Ok(("a=1".into(), vec![])));
     }
 
     #[test]
