@@ -215,10 +215,19 @@ impl Caller {
         }
     }
 
+    /// Whether the caller is a user that may write no key.
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write))
+    }
+
+    /// Whether the caller may write any key.
+    pub(crate) fn demand_writer(&self) -> Result<(), Error> {
+        self.check(|_| !self.is_read_only(), || "no key may be written".into())
+    }
+
     /// This caller without its grants that only read. It is denied if it may write no key.
     pub(crate) fn writer(&self) -> Result<Caller, Error> {
-        let may_write = |user: &User| user.role == Role::Admin || user.grants.iter().any(|grant| grant.may_write);
-        self.check(may_write, || "no key may be written".into())?;
+        self.demand_writer()?;
         let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
         user.grants.retain(|grant| grant.may_write);
         Ok(Caller::User(Arc::new(user)))

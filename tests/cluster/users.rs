@@ -109,6 +109,35 @@ fn a_user_reaches_its_own_keys_alone() {
 
 /// A browser adds certificate and token of its user to what any page sends.
 #[test]
+fn a_user_that_may_write_nothing_takes_no_script_from_a_writer() {
+    let folder = Folder::new();
+    let node = redis::start(&folder);
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let login = |arguments: &[&str]| {
+        let mut line = redis::connect(&node);
+        assert_eq!(line.ask(&format!("AUTH {}", add(Some(&admin), &node, arguments))), "+OK\r\n");
+        line
+    };
+    let mut shop = login(&["shop", "--write", "shop/"]);
+    let loaded = shop.ask("SCRIPT LOAD return(7)");
+    let call = format!("EVALSHA_RO {} 0", loaded.lines().nth(1).unwrap());
+    for mut reader in [login(&["nightly", "--backup"]), login(&["report", "--read", "shop/"])] {
+        // Together they are longer than a cache.
+        let mut load = |number| reader.ask(&format!("SCRIPT LOAD return({number})--{}", "x".repeat(60_000)));
+        let last = (0..72).map(&mut load).collect::<Vec<_>>().pop().unwrap();
+        assert_eq!(reader.ask(&format!("EVALSHA_RO {} 0", last.lines().nth(1).unwrap())), ":71\r\n");
+        assert_eq!(shop.ask(&call), ":7\r\n", "after the loads of a reader");
+
+        assert!(reader.ask("SCRIPT FLUSH").starts_with("-NOPERM"));
+        assert_eq!([reader.ask("MULTI"), reader.ask("SCRIPT FLUSH ASYNC")], ["+OK\r\n", "+QUEUED\r\n"]);
+        assert!(reader.ask("EXEC").starts_with("-NOPERM"));
+        assert_eq!([shop.ask(&call), reader.ask(&call)], [":7\r\n"; 2]);
+    }
+    assert_eq!(shop.ask("SCRIPT FLUSH"), "+OK\r\n");
+    assert!(shop.ask(&call).starts_with("-NOSCRIPT"));
+}
+
+#[test]
 fn a_page_of_another_site_changes_nothing() {
     let folder = Folder::new();
     let node = single(&folder, "");

@@ -92,7 +92,7 @@ pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Fro
 /// Refuses a user that may write no key, for the routes whose key is not known before their body is read.
 pub(super) fn demand_writer(caller: &Caller) -> Result<(), Error> {
     match caller {
-        Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write) => {
+        Caller::User(user) if caller.is_read_only() => {
             Err(Error::denied(format!("this key may not be written, by the user {:?}", user.name)))
         }
         _ => Ok(()),

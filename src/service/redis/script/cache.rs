@@ -14,6 +14,7 @@ use super::{
     sandbox::{self, Script},
 };
 use crate::{
+    access::Caller,
     budget::semaphore,
     env::{Disk, Env},
     redis::{
@@ -28,7 +29,7 @@ use crate::{
 
 /// Bytes of a script. Lua's compiler cannot be interrupted, and takes quadratic time for some texts.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
-/// Scripts that a node knows. A new one takes the place of the one with the lowest [`Rank`].
+/// Scripts in one cache. A new one takes the place of the one with the lowest [`Rank`].
 const SCRIPTS_MAX: usize = 4096;
 /// Bytes of all of them.
 const CACHE_BYTES_MAX: usize = 4 << 20;
@@ -37,8 +38,16 @@ const RUNNING_MAX: usize = 2;
 
 /// The scripts of a node.
 pub struct Scripts {
-    known: Mutex<Known>,
+    caches: Mutex<Caches>,
     turns: Turns,
+}
+
+/// Users that may write nothing have a cache of their own, or they could evict all scripts of the others by loading many.
+/// Every user finds the scripts of both.
+#[derive(Default)]
+struct Caches {
+    of_writers: Known,
+    of_readers: Known,
 }
 
 #[derive(Default)]
@@ -98,19 +107,19 @@ impl Turns {
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts { known: Mutex::default(), turns: Turns(semaphore("running scripts", RUNNING_MAX)) }
+        Scripts { caches: Mutex::default(), turns: Turns(semaphore("running scripts", RUNNING_MAX)) }
     }
 }
 
 impl Scripts {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no holder panics")
+    fn caches(&self) -> MutexGuard<'_, Caches> {
+        self.caches.lock().expect("no holder panics")
     }
 
     /// The number of scripts, and their bytes.
     pub fn size(&self) -> (usize, usize) {
-        let known = self.known();
-        (known.by_sha.len(), known.bytes)
+        let Caches { of_writers, of_readers } = &*self.caches();
+        (of_writers.by_sha.len() + of_readers.by_sha.len(), of_writers.bytes + of_readers.bytes)
     }
 
     /// Reads `EVAL` or one of its kin. The inner error is the reply.
@@ -150,7 +159,8 @@ impl Scripts {
                 Reply::List(shas.iter().map(|sha| Reply::Number(self.find(sha).is_some().into())).collect())
             }
             (_, modes @ ([] | [_])) if modes.iter().all(is_mode) => {
-                *self.known() = Known::default();
+                batch.front.caller().demand_writer()?;
+                *self.caches() = Caches::default();
                 Reply::OK
             }
             _ => Reply::Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
@@ -159,7 +169,8 @@ impl Scripts {
 
     fn find(&self, sha: &Bytes) -> Option<(String, Bytes)> {
         let sha = word_of(sha).to_ascii_lowercase();
-        let source = self.known().touch(&sha, true);
+        let mut caches = self.caches();
+        let source = caches.of_writers.touch(&sha, true).or_else(|| caches.of_readers.touch(&sha, true));
         source.map(|source| (sha, source))
     }
 
@@ -175,15 +186,22 @@ impl Scripts {
         }
         let sha = sha1_hex(source);
         // Two texts may have one SHA-1. Then the first one keeps the name.
-        if self.known().touch(&sha, is_named).as_ref() == Some(source) {
+        if self.caches().of(batch.front.caller()).touch(&sha, is_named).as_ref() == Some(source) {
             return Ok(Ok(sha));
         }
         let text = source.clone();
         let compiled = self.turns.run(batch, move |budget| sandbox::compile(&text, &budget)).await?;
         Ok(compiled.map(|()| {
-            self.known().add(&sha, source, is_named);
+            self.caches().of(batch.front.caller()).add(&sha, source, is_named);
             sha
         }))
+    }
+}
+
+impl Caches {
+    /// The cache that keeps the scripts of `caller`.
+    fn of(&mut self, caller: &Caller) -> &mut Known {
+        if caller.is_read_only() { &mut self.of_readers } else { &mut self.of_writers }
     }
 }
 
