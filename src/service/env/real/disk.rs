@@ -6,7 +6,7 @@ use std::{
     io::{self, Read, Seek, SeekFrom},
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::LazyLock,
+    sync::{LazyLock, Once},
 };
 
 use rustix::io::Errno;
@@ -261,7 +261,10 @@ impl File for RealFile {
         if !self.cache.is_needed() {
             match os::read_cached(&self.file, offset, out) {
                 Ok(read) => return Ok(read == out.len()),
-                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.cache.set_needed(),
+                // The file system lacks the flag, or a sandbox forbids the call.
+                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS) => {
+                    self.cache.set_needed()
+                }
                 // The read that waits meets any other error again.
                 Err(_) => return Ok(false),
             }
@@ -281,11 +284,20 @@ impl File for RealFile {
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        static WARNED: Once = Once::new();
         match os::punch_hole(&self.file, offset, bytes) {
             // A hole needs space for its record, and not all file systems have holes.
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => Ok(()),
-            Err(error) => Err(named("free a part of", &self.path, error.into())),
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => {}
+            // A sandbox may answer with any error. Nothing needs these bytes, and a failing disk also fails the next sync.
+            Err(error) => WARNED.call_once(|| {
+                log::warn!(
+                    "cannot punch a hole into {}, so the space of deleted values is reused but not returned; a sandbox \
+                     must allow `fallocate` for that: {error}",
+                    self.path.display()
+                );
+            }),
         }
+        Ok(())
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -367,6 +379,16 @@ mod tests {
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
         let Space { capacity, available } = disk.space(&deep).unwrap();
         assert!(capacity >= available && available > 0);
+    }
+
+    #[test]
+    fn a_refused_hole_is_no_error() {
+        let folder = Folder::new("hole");
+        let path = folder.0.join("values");
+        fs::write(&path, [7; 8192]).unwrap();
+        // The system punches no hole through a descriptor that only reads.
+        open(OpenOptions::new().read(true), &path).unwrap().discard(0, 4096).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), [7; 8192]);
     }
 
     #[tokio::test]

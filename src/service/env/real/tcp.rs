@@ -82,8 +82,7 @@ impl Listener for RealListener {
             Protocol::Etcd => Callers::Http2Clients,
             Protocol::Http | Protocol::Redis => Callers::Clients,
         };
-        // A stream that broke already fails here. Its reader will notice.
-        let _ = prepare(&stream, callers);
+        prepare(&stream, callers);
         // The port differs for each connection, and the log folds only equal lines.
         let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
         Ok(match &self.tls {
@@ -143,7 +142,7 @@ pub(super) async fn connect(
             None => None,
         };
         let stream = TcpStream::connect(&sockets.await?[..]).await?;
-        prepare(&stream, Callers::Nodes)?;
+        prepare(&stream, Callers::Nodes);
         let tcp = Tcp::new(stream, link);
         Ok(match tls {
             Some(tls) => RealStream::dialled(tls.connect(address, tcp).await?),
@@ -153,15 +152,16 @@ pub(super) async fn connect(
     opened.await.map_err(|error| named(&format!("cannot connect to {address}"), error))
 }
 
-fn prepare(stream: &TcpStream, callers: Callers) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+/// Sets the options that the system takes. A sandbox may refuse any of them, and the connection is then only slower, or
+/// its loss is noticed later. A stream that broke already refuses them too, and its reader will notice.
+fn prepare(stream: &TcpStream, callers: Callers) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, PROBE_AFTER);
+    let _ = sockopt::set_tcp_keepintvl(stream, PROBE_EVERY);
+    let _ = sockopt::set_tcp_keepcnt(stream, PROBES);
     let silence_max = if callers == Callers::Nodes { UNACKNOWLEDGED_MAX } else { CLIENT_PAUSE_MAX };
-    super::os::limit_unacknowledged(stream.as_fd(), silence_max)?;
-    Ok(())
+    let _ = super::os::limit_unacknowledged(stream.as_fd(), silence_max);
 }
 
 fn named(what: &str, error: io::Error) -> io::Error {
