@@ -326,10 +326,15 @@ impl<F: File> StorageBackend for Backend<F> {
         if is_aligned(offset, data.len()) {
             return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
-        self.kept(self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
-            blocks[bytes].copy_from_slice(data);
-            self.write_blocks(first, blocks)
-        }))
+        // A part of a block, as the header is, needs a read first. redb's readers also write buffered pages, under a
+        // mutex that an unwinding would poison, so that read waits even for a reader that otherwise does not.
+        let write = || {
+            self.around(offset, data.len(), Unwritten::AreSound, |first, blocks, bytes| {
+                blocks[bytes].copy_from_slice(data);
+                self.write_blocks(first, blocks)
+            })
+        };
+        self.kept(OnMiss::Wait.run(write).expect("a read that waits does not unwind"))
     }
 }
 
@@ -337,7 +342,7 @@ impl<F: File> StorageBackend for Backend<F> {
 mod tests {
     use super::*;
 
-    /// A file in memory.
+    /// A file in memory, whose blocks all count as cold.
     #[derive(Debug, Default)]
     struct Memory(Mutex<Vec<u8>>);
 
@@ -353,6 +358,10 @@ mod tests {
         fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
             out.copy_from_slice(&self.0.lock().unwrap()[offset as usize..][..out.len()]);
             Ok(())
+        }
+
+        fn read_cached_at(&self, _offset: u64, _out: &mut [u8]) -> io::Result<bool> {
+            Ok(false)
         }
 
         fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -393,6 +402,17 @@ mod tests {
             assert!(error.to_string().contains(&format!("block {block} of the file")), "{error}");
         }
         backend.read(0, &mut vec![0; 2 * BLOCK_BYTES]).unwrap();
+    }
+
+    #[test]
+    fn a_write_waits_for_a_cold_block_within_a_read_that_does_not() {
+        for on_miss in [OnMiss::Leave, OnMiss::ReadAhead] {
+            let (backend, mut header) = (backend(2), [0; 320]);
+            assert!(on_miss.run(|| backend.write(0, &[7; 320]).unwrap()).is_some(), "the write has unwound");
+            assert!(on_miss.run(|| backend.read(0, &mut header)).is_none(), "the block is cold");
+            backend.read(0, &mut header).unwrap();
+            assert_eq!(header, [7; 320]);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //!
 //! 1. After an error of its backend redb reads nothing more, so the backend cannot report a cold page as an error. It
 //!    unwinds instead. A read transaction has changed nothing by then, and holds no lock that this could poison.
+//!    It does hold one while it writes buffered pages to make room in the cache, so a write of the backend never unwinds.
 //! 2. A lookup compares its key with the separators of each branch on its way. The least of them that is not below the
 //!    key is the end of the page that it reads next, and the greatest below the key is the end of the page before. So a
 //!    key type that notes its comparisons finds either neighbour of a leaf, before that leaf has arrived.
