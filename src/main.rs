@@ -9,6 +9,13 @@ use matrixkv::cli::{
     serve, take_back,
 };
 
+// The engine leaves redb by unwinding when a read meets a cold page. The libraries have no such check, since a program
+// that only uses the client must compile with any strategy.
+#[cfg(not(panic = "unwind"))]
+compile_error!(
+    "MatrixKV needs `panic = \"unwind\"`: a node would abort at its first read of a page that is not cached"
+);
+
 /// glibc's allocator took a seventh of a node's CPU under load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

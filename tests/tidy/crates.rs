@@ -1,6 +1,6 @@
 //! The boundaries between the crates.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 use super::{ROOT, comment, wrong_lines};
 
@@ -69,4 +69,17 @@ fn only_the_edges_of_the_etcd_layer_see_a_status() {
     let folders = ["src/etcd/host", "src/etcd/mvcc", "src/etcd/write", "src/etcd/watch"];
     let wrong = wrong_lines(&folders, |line| super::words(line).any(|word| word == "Status"));
     assert!(wrong.is_empty(), "use `Error` and its `Cause`:\n{}", wrong.join("\n"));
+}
+
+/// Without its crates a binary does not compile either way, but the compiler reports the refusal first.
+#[test]
+fn the_binaries_refuse_to_abort_on_a_panic() {
+    for (main, strategy) in
+        ["src/main.rs", "sim/src/main.rs"].into_iter().flat_map(|main| [(main, "abort"), (main, "unwind")])
+    {
+        let arguments = ["--edition=2024", "--emit=metadata=-", &format!("-Cpanic={strategy}"), main];
+        let errors = Command::new("rustc").args(arguments).current_dir(ROOT).output().unwrap().stderr;
+        let is_refused = String::from_utf8_lossy(&errors).contains("error: MatrixKV needs `panic = \"unwind\"`");
+        assert_eq!(is_refused, strategy == "abort", "{main} with {strategy}");
+    }
 }
