@@ -148,8 +148,8 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
     within("it has a user", || security::ctl(&node, &dir, "alice", &["user", "add", "root", "--role", "admin"]).0);
     let place = folder.0.join("backup").display().to_string();
     for command in [&["settled"][..], &["backup", &place], &["restored"], &["drain", &host], &["upgrade", "--finish"]] {
-        // `settled` waits for a node to learn of a new token, which the next test shows.
-        if command != ["settled"] {
+        // These wait for a node to learn of a new token, which the next test shows.
+        if !["settled", "backup"].contains(&command[0]) {
             let (is_done, printed) = security::ctl(&node, &dir, "alice", &[&["--token", "wrong"], command].concat());
             assert!(!is_done && printed.contains("401") && !printed.contains("waiting"), "{command:?}: {printed}");
         }
@@ -164,7 +164,7 @@ fn no_command_waits_after_a_refusal_that_cannot_change() {
 }
 
 #[test]
-fn settled_waits_for_a_node_that_lacks_a_new_user_and_gives_up_on_a_wrong_token() {
+fn commands_wait_for_a_node_that_lacks_a_new_user_and_give_up_on_a_wrong_token() {
     needs_linux!();
     let folder = Folder::new();
     let mut nodes = three(&folder);
@@ -176,18 +176,21 @@ fn settled_waits_for_a_node_that_lacks_a_new_user_and_gives_up_on_a_wrong_token(
     let behind = behind.start();
     within("it goes by its old users", || by(&token, &behind, &["status"]).2.contains("401"));
 
-    let settled = |token: &str, name: &str| {
+    let begin = |token: &str, name: &str, command: &[&str]| {
         let mut ctl = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
-        ctl.args(["ctl", "--node", &behind.plan.address(), "--token", token]);
-        ctl.args(["settled", "--calm", "0", "--even", "100", "--wait", "50"]);
+        ctl.args(["ctl", "--node", &behind.plan.address(), "--token", token]).args(command).current_dir(&folder.0);
         ctl.stderr(fs::File::create(folder.0.join(name)).unwrap()).spawn().unwrap()
     };
     let said = |name: &str| fs::read_to_string(folder.0.join(name)).unwrap();
-    let (mut new, mut wrong) = (settled(&token, "new"), settled("wrong", "wrong"));
+    let settled = ["settled", "--calm", "0", "--even", "100", "--wait", "50"];
+    let mut new = [begin(&token, "new backup", &["backup", "made"]), begin(&token, "new", &settled)];
+    let mut wrong = [begin("wrong", "wrong backup", &["backup", "refused"]), begin("wrong", "wrong", &settled)];
     within("it names the refusal", || said("new").contains("401"));
     let _others: Vec<_> = others.iter().map(Plan::start).collect();
-    assert_eq!([wait(&mut new).code(), wait(&mut wrong).code()], [Some(0), Some(1)], "{}", said("new"));
+    assert_eq!(new.each_mut().map(|ctl| wait(ctl).code()), [Some(0); 2], "{}{}", said("new backup"), said("new"));
+    assert_eq!(wrong.each_mut().map(|ctl| wait(ctl).code()), [Some(1); 2]);
     assert!(said("wrong").contains("401") && !said("wrong").contains("not settled after"), "{}", said("wrong"));
+    assert!(said("wrong backup").contains("the backup is refused"), "{}", said("wrong backup"));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{
     goal::{Asker, Goal, Store},
     print_done, reason,
     show::json,
-    waiting::{Denials, Progress, Unseen},
+    waiting::{Progress, Unseen},
 };
 use crate::{
     api::{
@@ -18,7 +18,10 @@ use crate::{
         settings,
     },
     cli::out::print_line,
-    client::http::{Answer, RequestError},
+    client::{
+        denials::Denials,
+        http::{Answer, RequestError},
+    },
     env::Env,
     planted,
     text::printable,
@@ -230,7 +233,8 @@ impl<E: Env> Asker<'_, E> {
         let mut denials = Denials::default();
         loop {
             let reached = self.reached(goal).await;
-            let is_final = denials.are_final(self.env, self.nodes, reached.as_ref().err()).await;
+            let is_final =
+                denials.are_final(self.env, self.nodes, reached.as_ref().is_err_and(|unseen| unseen.is_denied)).await;
             let why = match reached {
                 Ok(None) => {
                     print_line!("{goal}");

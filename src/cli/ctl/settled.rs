@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{
     End,
     operate::refused,
-    waiting::{Denials, Progress, Unseen, look as get},
+    waiting::{Progress, Unseen, look as get},
 };
 use crate::{
     api::{
@@ -22,6 +22,7 @@ use crate::{
         status::{Problem, Severity, Status},
     },
     cli::out,
+    client::denials::Denials,
     env::Env,
     health::REDUNDANT,
     types::Instant,
@@ -71,7 +72,7 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
     loop {
         let now = env.now();
         let looked = look(env, nodes, demand).await;
-        let is_final = denials.are_final(env, nodes, looked.as_ref().err()).await;
+        let is_final = denials.are_final(env, nodes, looked.as_ref().is_err_and(|unseen| unseen.is_denied)).await;
         let wrong = match looked {
             Err(Unseen { why, .. }) if is_final => return refused(&why),
             Ok(Look { wrong: Some(why), .. }) | Err(Unseen { why, .. }) => Some(why),

@@ -3,7 +3,6 @@
 use std::{io::ErrorKind, time::Duration};
 
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{TOKEN_HINT, ask, decode, reason};
@@ -19,9 +18,6 @@ const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// The time for a handshake and the first byte of an answer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time in which a node that reaches Prophet gets the current users. It asks every five seconds, and a question
-/// that was under way during an outage may have to time out first.
-const USERS_KNOWN_AFTER: Duration = Duration::from_secs(8);
 
 /// The reason why a look at the cluster has failed.
 pub(super) struct Unseen {
@@ -46,38 +42,6 @@ pub(super) async fn look<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String],
         Ok(Answer { status, body, .. }) => Err(Unseen { why: reason(status, &body), is_denied: status == 403 }),
         Err(error) => Err(Unseen::for_now(error.to_string())),
     }
-}
-
-/// Tells a refusal that cannot change from that of a node which has not heard of a new token or right yet.
-#[derive(Default)]
-pub(super) struct Denials {
-    /// Since when each look was denied by a node that reaches Prophet.
-    since: Option<Instant>,
-}
-
-impl Denials {
-    /// Takes the result of each look, and says whether every further look would be denied too.
-    pub async fn are_final<E: Env>(&mut self, env: &E, nodes: &[String], unseen: Option<&Unseen>) -> bool {
-        if !unseen.is_some_and(|unseen| unseen.is_denied) || lacks_prophet(env, nodes).await {
-            self.since = None;
-            return false;
-        }
-        let now = env.now();
-        now.since(*self.since.get_or_insert(now)) >= USERS_KNOWN_AFTER
-    }
-}
-
-/// Whether Prophet does not answer the first of `nodes` that runs, which is the node that gets the looks.
-async fn lacks_prophet<E: Env>(env: &E, nodes: &[String]) -> bool {
-    // A request to all nodes would pass over one that is not ready.
-    for node in nodes {
-        if let Ok(Answer { body, .. }) = ask(env, &[host_of(node).into()], "GET", "/ready?verbose", &[]).await {
-            let ready: Value = decode(&body).unwrap_or_default();
-            let mut checks = ready["checks"].as_array().into_iter().flatten();
-            return checks.any(|check| check["name"] == "prophet" && check["ok"] == false);
-        }
-    }
-    true
 }
 
 /// The reason why the handshake of TLS fails, if each of `nodes` runs and has such a reason. A command that waits for

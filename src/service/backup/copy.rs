@@ -27,6 +27,7 @@ use crate::{
     },
     client::{
         Client,
+        denials::Denials,
         http::{Answer, RequestError, host_of, reason},
         key_path,
         sessions::version_in,
@@ -202,8 +203,7 @@ impl Source {
 #[derive(Default)]
 struct Tries {
     count: u32,
-    /// Refusals of the token, which `count` leaves out.
-    denials: usize,
+    denials: Denials,
     /// The last error of each node, by its place in the list. A node that is down must not hide why the others refuse.
     errors: BTreeMap<usize, String>,
 }
@@ -272,15 +272,13 @@ impl<'a, E: Env, P: FnMut(Progress<'_>)> Copier<'a, E, P> {
             self.source = Source::NextCut;
             return Ok(());
         }
-        if matches!(trouble, Trouble::Denied(_)) {
-            // A node may not have heard of a new user yet, so each gets one try.
-            tries.denials += 1;
-            if tries.denials < self.nodes.len() {
-                self.turn_to_next_node();
-                return Ok(());
-            }
-        }
-        let Trouble::Nodes(why) = trouble else { return Err(self.words(trouble)) };
+        let is_denied = matches!(trouble, Trouble::Denied(_));
+        let is_final = tries.denials.are_final(self.env, &self.nodes[self.turn..=self.turn], is_denied).await;
+        let why = match trouble {
+            Trouble::Nodes(why) => why,
+            Trouble::Denied(why) if !is_final => why,
+            _ => return Err(self.words(trouble)),
+        };
         tries.count += 1;
         tries.errors.insert(self.turn, why.clone());
         if tries.count == TRIES {

@@ -1,6 +1,8 @@
 //! The client for programs in Rust, [`Client`], and the HTTP connection below it.
 
 mod batch;
+#[doc(hidden)]
+pub mod denials;
 mod election;
 mod failure;
 mod faults;
