@@ -123,6 +123,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::CutChangedLog | Bug::CutFromNewest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
         Bug::CutUnconfirmed => (&[Transactions], &[Story("a_deposed_leader_has_no_piece_of_a_cut")]),
         Bug::ReadDuringInstall => (&[Linearizable, Durable], &[Story("no_read_sees_a_half_installed_snapshot")]),
+        Bug::ReadLocallyDuringInstall => (ANY, &[Story("no_local_read_sees_a_half_installed_snapshot")]),
         Bug::ReuseReadContext => (&[Linearizable, Durable], &[Story("a_duplicate_read_index_confirms_no_later_read")]),
         Bug::ApplyTwice => (&[Applied, Linearizable], &[Scenario("machines::crashes_between_data_and_applied_index")]),
         Bug::RetryUnknown => (&[Linearizable], &[Scenario("links::writes_that_time_out_commit_late")]),

@@ -168,8 +168,10 @@ bugs! {
     KeepLeaderships = "stop-without-hand-over",
     /// A store panics over each scan.
     PanicOverScan = "panic-over-scan",
-    /// A follower takes and answers reads while a snapshot replaces its rows.
+    /// A follower answers reads while a snapshot replaces its rows.
     ReadDuringInstall = "read-during-install",
+    /// A follower answers only the local reads of the etcd layer while a snapshot replaces its rows.
+    ReadLocallyDuringInstall = "read-locally-during-install",
     /// A leader starts the round for a follower's read under the follower's own context, also for a duplicate.
     ReuseReadContext = "reuse-read-context",
     /// The member of Prophet that goes on alone takes over nothing that the other nodes know.

@@ -213,8 +213,13 @@ impl Reads {
     /// A parked read is due again once `index` is applied, unless it was given up.
     pub fn resume(&mut self, token: Token, index: u64, now: Instant) {
         if self.parked.remove(&token) {
-            self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
+            self.confirm_one(token, index, now);
         }
+    }
+
+    /// A read needs no round, and is due once `index` is applied.
+    pub fn confirm_one(&mut self, token: Token, index: u64, now: Instant) {
+        self.confirmed.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
 
     pub fn is_due(&self, applied: u64) -> bool {

@@ -6,7 +6,9 @@
 //!
 //! Invariants:
 //! - view and descriptor are of the same commit, so a read never returns a key that the shard did not own;
-//! - no read finds a value in a deleted range, and no page lists a primary lock (anchor) or ends at one.
+//! - no read finds a row of a replica whose rows a snapshot is replacing (story
+//!   `no_read_sees_a_half_installed_snapshot`);
+//! - no read finds a value in a deleted range, and no page lists a private row or ends at one.
 
 use std::cell::{Cell, OnceCell};
 
@@ -14,7 +16,7 @@ use bytes::Bytes;
 
 use super::{Content, Head, Hold, KvMachine, Row};
 use crate::{
-    engine::{EngineError, Table, View},
+    engine::{EngineError, Table, View, shard_key},
     planted,
     probe::probe,
     raft::GroupRow,
@@ -49,24 +51,43 @@ pub struct ShardView<'a> {
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
     /// The same, if the caller has them.
     known: Option<(u64, &'a KvMachine)>,
+    /// Whether a snapshot is replacing the replica's rows in this view.
+    pub(crate) is_installing: OnceCell<bool>,
 }
 
 impl<'a> ShardView<'a> {
-    /// The shard of `machine` in `view`, which has the same applied index.
-    pub(crate) fn known(view: &'a View, applied: u64, machine: &'a KvMachine) -> ShardView<'a> {
-        ShardView { known: Some((applied, machine)), ..ShardView::new(view, machine.shard().id) }
-    }
-
     /// `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new(), known: None }
+        ShardView { view, shard, machine: OnceCell::new(), known: None, is_installing: OnceCell::new() }
     }
 
-    /// The machine, if the shard serves `key` in this view. A frozen shard serves none.
+    /// The same view, for a caller that has the replica's `machine` at the view's `applied` index.
+    pub(crate) fn with_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
+        let is_installing = self.is_installing()?.into();
+        Ok(ShardView { known: Some((applied, machine)), is_installing, ..ShardView::new(self.view, self.shard) })
+    }
+
+    /// The machine, if the shard serves `key` in this view. Each read of rows passes this. A frozen shard serves no
+    /// key, and neither does a replica that has lost some old rows to a snapshot, or lacks some new ones.
     #[inline]
     pub(super) fn owner_of(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
+        if self.is_installing()? {
+            probe!(Snapshots, "a read is refused since a snapshot replaces its rows");
+            return Ok(None);
+        }
         let machine = self.machine()?.map(|(_, machine)| machine);
         Ok(machine.filter(|machine| machine.is_serving() && machine.shard().range.contains(key)))
+    }
+
+    /// The record of an installation is in the same commits as its rows, so the view itself shows it.
+    #[inline]
+    fn is_installing(&self) -> Result<bool, EngineError> {
+        planted!(ReadDuringInstall, return Ok(false));
+        if let Some(is_installing) = self.is_installing.get() {
+            return Ok(*is_installing);
+        }
+        let has_record = self.view.get(Table::Install, &shard_key(self.shard))?.is_some();
+        Ok(*self.is_installing.get_or_init(|| has_record))
     }
 
     pub(crate) fn is_frozen(&self) -> bool {

@@ -91,6 +91,13 @@ impl Cluster {
             "txn" => self.ask(words.number(1), txn::op(words, &self.requests.all)),
             "moment" => self.step_cut(words),
             "follow" => self.follow(words),
+            "local" => {
+                let mut input = self.new_request(words.number(1), Op::get(bytes(words.word(2))));
+                if let Input::Request { request, .. } = &mut input {
+                    request.is_local = true;
+                }
+                self.input(words.number(1), input);
+            }
             "late" => {
                 let mut request = self.new_request(words.number(1), set(words.word(2), words.word(3)));
                 request.deduct_wait(self.clock(words.number(1)) + SELDOM);

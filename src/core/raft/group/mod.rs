@@ -165,7 +165,7 @@ pub struct Group<M: Machine> {
     /// Boxed, since it is a third of a group, and needed only within a turn.
     outstanding: Option<Box<raft::Ready>>,
     /// Output that arose between turns.
-    pub(crate) next_ready: GroupReady<M::Reply, M::Event>,
+    next_ready: GroupReady<M::Reply, M::Event>,
     /// Stores of replicas that sent a message, so that a replica without a descriptor can answer.
     heard: BTreeMap<ReplicaId, Peer>,
     /// Ticks of the store.
@@ -270,8 +270,7 @@ impl<M: Machine> Group<M> {
 
     /// As [`Self::waiting`], with the results that the next turn will report.
     pub fn unanswered(&self) -> usize {
-        let GroupReady { outcomes, reads, refused_reads, .. } = &self.next_ready;
-        self.waiting() + outcomes.len() + reads.len() + refused_reads.len()
+        self.waiting() + self.next_ready.outcomes.len() + self.next_ready.refused_reads.len()
     }
 
     /// Opens the replica of `shard` from `view`. `ticks` is the counter of [`Self::tick`]: the group may lead before

@@ -111,10 +111,11 @@ impl<M: Machine> Group<M> {
         if self.is_witness {
             return Err(Refused::NotLeader);
         }
-        if self.next_ready.reads.len() >= self.config.reads_max {
+        if self.reads.len() >= self.config.reads_max {
             return Err(Refused::Overloaded);
         }
-        self.next_ready.reads.push(token);
+        // Every replica has applied index zero, so the next turn gives the read out, also on a candidate.
+        self.reads.confirm_one(token, 0, self.now());
         Ok(())
     }
 

@@ -92,7 +92,6 @@ impl<M: Machine> Group<M> {
             || !self.unfilled_snapshots.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
-            || !self.next_ready.reads.is_empty()
             || !self.next_ready.facts.is_empty()
     }
 
@@ -124,12 +123,7 @@ impl<M: Machine> Group<M> {
             !ready.snapshot().is_empty() && self.reads.is_due(applied_in_view),
             "a confirmed read waits while a snapshot is installed"
         );
-        // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
-        let is_view_consistent = ready.snapshot().is_empty();
-        planted!(ReadDuringInstall, let is_view_consistent = true);
-        if is_view_consistent {
-            out.reads.extend(self.reads.due(self.readable_index()));
-        }
+        out.reads.extend(self.reads.due(self.readable_index()));
         // raft-rs lets a leader's messages leave before the commit. But the only voter of a group leads before its own
         // vote is durable, and after a crash it could lead the same term again. So its first messages wait too.
         let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().vote().0);

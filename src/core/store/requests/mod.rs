@@ -145,7 +145,6 @@ impl Store {
                 RangeOp::Delete(_) => self.begin_write(request, epoch_version),
                 RangeOp::List { .. } => self.begin_read(request),
             },
-            _ if request.turn == Turn::Local => self.begin_local_read(request),
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
         };
@@ -232,54 +231,26 @@ impl Store {
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
-        planted!(ReadDuringInstall, let is_active = true);
         let may_ask_leader = may_ask_leader && is_active;
-        let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
-        planted!(ReadAfterRemoval, {
-            let is_ghost = self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()));
-            if is_ghost && let Some(group) = self.replicas.group_mut(shard) {
-                if may_be_direct {
-                    group.allow_direct_reads();
-                }
-                group.next_ready.reads.push(token);
-                self.await_read(token, request);
-                return Ok(());
-            }
+        let is_local = request.turn == Turn::Local && is_active;
+        planted!(ReadAfterRemoval, let is_local = {
+            is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
+        let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
         let taken = self.with_group(shard, |group| {
             if may_be_direct {
                 group.allow_direct_reads();
             }
-            group.read(token, may_ask_leader)
+            if is_local { group.read_applied(token) } else { group.read(token, may_ask_leader) }
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
-        self.await_read(token, request);
-        Ok(())
-    }
-
-    /// The read is answered in this turn, from what the replica has applied.
-    fn begin_local_read(&mut self, request: Waiting) -> Result<(), Refused> {
-        let shard = request.shard;
-        // A replica that installs a snapshot has no whole rows.
-        self.replicas.active(shard).ok_or(Refused::NotLeader)?;
-        let token = self.tokens.issue();
-        self.with_group(shard, |group| group.read_applied(token)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         self.features.activity.count(shard, &request.op);
-        self.waiting.insert(token, request);
-        Ok(())
-    }
-
-    /// The group has taken the read under `token`.
-    #[inline]
-    fn await_read(&mut self, token: u64, request: Waiting) {
-        let shard = request.shard;
-        self.dirty.insert(shard);
-        self.features.activity.count(shard, &request.op);
-        if self.has_observer {
+        if self.has_observer && request.turn != Turn::Local {
             self.out.facts.push(Fact::ReadTaken { shard, token });
         }
         self.waiting.insert(token, request);
+        Ok(())
     }
 
     pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {
@@ -378,6 +349,11 @@ impl Store {
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.features.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
+        planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
+        planted!(ReadLocallyDuringInstall if *turn == Turn::Local, let rows = {
+            unguarded.is_installing.get_or_init(|| false);
+            &unguarded
+        });
         if matches!(op, Op::Scan { .. })
             && let Some(scan) = self.detach_scan(token, rows, times)?
         {
@@ -387,7 +363,7 @@ impl Store {
         let held = self.features.exports.next_view(self.id, self.incarnation);
         let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
-        let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
+        let known = own.map(|(applied, machine)| rows.with_machine(applied, machine)).transpose()?;
         // After two prefetches a read waits, since the caches may be too small for a long page.
         let may_wait = !self.readers.is_enabled() || self.waiting.prefetches(token) >= 2;
         let patience = if may_wait { Patience::Waits } else { Patience::Fails };
