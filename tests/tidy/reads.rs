@@ -8,7 +8,7 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 5] = ["Table::Data", "Head::scan(", "Head::scan_in(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 28] = [
+const UNGUARDED: [&str; 29] = [
     "shard/guard.rs",
     // They apply commands.
     "shard/damage.rs",
@@ -18,6 +18,7 @@ const UNGUARDED: [&str; 28] = [
     "shard/machine.rs",
     "shard/merge.rs",
     // They copy, count or erase rows as they are.
+    "shard/boundary.rs",
     "store/change/drive.rs",
     "store/change/merge.rs",
     "store/change/split.rs",

@@ -148,6 +148,13 @@ impl WriteId {
         WriteId::named([u8::MAX; 16]).bucket(key)
     }
 
+    /// The keys that a shard boundary at `position` would part from some of their buckets, the shortest first.
+    #[doc(hidden)]
+    pub fn parted_by(position: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let last = WriteId::last_bucket(&[]);
+        (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
+    }
+
     /// Whether `key` has the form of a [bucket](Self::bucket).
     pub fn is_bucket(key: &[u8]) -> bool {
         key.len().checked_sub(BUCKET_DIGITS).is_some_and(|end| key[..end].ends_with(BUCKET_INFIX))

@@ -21,7 +21,7 @@ use crate::{
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, Order, ShardId},
-    wire::{Holder, ScanDetail, Seen, TxnId, decode},
+    wire::{Holder, ScanDetail, Seen, TxnId, WriteId, decode},
 };
 
 /// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
@@ -228,9 +228,7 @@ impl<'a> ShardView<'a> {
             // Rows of missing keys count, so that a page ends among many of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.writes.is_empty();
-            // A client's key may happen to have the name of an anchor.
-            let is_private = row.content.is_none() && row.is_anchor(&key);
-            if !is_private && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
+            if !row.is_private(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
                 return Ok(Ok((Some(order.position_of(key)), shard_end)));
             }
             probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
@@ -241,9 +239,12 @@ impl<'a> ShardView<'a> {
 }
 
 impl Row {
-    /// Whether this row of `key` has the primary lock of a transaction.
-    pub(crate) fn is_anchor(&self, key: &[u8]) -> bool {
-        self.hold.as_ref().is_some_and(|hold| hold.holder.anchor == key)
+    /// Whether this row of `key` is only a primary lock or a bucket of write ids. A client's key may happen to have
+    /// such a name, and then has a value, or the lock of a transaction that may give it one.
+    #[inline]
+    pub(crate) fn is_private(&self, key: &[u8]) -> bool {
+        self.content.is_none()
+            && self.hold.as_ref().map_or_else(|| WriteId::is_bucket(key), |hold| hold.holder.anchor == key)
     }
 }
 

@@ -8,6 +8,7 @@
 //! - rows are keyed by the user's key alone, so a split moves nothing. The value has a head, see [`Row`];
 //! - conditions and lifetimes are judged when an entry is applied, with what stands in the log and in the rows alone.
 
+mod boundary;
 mod buckets;
 mod command;
 mod commits;
@@ -34,6 +35,7 @@ mod txn;
 mod write;
 mod writes;
 
+pub(crate) use boundary::legal_boundary;
 pub use command::{Command, Proposal, Reply, Transacted};
 pub use damage::readable_version;
 pub(crate) use guard::{Current, OVERDUE_MILLIS, Pinned, Since};

@@ -20,7 +20,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, GroupRow, Outcome},
-    shard::{Command, Head, KvMachine, Reply, Sums},
+    shard::{Command, Head, KvMachine, Reply, Sums, legal_boundary},
     store::{
         Send, Ticket,
         budget::Budget,
@@ -29,8 +29,8 @@ use crate::{
         route,
     },
     threshold::{Threshold, threshold},
-    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId, is_etcd_head},
-    wire::{Answer, DataReply, Refusal, WriteId, Written, decode},
+    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
+    wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
 /// Bytes of rows that one turn reads.
@@ -48,6 +48,8 @@ type Ids = (ShardId, Vec<ReplicaId>);
 enum Stage {
     /// Searches a key near the middle.
     Searching(Option<Scan>),
+    /// Has a key from Prophet or from a bulk load. A turn makes a legal boundary of it.
+    Chosen,
     /// Waits for Prophet's ids.
     Asking,
     /// Has the ids. A turn proposes the preparation, unless writes are paused for a cut.
@@ -76,7 +78,7 @@ struct Job {
 impl Job {
     /// Whether it goes on in a turn, and waits for no answer.
     fn is_due(&self) -> bool {
-        matches!(self.stage, Stage::Searching(_) | Stage::Named(_) | Stage::Counting(..))
+        matches!(self.stage, Stage::Searching(_) | Stage::Chosen | Stage::Named(_) | Stage::Counting(..))
     }
 }
 
@@ -85,10 +87,9 @@ struct Scan {
     view: View,
     range: KeyRange,
     sums: Sums,
+    /// The number of clients' keys that are counted, and the last of them.
     keys: usize,
     last: Vec<u8>,
-    /// The last bucket of the busy keys so far.
-    last_bucket: Bytes,
 }
 
 /// How far a scan got.
@@ -96,19 +97,22 @@ struct Scan {
 enum Progress {
     /// The budget is used up.
     More,
-    /// `stop` said so at the row `last`, which is not counted.
-    Stopped,
-    /// All rows are counted, `last` included.
+    /// `stop` has given this boundary.
+    Stopped(Vec<u8>),
+    /// All rows are counted.
     Over,
 }
 
+/// Gives a boundary for the next key of a client, if a scan is to stop there.
+type Stop<'a> = &'a dyn Fn(&Scan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
+
 impl Scan {
     fn new(view: &View, range: KeyRange) -> Scan {
-        Scan { view: view.clone(), range, sums: Sums::default(), keys: 0, last: Vec::new(), last_bucket: Bytes::new() }
+        Scan { view: view.clone(), range, sums: Sums::default(), keys: 0, last: Vec::new() }
     }
 
-    /// Reads rows until `stop` is true, the budget is used up, or none is left.
-    fn read(&mut self, budget: &mut Budget, stop: impl Fn(&Scan) -> bool) -> Result<Progress, EngineError> {
+    /// Reads rows until `stop` gives a boundary, the budget is used up, or none is left.
+    fn read(&mut self, budget: &mut Budget, stop: Stop) -> Result<Progress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
         // The next slice begins after this key, also if this one has ended at a cold row.
@@ -123,29 +127,22 @@ impl Scan {
     fn read_rows(
         &mut self,
         budget: &mut Budget,
-        stop: impl Fn(&Scan) -> bool,
+        stop: Stop,
         counted: &mut Option<Vec<u8>>,
     ) -> Result<Progress, EngineError> {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
-            // A key must look its ids up in its own shard.
-            let parts_ids = WriteId::is_bucket(&key) || *key <= *self.last_bucket;
-            // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
-            let may_be_boundary = !row.is_anchor(&key) && !parts_ids && !is_etcd_head(&key);
-            if may_be_boundary && stop(self) {
-                self.last = key;
-                return Ok(Progress::Stopped);
-            }
-            invariant!(!budget.is_over(), "a split reads more rows than its turn may");
-            if row.writes.has_spilled() {
-                self.last_bucket = WriteId::last_bucket(&key).max(self.last_bucket.clone());
-            }
-            self.sums = self.sums.plus(sums);
-            budget.take(key.len() + bytes);
-            if may_be_boundary {
+            // Each transaction has another primary lock, so splits at private rows would leave empty shards without end.
+            if !row.is_private(&key) {
+                if let Some(boundary) = stop(self, &key)? {
+                    return Ok(Progress::Stopped(boundary));
+                }
                 self.keys += 1;
                 self.last.clone_from(&key);
             }
+            invariant!(!budget.is_over(), "a split reads more rows than its turn may");
+            self.sums = self.sums.plus(sums);
+            budget.take(key.len() + bytes);
             *counted = Some(key);
             if budget.is_over() {
                 return Ok(Progress::More);
@@ -207,7 +204,8 @@ impl Splits {
         }
     }
 
-    /// Splits a shard at `key` for the administrator with this ticket, or for Prophet.
+    /// Splits a shard at `key` for the administrator with this ticket, or for Prophet. A boundary that the
+    /// administrator `pins` is exactly that key, and any other becomes [a legal one](legal_boundary).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
@@ -227,9 +225,6 @@ impl Splits {
                 "key: {shard} begins there already, so there is nothing to split off"
             )));
         }
-        if !pins && is_etcd_head(&key) {
-            return Err(Refusal::Invalid("key: the head of an etcd keyspace stays in the shard of its log".into()));
-        }
         if self.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
@@ -238,9 +233,12 @@ impl Splits {
         if is_grown {
             return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
-        cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
+        if pins {
+            cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
+        }
         let (epoch, since) = (*epoch, cx.now);
-        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket, pins, proposal: None };
+        let stage = if pins { Stage::Asking } else { Stage::Chosen };
+        let job = Job { epoch, key: Some(key), stage, since, ticket, pins, proposal: None };
         self.jobs.insert(shard, job);
         Ok(())
     }
@@ -344,6 +342,7 @@ impl Splits {
         self.count(shard, view, budget, can_pin, cx)
     }
 
+    /// Finds the boundary, and asks Prophet for ids.
     fn search(
         &mut self,
         shard: ShardId,
@@ -353,20 +352,36 @@ impl Splits {
     ) -> Result<(), EngineError> {
         let group = cx.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().expect("only a machine is split");
-        let half = machine.bytes() / 2;
+        let range = &machine.shard().range;
         let job = self.jobs.get_mut(&shard).expect("listed by the caller");
-        let Stage::Searching(scan) = &mut job.stage else { return Ok(()) };
-        let scan = scan.get_or_insert_with(|| Scan::new(view, machine.shard().range.clone()));
-        match scan.read(budget, |scan| scan.keys > 0 && scan.sums.bytes >= half)? {
-            Progress::More => return Ok(()),
-            Progress::Over if scan.keys < 2 => {
-                self.single.insert(shard, scan.sums);
-                self.end(shard, Refusal::Unavailable(format!("{shard} has one key and cannot be split")), cx);
-                return Ok(());
+        let boundary = match &mut job.stage {
+            Stage::Chosen => legal_boundary(view, range, job.key.as_ref().expect("it was chosen"))?,
+            Stage::Searching(scan) => {
+                let scan = scan.get_or_insert_with(|| Scan::new(view, range.clone()));
+                let stop = |scan: &Scan, key: &[u8]| {
+                    let has_half = scan.keys > 0 && scan.sums.bytes >= machine.bytes() / 2;
+                    if has_half { legal_boundary(&scan.view, range, key) } else { Ok(None) }
+                };
+                let boundary = match scan.read(budget, &stop)? {
+                    Progress::More => return Ok(()),
+                    Progress::Stopped(boundary) => Some(boundary),
+                    Progress::Over if scan.keys < 2 => None,
+                    Progress::Over => legal_boundary(&scan.view, range, &scan.last)?,
+                };
+                if boundary.is_none() {
+                    self.single.insert(shard, scan.sums);
+                }
+                boundary
             }
-            Progress::Stopped | Progress::Over => {}
-        }
-        (job.key, job.stage, job.since) = (Some(scan.last.clone().into()), Stage::Asking, cx.now);
+            _ => return Ok(()),
+        };
+        let Some(boundary) = boundary else {
+            let why =
+                "key: a key stays in the shard of its write ids, and the head of an etcd keyspace in that of its log";
+            self.end(shard, Refusal::Invalid(why.into()), cx);
+            return Ok(());
+        };
+        (job.key, job.stage, job.since) = (Some(boundary.into()), Stage::Asking, cx.now);
         cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
         Ok(())
     }
@@ -392,7 +407,7 @@ impl Splits {
             *scan = Some((Scan::new(view, left), ours.changed));
         }
         let (scan, changed) = scan.as_mut().expect("made just now");
-        if scan.read(budget, |_| false)? == Progress::More {
+        if scan.read(budget, &|_, _| Ok(None))? == Progress::More {
             return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());

@@ -1,9 +1,12 @@
 //! A border that an administrator has made stays, until an administrator merges its shards. No border is
-//! made at the anchor of a transaction.
+//! made at the primary lock of a transaction, or at a bucket of write ids.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, Shard};
+use matrixkv::{
+    types::{Fact, Shard},
+    wire::WriteId,
+};
 
 use super::{Check, Found, Invariant, Seen, keys::is_anchor};
 use crate::{
@@ -31,9 +34,9 @@ pub struct BorderCommand {
 impl Check for Borders {
     fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
         if let Fact::Split { right, .. } = fact
-            && is_anchor(&right.range.start)
+            && (is_anchor(&right.range.start) || WriteId::is_bucket(&right.range.start))
         {
-            return Some((Invariant::Ranges, format!("node{node} splits at an anchor: {}", show::shard(right))));
+            return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }
         let Fact::Frozen { replica, shard } = fact else { return None };
         let judged = self.judged.entry(shard.range.start.clone()).or_default();

@@ -1,0 +1,89 @@
+//! The keys at which a shard may begin. Each split that no administrator has pinned takes its boundary from here,
+//! whether a search by size, Prophet's samples of the load or a bulk load has chosen the place.
+
+use super::Head;
+use crate::{
+    engine::{EngineError, View},
+    probe::probe,
+    types::{KeyRange, is_etcd_head},
+    wire::WriteId,
+};
+
+/// The boundary for a split of `range` at `wanted`. That is `wanted` itself, unless it would part a key from its
+/// [buckets](super::buckets): then it moves before that key, or else behind the buckets. `None` if no such place is
+/// inside the range, or if it is [the head of an etcd keyspace](is_etcd_head).
+pub(crate) fn legal_boundary(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+    let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head(key);
+    for key in WriteId::parted_by(wanted).filter(|key| range.contains(key)) {
+        // Before a key has spilled, only the positions that scans give out count. Clients may have any number of keys
+        // of their own there, and their shard must still split.
+        let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && Head::read(view, wanted)?.is_none();
+        let needs_buckets = |head: Head| is_position || head.row.writes.has_spilled();
+        if WriteId::is_bucket(wanted) || Head::read(view, key)?.is_some_and(needs_buckets) {
+            probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
+            return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
+        }
+    }
+    Ok(Some(wanted.to_vec()).filter(is_legal))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        engine::{Batch, Engine},
+        env::MemoryDisk,
+        shard::{KvMachine, Proposal, ShardView},
+        types::{Epoch, Order, Shard, ShardId},
+        wire::{Edit, Write},
+    };
+
+    /// The keys `a`, `a\0`, `busy` with 100 write ids, and `c`.
+    fn shard() -> (Engine, KvMachine) {
+        let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
+        let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
+        let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
+        for (number, key) in (0_u64..).zip(["a", "a\0", "c"].into_iter().chain(["busy"; 100])) {
+            let mut write = Write::plain(key.into(), Edit::Put("v".into())).once(&number.to_be_bytes());
+            write.id = write.id.map(|id| id.spilling(true));
+            machine.write(write, Proposal::plain(Epoch::FIRST.version), &mut batch).unwrap();
+        }
+        engine.commit(batch).unwrap();
+        (engine, machine)
+    }
+
+    #[test]
+    fn no_boundary_parts_a_key_from_its_buckets() {
+        let view = shard().0.view();
+        let moved = |start: &str, end: &[u8], wanted: &[u8]| {
+            legal_boundary(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
+        };
+        let among = |key: &[u8]| [key, &[0; 16], b"!"].concat();
+        for wanted in [b"busy\0".to_vec(), b"busy\0\0".to_vec(), among(b"busy"), WriteId::last_bucket(b"busy").into()] {
+            assert_eq!(moved("", b"", &wanted), Some("busy".into()));
+            assert_eq!(moved("busy", b"", &wanted), Some("busy\x01".into()));
+            assert_eq!(moved("busy", b"busy\x01", &wanted), None);
+        }
+        assert_eq!(moved("", b"", b"c\0"), Some("c".into()), "the key may become busy");
+        for wanted in [b"a\0".to_vec(), b"busy".to_vec(), b"busy\0a".to_vec(), b"missing\0".to_vec(), among(b"c")] {
+            assert_eq!(moved("", b"", &wanted), Some(wanted));
+        }
+    }
+
+    #[test]
+    fn no_page_ends_at_a_bucket() {
+        let (engine, machine) = shard();
+        let view = engine.view();
+        let rows = ShardView::new(&view, ShardId(1)).with_machine(0, &machine).unwrap();
+        let range = KeyRange { start: b"a\0".to_vec(), end: Vec::new() };
+        for (order, expected) in [(Order::Ascending, "c"), (Order::Descending, "a\0\0")] {
+            let mut taken = 0;
+            let has_room = |_: &_, _| {
+                taken += 1;
+                taken <= 2
+            };
+            let (next, _) = rows.scan(&range, order, usize::MAX, has_room).unwrap().unwrap();
+            assert_eq!(next, Some(expected.into()));
+        }
+    }
+}
