@@ -106,6 +106,8 @@ pub enum Keeper {
     Refilled,
     /// It sets its files aside, and only then the other copies are damaged.
     SetAside,
+    /// Its disk is full before the value is written, so it can get its copy only from the logs of the others.
+    Behind,
 }
 
 impl LastingFault {
@@ -143,7 +145,7 @@ impl LastingFault {
             6 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
             8 => LastingFault::ColdDamage {},
             _ => LastingFault::LastCopy {
-                keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside]),
+                keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside, Keeper::Behind]),
             },
         }
     }
@@ -275,6 +277,7 @@ impl fmt::Display for LastingFault {
             LastingFault::LastCopy { keeper: Keeper::Away } => f.write_str("the last copy of a value is away"),
             LastingFault::LastCopy { keeper: Keeper::Removed } => f.write_str("the last copy of a value is to go"),
             LastingFault::LastCopy { keeper: Keeper::SetAside } => f.write_str("the last copy of a value is set aside"),
+            LastingFault::LastCopy { keeper: Keeper::Behind } => f.write_str("the last copy of a value is in the logs"),
             LastingFault::LastCopy { keeper: Keeper::Refilled } => {
                 f.write_str("the last copy of a value lies beside a damaged page")
             }

@@ -445,6 +445,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::ForgetListingLeader => (ANY, &[Seeds]),
         Bug::ScrubSkipsLastShard => (ANY, &[Scenario("damage::the_slow_scrub_finds_what_no_request_reads")]),
         Bug::LoseValueOnSilence => (ANY, &[Scenario("damage::the_last_copy_of_a_value_is_kept")]),
+        Bug::LoseValueOfLaggard => (ANY, &[Scenario("damage::a_value_waits_for_a_replica_that_is_behind")]),
         Bug::LeaveWithoutGoodbye => (ANY, &[Processes("stops::a_write_that_meets_a_stop_is_done")]),
         Bug::ReadyBeforeRefill => {
             (ANY, &[Processes("rejoining::an_empty_node_is_strictly_ready_only_with_its_replicas")])

@@ -43,6 +43,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     liveness::a_killed_leader_is_replaced_before_a_time_out,
     liveness::a_node_that_stops_hands_over,
     damage::a_node_whose_store_cannot_open_is_refilled,
+    damage::a_value_waits_for_a_replica_that_is_behind,
     damage::entries_of_many_commands_meet_damaged_values,
     damage::files_are_damaged_on_two_nodes,
     damage::read_errors_meet_all_running_nodes,

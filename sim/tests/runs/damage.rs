@@ -97,6 +97,13 @@ pub fn the_last_copy_of_a_value_is_kept() {
     }
 }
 
+/// The two other copies of a value are damaged, and their logs still have it. Aims at durability.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn a_value_waits_for_a_replica_that_is_behind() {
+    endure(LastingFault::LastCopy { keeper: Keeper::Behind }, 1);
+}
+
 /// Aims at recovery.
 #[test]
 #[ignore = "long: run by `just soak`"]

@@ -512,6 +512,8 @@ bugs! {
     ScrubSkipsLastShard = "scrub-skips-last-shard",
     /// A damaged value counts as lost although a replica has not answered.
     LoseValueOnSilence = "lose-value-on-silence",
+    /// A damaged value counts as lost although a replica that is behind can still get its entry.
+    LoseValueOfLaggard = "lose-value-of-laggard",
     /// A node that stops closes its connections while writes of other nodes are on their way.
     LeaveWithoutGoodbye = "leave-without-goodbye",
     /// A node with an empty folder is strictly ready while shards still count on its old store.

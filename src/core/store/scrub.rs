@@ -26,6 +26,8 @@ pub struct StoredReplica {
     pub shard: Shard,
     /// The index that it has applied.
     pub applied: u64,
+    /// The last index that its log has dropped.
+    pub truncated: u64,
     sums: Sums,
 }
 
@@ -38,6 +40,7 @@ impl StoredReplica {
         Ok(row.zip(machine).map(|(row, machine)| StoredReplica {
             shard: machine.shard().clone(),
             applied: row.applied,
+            truncated: row.truncated,
             sums: machine.sums(),
         }))
     }
@@ -48,10 +51,24 @@ impl StoredReplica {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied);
         }
-        // Without a tombstone, the owner is a parent that has yet to apply its split.
-        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some()
-            && stored_replicas(view)?.iter().any(|replica| replica.shard.range.contains(key));
+        let is_merged = view.get(Table::Tombstone, &group_key(shard))?.is_some() && Self::owner(view, key)?.is_some();
         Ok(if is_merged { u64::MAX } else { 0 })
+    }
+
+    /// The shard whose log leads this store to the row of `key` in `shard`. That is its parent while the store has
+    /// neither a replica nor a tombstone of `shard`, since the parent has yet to apply the split.
+    pub fn shard_to_follow(view: &View, shard: ShardId, key: &[u8]) -> Result<ShardId, EngineError> {
+        let is_known = |table| view.get(table, &group_key(shard)).map(|row| row.is_some());
+        if is_known(Table::Group)? || is_known(Table::Tombstone)? {
+            return Ok(shard);
+        }
+        // A shard has a higher id than the one that it was split off.
+        Ok(Self::owner(view, key)?.map_or(shard, |owner| owner.min(shard)))
+    }
+
+    fn owner(view: &View, key: &[u8]) -> Result<Option<ShardId>, EngineError> {
+        let mut replicas = stored_replicas(view)?.into_iter();
+        Ok(replicas.find(|replica| replica.shard.range.contains(key)).map(|replica| replica.shard.id))
     }
 }
 

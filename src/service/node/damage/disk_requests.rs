@@ -4,7 +4,10 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 
-use super::{aside_values::Lookup, disk_state::DiskState};
+use super::{
+    aside_values::Lookup,
+    disk_state::{DiskState, Search},
+};
 use crate::{
     buggify::buggify,
     engine::{DamagedValue, Engine, EngineError, Table},
@@ -135,20 +138,30 @@ fn find_copy(
     };
     // The view follows the search, so its index shows each replacement that has hidden the row from it.
     let view = engine.view();
-    let blocked_by = match store::rehearse(&view, shard, key, hash, start)? {
+    let followed = StoredReplica::shard_to_follow(&view, shard, key)?;
+    let blocked_by = match store::rehearse(&view, followed, key, hash, start)? {
         Rehearsed::Found(copy) => return Ok(DiskReply::Copy(copy)),
         Rehearsed::Missing { blocked_by } => blocked_by,
     };
     // A transaction that waits here for the repair of one key may write the last copy of another.
-    if !blocked_by.is_subset(&disk_state.sought_in_vain()) {
+    let search = |key: &[u8]| disk_state.searches().get(key).copied();
+    if blocked_by.iter().any(|key| search(key) != Some(Search::InVain)) {
         disk_state.begin_repair();
         return Ok(undecided());
     }
+    // Only this node can tell that a parent has yet to split. A replica that cannot apply its log never will.
+    let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_damaged_file();
+    planted!(LoseValueOfLaggard, let will_split = false);
     let has_other = match view.get(Table::Data, key) {
+        // The log of the asking node may be too short to show that.
+        Err(EngineError::DamagedValue(_)) if search(key) == Some(Search::AwaitsReplica) => return Ok(undecided()),
         // Otherwise a later entry has replaced the damaged copy.
         Err(EngineError::DamagedValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoDamaged),
         Err(EngineError::DamagedValue(_)) => false,
         row => row?.is_some(),
     };
+    if will_split {
+        return Ok(undecided());
+    }
     Ok(DiskReply::NoCopy { applied: StoredReplica::progress(&view, shard, key)?, has_other })
 }

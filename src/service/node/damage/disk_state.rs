@@ -1,7 +1,7 @@
 //! The state of a node's disk, as its repairs and scrubs report it.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{Mutex, MutexGuard, atomic::AtomicBool},
 };
 
@@ -15,13 +15,22 @@ use crate::{
     wire::DiskReport,
 };
 
+/// The result of a search for a copy of a damaged value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Search {
+    /// No replica can come to have one.
+    InVain,
+    /// A replica that is behind may compute one from entries that this node's log still has.
+    AwaitsReplica,
+}
+
 /// The state that these tasks share.
 #[derive(Default)]
 pub(in crate::node) struct DiskState {
     /// Without the store's part.
     report: Mutex<DiskReport>,
-    /// The keys of the damaged values for which every replica has answered the last request, and none with a copy.
-    sought_in_vain: Mutex<BTreeSet<Bytes>>,
+    /// The last search for each damaged value that every replica has answered, and none with a copy.
+    searches: Mutex<BTreeMap<Bytes, Search>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has given up the lost values.
     pub(super) must_discard: AtomicBool,
@@ -59,8 +68,8 @@ impl DiskState {
         self.report.lock().expect("no holder panics")
     }
 
-    pub(super) fn sought_in_vain(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
-        self.sought_in_vain.lock().expect("no holder panics")
+    pub(super) fn searches(&self) -> MutexGuard<'_, BTreeMap<Bytes, Search>> {
+        self.searches.lock().expect("no holder panics")
     }
 
     /// The engines of the folder, with the names of their files.

@@ -3,7 +3,7 @@
 //!
 //! A value is *lost* only if every replica of its shard has answered that it has no copy, and no node finds one in the
 //! [files that it has set aside](super::aside_values). A copy that cannot be reached or read is not lost, nor
-//! is one that a replica may yet compute from its log, once another value is repaired there.
+//! is one that a replica may yet compute from the log, once it has caught up or another value is repaired there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::disk_state::DiskState;
+use super::disk_state::{DiskState, Search};
 use crate::{
     buggify::buggify,
     engine::{DamagedValue, Engine, EngineError, Table, View},
@@ -25,7 +25,7 @@ use crate::{
     probe::probe,
     shard::readable_version,
     store::{self, Damaged, StoredReplica, arriving_ranges, stored_replicas},
-    types::{ClusterVersion, DiskFact, Epoch, Fact, Instant, KeyRange, StoreId, brief},
+    types::{ClusterVersion, DiskFact, Epoch, Fact, Instant, KeyRange, ShardId, StoreId, brief},
     wire::{DiskReply, DiskRequest, Edit, Fate, Op, Request, Response, StoreState, When, Write, decode, encode},
 };
 
@@ -51,6 +51,8 @@ struct Sought {
     value: DamagedValue,
     fate: Fate,
     due: Instant,
+    /// Its shard, and the index that was applied at the first search. The entry that wrote it is no later.
+    written_by: Option<(ShardId, u64)>,
 }
 
 /// Those who need the rows of a store. Both lists come from one view, since a snapshot passes from one to the other.
@@ -62,6 +64,10 @@ struct Owners {
 impl Owners {
     fn read(view: &View) -> Result<Owners, EngineError> {
         Ok(Owners { replicas: stored_replicas(view)?, arriving: arriving_ranges(view)? })
+    }
+
+    fn of(&self, key: &[u8]) -> Option<&StoredReplica> {
+        self.replicas.iter().find(|replica| replica.shard.range.contains(key))
     }
 }
 
@@ -129,14 +135,15 @@ impl<E: Env> Repairer<E> {
         let must_discard = self.disk_state.must_discard.swap(false, Ordering::AcqRel);
         for value in self.context.engine.damaged_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
-            let mut sought = known.unwrap_or(Sought { value, fate: Fate::Sought, due: Instant::default() });
+            let mut sought =
+                known.unwrap_or(Sought { value, fate: Fate::Sought, due: Instant::default(), written_by: None });
             if must_discard && sought.fate == Fate::Lost {
                 (sought.fate, sought.due) = (Fate::Discarded, now);
             }
             self.sought.insert(sought.value.offset(), sought);
         }
         for gone in before.values() {
-            self.disk_state.sought_in_vain().remove(&gone.value.key);
+            self.disk_state.searches().remove(&gone.value.key);
         }
         let due = self.sought.iter().filter(|(_, sought)| sought.due <= now);
         let mut due: Vec<_> = due.map(|(offset, sought)| (sought.due, *offset)).collect();
@@ -151,11 +158,19 @@ impl<E: Env> Repairer<E> {
         let engine = self.context.engine.clone();
         let owners = self.context.env.disk().offload(move || Owners::read(&engine.view())).await?;
         buggify!(E, Damage, "repair-late");
-        let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset].value, &owners))).await;
+        for offset in &offsets {
+            let sought = self.sought.get_mut(offset).expect("it is due");
+            let now = owners.of(&sought.value.key).map(|owner| (owner.shard.id, owner.applied));
+            // After a split or a merge the indexes are those of another log.
+            if sought.written_by.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
+                sought.written_by = now;
+            }
+        }
+        let fates = join_all(offsets.iter().map(|offset| self.seek_one(&self.sought[offset], &owners))).await;
         for (offset, fate) in offsets.into_iter().zip(fates) {
             let Some(fate) = fate? else {
                 let gone = self.sought.remove(&offset).expect("it was due");
-                self.disk_state.sought_in_vain().remove(&gone.value.key);
+                self.disk_state.searches().remove(&gone.value.key);
                 self.sent = None;
                 continue;
             };
@@ -175,27 +190,42 @@ impl<E: Env> Repairer<E> {
         Ok(())
     }
 
-    /// Gives the fate of `value`; `None` if it is repaired, or if no replica needs it.
-    async fn seek_one(&self, value: &DamagedValue, owners: &Owners) -> Result<Option<Fate>, EngineError> {
+    /// Gives the fate of the value; `None` if it is repaired, or if no replica needs it.
+    async fn seek_one(&self, sought: &Sought, owners: &Owners) -> Result<Option<Fate>, EngineError> {
+        let value = &sought.value;
         if self.repair(value, None).await? {
             return Ok(None);
         }
-        let owner = owners.replicas.iter().find(|replica| replica.shard.range.contains(&value.key));
+        let owner = owners.of(&value.key);
         let mut fate = Fate::Sought;
         if let Some(owner) = owner.filter(|_| self.context.router.knows(ClusterVersion::REPAIRS)) {
             let own = self.context.identity.get().store;
-            let others = owner.shard.peers.iter().filter(|peer| peer.store != own);
-            let replies = join_all(others.map(|peer| self.ask(peer.store, owner, value))).await;
+            let others: Vec<_> =
+                owner.shard.peers.iter().map(|peer| peer.store).filter(|store| *store != own).collect();
+            let replies = join_all(others.iter().map(|store| self.ask(*store, owner, value))).await;
             buggify!(E, Damage, "repair-answers-late", replies);
             if self.repair_from(&replies, value).await? {
                 return Ok(None);
             }
             // An undecided reply counts as an answer, or two stalled replicas would wait for each other for good.
-            if replies.contains(&None) {
-                self.disk_state.sought_in_vain().remove(&value.key);
-            } else {
-                self.disk_state.sought_in_vain().insert(value.key.clone());
+            let mut search = (!replies.contains(&None)).then_some(Search::InVain);
+            let written_by = sought.written_by.map_or(owner.applied, |(_, index)| index);
+            let mut replies = replies;
+            for (store, reply) in others.iter().zip(&mut replies) {
+                // A replica before the first entry of the log needs a snapshot, and none gets past a damaged value.
+                let lacks_entries = |applied| (owner.truncated..written_by).contains(&applied);
+                let is_behind = matches!(reply, Some(DiskReply::NoCopy { applied, .. }) if lacks_entries(*applied));
+                planted!(LoseValueOfLaggard, let is_behind = false);
+                if is_behind && !self.is_stuck(*store, owner.shard.id).await {
+                    probe!(Damage, "a damaged value waits for a replica that is behind");
+                    *reply = None;
+                    search = Some(Search::AwaitsReplica);
+                }
             }
+            match search {
+                Some(search) => self.disk_state.searches().insert(value.key.clone(), search),
+                None => self.disk_state.searches().remove(&value.key),
+            };
             fate = fate_by(&replies, owner.applied);
             if fate == Fate::Lost {
                 let further = self.ask_refilled_stores(owner, value).await;
@@ -255,19 +285,23 @@ impl<E: Env> Repairer<E> {
     }
 
     async fn ask(&self, store: StoreId, owner: &StoredReplica, value: &DamagedValue) -> Option<DiskReply> {
-        let info = self.context.address_book().stores.get(&store).cloned()?;
-        if info.state.is_gone() {
+        if self.context.address_book().stores.get(&store)?.state.is_gone() {
             return Some(DiskReply::NoCopy { applied: 0, has_other: false });
         }
         let (key, hash, start) = (value.key.clone(), value.hash(), value.start());
-        let request = DiskRequest::Copy { shard: owner.shard.id, key, hash, start };
-        match self
-            .context
-            .router
-            .rpc()
-            .call(Channel::Client, &info.client_address, Request::Disk(request), PEER_TIMEOUT)
-            .await
-        {
+        self.call(store, DiskRequest::Copy { shard: owner.shard.id, key, hash, start }).await
+    }
+
+    /// Whether the replica of `shard` on `store` applies no further entries, since it is stalled at a damaged value or
+    /// lies beside a damaged page. Its answer has then covered all that its log can give.
+    async fn is_stuck(&self, store: StoreId, shard: ShardId) -> bool {
+        let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::Report).await else { return false };
+        report.damaged_file.is_some() || report.stalls.iter().any(|(stalled, _)| *stalled == shard)
+    }
+
+    async fn call(&self, store: StoreId, request: DiskRequest) -> Option<DiskReply> {
+        let address = self.context.address_book().stores.get(&store)?.client_address.clone();
+        match self.context.router.rpc().call(Channel::Client, &address, Request::Disk(request), PEER_TIMEOUT).await {
             Ok(Response::Disk(reply)) => Some(reply),
             _ => None,
         }
@@ -278,7 +312,7 @@ impl<E: Env> Repairer<E> {
         let (engine, damaged) = (self.context.engine.clone(), value.clone());
         let is_repaired = self.context.env.disk().offload(move || engine.repair(&damaged, copy)).await?;
         if is_repaired {
-            self.disk_state.sought_in_vain().remove(&value.key);
+            self.disk_state.searches().remove(&value.key);
             log::warn!(key = brief(&value.key), "a value in store.values was damaged, and is repaired");
             self.disk_state.report().repaired += 1;
             self.context.metrics.value_repaired();

@@ -36,6 +36,10 @@ const GLANCE: Duration = Duration::from_millis(200);
 /// A value is damaged on all nodes but the one after `first`, and that one is harmed. The value must come back.
 pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Broken> {
     let (world, keeper) = (&load.world, (first + 1) % load.world.knobs().nodes);
+    if harm == Keeper::Behind {
+        world.disk(keeper).fill_up(world.knobs().disk_reserve() / 4);
+        sleep(GRACE).await;
+    }
     write(load, 0..COLD_VALUES).await?;
     let number = seeded_rng(world.knobs().seed, "last copy").below(COLD_VALUES / 4);
     let store = store_of(world, keeper).await.ok_or((Invariant::Converged, format!("node{keeper} has no store")))?;
@@ -45,12 +49,12 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
     match harm {
         Keeper::Away => {
             world.kill(keeper, KillKind::Process).await;
-            for _ in 0..8 {
-                load.get(number).to(world, first).await;
-                delete_lost().to(world, first).await;
-                sleep(GRACE / 4).await;
-            }
+            insist_on_deletion(load, number, first).await;
             world.restart(keeper);
+        }
+        Keeper::Behind => {
+            insist_on_deletion(load, number, first).await;
+            world.disk(keeper).restore_capacity();
         }
         Keeper::Removed => {
             let shard = load.shard_of(number);
@@ -67,6 +71,15 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
     }
     demand_whole(world).await?;
     read_everywhere(load, [number].into_iter()).await
+}
+
+/// An administrator asks `node` again and again to delete the keys of lost values, while a client reads this one.
+async fn insist_on_deletion(load: &Load, number: u64, node: usize) {
+    for _ in 0..8 {
+        load.get(number).to(&load.world, node).await;
+        delete_lost().to(&load.world, node).await;
+        sleep(GRACE / 4).await;
+    }
 }
 
 /// The files that `keeper` sets aside must stay while the other copies are damaged: the value `number` on all other
