@@ -51,11 +51,14 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         }
     };
     let Inspection { replicas, waiting, tombstones, rows, bytes, garbage_ranges, garbage_rows, orphans, .. } = found;
-    let Inspection { installing, installing_rows, .. } = found;
+    let Inspection { installing, installing_rows, remnant_rows, .. } = found;
     println!("replicas  {replicas} with data, {waiting} that wait for a snapshot; {tombstones} tombstones");
     println!("rows      {rows} of replicas ({}), {orphans} without an owner", BinaryBytes(bytes));
     if installing > 0 {
         println!("snapshots {installing} replicas are being replaced, and have {installing_rows} rows meanwhile");
+    }
+    if remnant_rows > 0 {
+        println!("kept      {remnant_rows} rows of former replicas, which may be the last copy of their keys");
     }
     println!("to sweep  {garbage_rows} rows in {garbage_ranges} ranges of destroyed replicas");
     found.faults.iter().for_each(|fault| println!("FAULT     {fault}"));

@@ -190,6 +190,7 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
         Fact::Disk(_) => ("disk", 0),
         Fact::Logged { shard, .. } | Fact::Committed { shard, .. } | Fact::Wrote { shard, .. } => ("applied", shard.0),
         Fact::ReadTaken { shard, .. } | Fact::ReadAnswered { shard, .. } => ("read", shard.0),
+        Fact::RemnantKept { .. } => ("remnant", 0),
         Fact::Recovers { .. } => ("recovers", 0),
         Fact::Resumed { .. } => ("cut", 0),
         Fact::FoldersSaved { .. } => ("folders", 0),

@@ -133,7 +133,12 @@ impl World {
     pub(super) fn learn(&self, node: usize, fact: &Fact) {
         let (now, mut truth) = (self.now(), self.truth());
         truth.rivals.fact(node, now, fact);
-        if truth.has_disaster && matches!(fact, Fact::Split { .. } | Fact::Installed { .. } | Fact::Recovers { .. }) {
+        if truth.has_disaster
+            && matches!(
+                fact,
+                Fact::Split { .. } | Fact::Installed { .. } | Fact::RemnantKept { .. } | Fact::Recovers { .. }
+            )
+        {
             truth.row_sources.push((now, node, fact.clone()));
         }
         // An administrator may delete a lost value, and only one fault destroys all copies.

@@ -287,8 +287,11 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::RoundSavedVersions => (&[Durable, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
         Bug::IgnoreForkedLog => (&[Durable], &[Plan("newest-snapshot-starts-last.toml")]),
         Bug::RestoreAbsorberFirst => {
-            (ANY, &[Core("the_last_rows_of_a_merged_shard_go_on_before_the_shard_that_absorbed_it")])
+            (ANY, &[Core("the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it")])
         }
+        Bug::RestoreOneReplica => (&[Converged], &[Core("restored_shards_regain_their_replicas_on_full_disks")]),
+        Bug::RemoveUnprovenKeys => (ANY, &[Story("a_removed_replica_keeps_the_keys_that_it_never_split_off")]),
+        Bug::SweepSkippedHalf => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
         Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
         Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
 

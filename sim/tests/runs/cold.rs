@@ -13,7 +13,8 @@ use matrixkv::{
         StoreId,
     },
     wire::{
-        Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Refusal, Removal, ScanDetail, StoreOrders, Write,
+        Answer, DataReply, DataRequest, Edit, Lifetime, Op, RangeOp, Refusal, Removal, ScanDetail, ServedKeys,
+        StoreOrders, Write,
     },
 };
 use matrixkv_sim::{
@@ -246,7 +247,8 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins: false }])));
     assert_eq!(node.store.recount(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
-        node.settle([Input::Removed(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::ENDED })]);
+        node.settle([Input::NoMember(Removal { shard: SHARD, replica: ReplicaId(1), epoch: Epoch::ENDED })]);
+        node.settle([Input::Served(vec![ServedKeys { replica: ReplicaId(1), range: KeyRange::all() }])]);
     });
     assert!(node.rows() < KEYS as usize / 10);
 }

@@ -65,8 +65,15 @@ bugs! {
     RoundSavedVersions = "round-saved-versions",
     /// A follower goes on, and answers reads, although its leader has other entries than it has committed.
     IgnoreForkedLog = "ignore-forked-log",
-    /// A restore continues a merged shard first, which destroys the last rows of keys that were split off before.
+    /// A restore destroys a replica once the shard that absorbed it serves, with the last log of keys that were split
+    /// off before.
     RestoreAbsorberFirst = "restore-absorber-first",
+    /// The shards of a restore regain their replicas only up to `low-space-ratio`.
+    RestoreOneReplica = "restore-one-replica",
+    /// A removed replica takes all its rows along, also those of a shard that it never split off.
+    RemoveUnprovenKeys = "remove-unproven-keys",
+    /// A replica that skips a split by a snapshot sweeps the rows of the other half after a while.
+    SweepSkippedHalf = "sweep-skipped-half",
     /// A member of Prophet that lost its data folder gets its old replica id again.
     ReviveMember = "revive-lost-member",
     /// Commands are applied whatever their epoch.

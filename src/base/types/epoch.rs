@@ -48,6 +48,13 @@ impl Epoch {
         self.conf_ver.max(self.version) >> LOSS_BITS > 0
     }
 
+    /// Whether a shard in this epoch has replaced the rows that some of its keys had in the epoch `older`. A recovery
+    /// replaces all, whatever version it has reached.
+    #[doc(hidden)]
+    pub fn supersedes_rows_of(self, older: Epoch) -> bool {
+        self.version >= older.version || self.follows_loss()
+    }
+
     /// Whether `self` is older than `other` in either counter.
     pub fn is_older_than(self, other: Epoch) -> bool {
         self.conf_ver < other.conf_ver || self.version < other.version

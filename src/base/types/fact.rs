@@ -258,6 +258,11 @@ pub enum Fact {
         /// The change.
         change: RowChange,
     },
+    /// A store keeps rows that no replica of its own holds any longer, since it knows of no other copy.
+    RemnantKept {
+        /// Their keys.
+        range: KeyRange,
+    },
     /// A replica without a majority takes its whole log for committed. The last writes of its keys may be lost.
     Recovers {
         /// Its keys.

@@ -113,8 +113,12 @@ impl ClusterVersion {
     /// Scans in descending order, also in a cut: `wire::CutStep::ReversePage`.
     pub const REVERSE_SCANS: ClusterVersion = ClusterVersion(16);
 
+    /// A store keeps the rows of a former replica until their keys are served elsewhere:
+    /// `wire::ProphetRequest::StoreHeartbeatWithRemnants` and `wire::DiskRequest::Remnants`.
+    pub const REMNANTS: ClusterVersion = ClusterVersion(17);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::RESTORES;
+    pub const BUILD: ClusterVersion = ClusterVersion::REMNANTS;
 }
 
 impl Default for ClusterVersion {

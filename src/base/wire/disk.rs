@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Leaderless;
 use crate::types::{ShardId, StoreId};
 
 /// A request to a store's node. Since [`crate::types::ClusterVersion::REPAIRS`].
@@ -27,6 +28,8 @@ pub enum DiskRequest {
     Discard,
     /// The hashes of all replicas.
     Hashes,
+    /// The rows that the store has kept of former replicas. Since [`crate::types::ClusterVersion::REMNANTS`].
+    Remnants,
 }
 
 /// The answer to a [`DiskRequest`].
@@ -47,6 +50,8 @@ pub enum DiskReply {
     Report(Box<DiskReport>),
     /// For each replica with data.
     Hashes(Vec<ReplicaHashes>),
+    /// The first [`Leaderless::MAX`] remnants, by their keys.
+    Remnants(Vec<Leaderless>),
 }
 
 /// Hashes of a replica's state, which are equal on all replicas of its shard at the same index.
@@ -73,7 +78,7 @@ pub enum Fullness {
 /// The prospect of a damaged value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fate {
-    /// A replica that may have a copy has not answered yet.
+    /// A replica that may have a copy has not answered yet, or has yet to catch up.
     Sought,
     /// Another replica has replaced it. The log brings the newer row, or a snapshot does.
     Superseded,

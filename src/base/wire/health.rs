@@ -98,6 +98,8 @@ pub enum ProblemCode {
     UpgradeWaits,
     /// An upgrade is held open.
     UpgradeHeld,
+    /// A store keeps rows of a former replica, and no shard serves their keys.
+    RowsKept,
     /// Any other problem that Prophet has found by heartbeats. It sends only the texts.
     #[default]
     Other,

@@ -60,8 +60,8 @@ pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, MergeRefusal, OperatorInfo,
-    OperatorOutcome, ProphetReply, ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat,
-    StoreOrders,
+    OperatorOutcome, ProphetReply, ProphetRequest, Recovery, ServedKeys, ShardHeartbeat, ShardOrder, ShardStep,
+    StoreHeartbeat, StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use replay::{Remember, Replay};
@@ -217,7 +217,7 @@ pub struct Removal {
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard without that replica.
+    /// An epoch of the shard without that replica. A peer that sends it has the keys of that `version`.
     pub epoch: Epoch,
 }
 

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::ClusterSettings,
-    types::{ClusterId, ClusterVersion, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User, UserEdit},
+    types::{
+        ClusterId, ClusterVersion, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User, UserEdit,
+    },
 };
 
 use super::{Activity, BorderOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
@@ -25,6 +27,9 @@ pub struct StoreHeartbeat {
 }
 
 /// A replica with data that knows no leader. If the others are lost for good, its shard can go on with its data.
+///
+/// A *remnant*, the rows that a store has kept of a former replica, is reported in the same form. Its descriptor then
+/// has only the keys that are kept, and its log ends with the last entry that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaderless {
     /// The replica.
@@ -38,6 +43,15 @@ pub struct Leaderless {
 impl Leaderless {
     /// Replicas in one heartbeat.
     pub const MAX: usize = 1024;
+}
+
+/// Keys of a remnant that a leader has reported since Prophet heard of that remnant. So they have another copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServedKeys {
+    /// The replica that has left the remnant.
+    pub replica: ReplicaId,
+    /// The keys.
+    pub range: KeyRange,
 }
 
 /// Shards that lost the majority of their replicas for good go on with the data of one replica.
@@ -158,9 +172,20 @@ pub enum ProphetRequest {
     NoteBackup(u64),
     /// The time of the last backup.
     LastBackup,
+    /// The heartbeat of a store that has remnants, with the first [`Leaderless::MAX`] of them. Since
+    /// [`ClusterVersion::REMNANTS`].
+    StoreHeartbeatWithRemnants(Box<StoreHeartbeat>, Vec<Leaderless>),
 }
 
 impl ProphetRequest {
+    /// The heartbeat of a store. Only a store in a cluster that knows remnants has any.
+    pub fn store_heartbeat(heartbeat: StoreHeartbeat, remnants: Vec<Leaderless>) -> ProphetRequest {
+        if remnants.is_empty() {
+            return ProphetRequest::StoreHeartbeat(Box::new(heartbeat));
+        }
+        ProphetRequest::StoreHeartbeatWithRemnants(Box::new(heartbeat), remnants)
+    }
+
     /// Whether it is a command of an administrator. It must not be sent twice, since another administrator may have
     /// decided otherwise meanwhile.
     pub fn changes_cluster(&self) -> bool {
@@ -282,6 +307,8 @@ pub enum ProphetReply {
     SlowStores(Vec<super::SlowStore>),
     /// To [`ProphetRequest::LastBackup`]: seconds since 1970, if a backup was noted.
     LastBackup(Option<u64>),
+    /// To [`ProphetRequest::StoreHeartbeatWithRemnants`], if some of their keys are served.
+    StoreWithServedKeys(StoreOrders, Vec<ServedKeys>),
 }
 
 /// The answer to a store's heartbeat.

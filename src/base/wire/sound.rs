@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Activity, Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless,
-    MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response,
-    RestoreAnswer, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, TxnOp,
+    Activity, Body, CutStep, DataReply, DataRequest, DiskReply, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge,
+    Leaderless, MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request,
+    Response, RestoreAnswer, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, StoreOrders, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -62,6 +62,7 @@ impl Body {
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
+                Response::Disk(DiskReply::Remnants(remnants)) => leaderless(remnants),
                 Response::Data(_) | Response::Disk(_) | Response::Top(..) | Response::Etcd(_) => true,
                 Response::Telemetry(_) | Response::KnowsPolicy(_) => true,
                 Response::Restore(answer) => restore_answer(answer),
@@ -231,12 +232,22 @@ fn restore_answer(answer: &RestoreAnswer) -> bool {
     }
 }
 
+fn leaderless(replicas: &[Leaderless]) -> bool {
+    replicas.len() <= Leaderless::MAX && replicas.iter().all(|replica| shard(&replica.shard) && id(replica.replica.0))
+}
+
+fn store_orders(orders: &StoreOrders) -> bool {
+    let recovered = orders.recover.iter().flat_map(|recovery| &recovery.into);
+    let mut shards = orders.create.iter().chain(recovered);
+    orders.stores.iter().all(store) && orders.members.iter().all(member) && shards.all(shard)
+}
+
 fn prophet_request(request: &ProphetRequest) -> bool {
     match request {
         ProphetRequest::Register(info) => store(info),
-        ProphetRequest::StoreHeartbeat(heartbeat) => {
-            let are_sound = heartbeat.leaderless.iter().all(|replica| shard(&replica.shard) && id(replica.replica.0));
-            store(&heartbeat.info) && are_sound && heartbeat.leaderless.len() <= Leaderless::MAX
+        ProphetRequest::StoreHeartbeat(heartbeat) => store(&heartbeat.info) && leaderless(&heartbeat.leaderless),
+        ProphetRequest::StoreHeartbeatWithRemnants(heartbeat, remnants) => {
+            store(&heartbeat.info) && leaderless(&heartbeat.leaderless) && leaderless(remnants)
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
         ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
@@ -251,10 +262,9 @@ fn prophet_request(request: &ProphetRequest) -> bool {
 
 fn prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
-        ProphetReply::Store(orders) => {
-            let recovered = orders.recover.iter().flat_map(|recovery| &recovery.into);
-            let shards = orders.create.iter().chain(recovered);
-            orders.stores.iter().all(store) && orders.members.iter().all(member) && shards.into_iter().all(shard)
+        ProphetReply::Store(orders) => store_orders(orders),
+        ProphetReply::StoreWithServedKeys(orders, served) => {
+            store_orders(orders) && served.iter().all(|keys| range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
             routes.iter().all(route) && stores.iter().all(store) && members.iter().all(member)

@@ -13,7 +13,7 @@ use crate::{
     config::ClusterSettings,
     planted,
     types::{KeyRange, ShardId, StoreId, brief},
-    wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, ProblemCode, Severity, StoreInfo},
+    wire::{DiskReport, Health, HotKey, Leaderless, LongHold, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
 
 /// Of a longer key only the ends are shown.
@@ -30,6 +30,8 @@ pub struct Diagnosis {
     pub hot_keys: Vec<HotKey>,
     /// The end of the last backup in seconds since 1970, if Prophet has named one.
     pub last_backup: Option<u64>,
+    /// The rows that each store has kept of former replicas.
+    pub remnants: Vec<(StoreInfo, Vec<Leaderless>)>,
 }
 
 impl RollCall {
@@ -42,6 +44,7 @@ impl RollCall {
             long_holds: Vec::new(),
             hot_keys: Vec::new(),
             last_backup: None,
+            remnants: Vec::new(),
         }
     }
 }
@@ -118,7 +121,7 @@ impl Diagnosis {
             });
         }
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
-        health.problems.splice(last..last, self.problem_of_holds());
+        health.problems.splice(last..last, self.problem_of_holds().into_iter().chain(self.problems_of_remnants()));
         health.problems.extend(self.hot_keys.iter().map(notice_of_hot_key));
         health
     }
@@ -140,6 +143,35 @@ impl Diagnosis {
             under_way: "the keys are released when the shard of each transaction's first key answers".into(),
             remedy: String::new(),
         })
+    }
+
+    /// Most remnants go within seconds, so only those are named whose keys no shard serves.
+    fn problems_of_remnants(&self) -> Vec<Problem> {
+        let unserved = self.unserved_shards();
+        let served = self.shards.values().filter(|seen| !unserved.contains(&seen.shard.id));
+        let unserved = KeyRange::all().without(served.map(|seen| seen.shard.range.clone()).collect());
+        let mut problems = Vec::new();
+        for (store, remnants) in &self.remnants {
+            let kept = remnants.iter().map(|remnant| &remnant.shard.range);
+            let last_copies = kept.flat_map(|kept| unserved.iter().filter_map(|range| range.shared_with(kept)));
+            let ranges: Vec<_> = last_copies.map(|range| format!("{range:?}")).collect();
+            if ranges.is_empty() {
+                continue;
+            }
+            problems.push(Problem {
+                code: ProblemCode::RowsKept,
+                severity: Severity::Risk,
+                what: format!(
+                    "{} keeps rows of a former replica that may be the last copy of the keys {}",
+                    store.full_name(),
+                    list(&ranges)
+                ),
+                since_ms: None,
+                under_way: "they stay until their shard serves again, or a recovery goes on with them".into(),
+                remedy: "keep the data folder of that node, and keep it running; see docs/disasters.md".into(),
+            });
+        }
+        problems
     }
 
     /// The stores that have not answered.

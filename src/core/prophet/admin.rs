@@ -130,9 +130,11 @@ impl Prophet {
 
     /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica from `store`.
     fn takes_replica_soon(&self, shard: ShardId, store: StoreId) -> bool {
-        self.last_heartbeat(shard).is_ok_and(|heartbeat| heartbeat.route.shard.peer_on(store).is_none())
+        let (Ok(heartbeat), Some(cluster)) = (self.last_heartbeat(shard), self.look()) else { return false };
+        let shard = &heartbeat.route.shard;
+        shard.peer_on(store).is_none()
             && self.known_store(store) == Ok(StoreState::Up)
-            && self.look().is_some_and(|cluster| !cluster.is_full(store))
+            && cluster.has_space_for(shard, store)
     }
 
     /// The refusal of a command with an id that Prophet has not given yet, which no heartbeat can change.

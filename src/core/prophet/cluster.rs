@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ClusterView, operator::Kind, places::place};
 use crate::{
     config::ClusterSettings,
+    planted,
     types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{ShardHeartbeat, StoreInfo, StoreState},
 };
@@ -51,6 +52,9 @@ pub struct Cluster<'a> {
     /// The number of places of the stores in use by no location label, by the first, by the first two, and so on. If it
     /// is empty, decisions take longer.
     pub places: &'a [usize],
+    /// Whether shards are regaining their replicas after a restore from snapshots. It has destroyed all but one of
+    /// each, and the disks held them before, so `low-space-ratio` does not keep them from coming back.
+    pub is_restoring: bool,
     /// The heartbeats.
     pub view: &'a ClusterView,
     /// The time of the decision.
@@ -189,7 +193,7 @@ impl Cluster<'_> {
     /// Whether some store without a replica of `shard` will probably take one soon.
     pub fn is_place_likely(&self, shard: &Shard) -> bool {
         let mut others = self.stores.keys().filter(|store| shard.peer_on(**store).is_none());
-        others.any(|store| self.state(*store) == StoreState::Up && !self.is_full(*store))
+        others.any(|store| self.state(*store) == StoreState::Up && self.has_space_for(shard, *store))
     }
 
     /// Whether the store takes writes, by its last report of free space.
@@ -222,6 +226,18 @@ impl Cluster<'_> {
         self.fullness(store) > self.settings.low_space_ratio
     }
 
+    /// Whether the store has space for a new replica of `shard`. Two replicas are better than a disk that takes no
+    /// writes, so only a restore goes beyond [`Self::is_full`], and only up to the store's reserve.
+    pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
+        let regains = self.is_restoring && shard.voters().count() < self.settings.max_replicas;
+        planted!(RestoreOneReplica, let regains = false);
+        let fits = || {
+            let size = self.view.shards.get(&shard.id).map_or(0, |heartbeat| heartbeat.size);
+            self.view.stores.get(&store).is_some_and(|heard| heard.info.available > heard.incoming_bytes + size)
+        };
+        !self.is_full(store) || regains && fits()
+    }
+
     /// Replicas of at least `bytes` that are on their way to `store`, or have not caught up there.
     fn snapshots_to(&self, store: StoreId, bytes: u64) -> u64 {
         let is_sent = |shard: ShardId, peer: &Peer| {
@@ -242,16 +258,20 @@ impl Cluster<'_> {
         if self.view.is_quarantined(shard.id, &Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner }) {
             return Some(format!("{store} has one that cannot be read, and has not destroyed it yet"));
         }
-        self.closed(store)
+        self.closed_unless(self.has_space_for(shard, store), store)
     }
 
-    /// The reason why `store` takes no replica of any shard, if there is one.
+    /// The reason why `store` takes no replica of any shard for balance, if there is one.
     pub fn closed(&self, store: StoreId) -> Option<String> {
+        self.closed_unless(!self.is_full(store), store)
+    }
+
+    fn closed_unless(&self, has_space: bool, store: StoreId) -> Option<String> {
         let (pending, snapshots) = (self.view.load(store).pending, self.snapshots_to(store, SMALL_BYTES));
         let pending = pending.max(self.snapshots_to(store, 0));
         match self.state(store) {
             StoreState::Up if !self.is_alive(store) => Some(format!("{store} is silent")),
-            StoreState::Up if self.is_full(store) => Some(format!("{store} is full")),
+            StoreState::Up if !has_space => Some(format!("{store} is full")),
             StoreState::Up if snapshots >= self.settings.max_snapshots => {
                 Some(format!("{store} is being sent {snapshots} snapshots already"))
             }

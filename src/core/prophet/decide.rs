@@ -36,7 +36,14 @@ impl Prophet {
     pub(super) fn look(&self) -> Option<Cluster<'_>> {
         let meta = self.meta()?;
         let (settings, stores, places) = (meta.settings(), meta.stores(), meta.places());
-        Some(Cluster { settings, stores, places, view: self.leader.view(), now: self.now })
+        Some(Cluster {
+            settings,
+            stores,
+            places,
+            is_restoring: meta.is_restoring(),
+            view: self.leader.view(),
+            now: self.now,
+        })
     }
 
     /// Whether this leader has most heartbeats. It waits for them only for a limited time.
@@ -160,10 +167,14 @@ impl Prophet {
         let heartbeat =
             self.leader.view().shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
         let known = heartbeat.route.shard.clone();
+        let size = heartbeat.size;
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
                 let replica = ReplicaId(self.leader.get_mut().take_ids(1).ok_or("Prophet is allocating ids")?);
+                if let Some(heard) = self.leader.view_mut().stores.get_mut(&store) {
+                    heard.incoming_bytes += size;
+                }
                 Some(Peer { replica, store, role: PeerRole::Learner })
             }
             None => None,

@@ -40,9 +40,8 @@ impl Prophet {
     /// the first heartbeat of a store is repaired by itself.
     fn beyond_repair(&self) -> Option<(ShardId, String)> {
         let cluster = self.look()?;
-        let takes_replicas = |store: &&StoreInfo| {
-            store.state == StoreState::Up && self.contact(store.id) == Contact::Answers && !cluster.is_full(store.id)
-        };
+        let takes_replicas =
+            |store: &&StoreInfo| store.state == StoreState::Up && self.contact(store.id) == Contact::Answers;
         let takers: Vec<StoreId> = cluster.stores.values().filter(takes_replicas).map(|store| store.id).collect();
         self.leader.view().blocked.keys().filter_map(|shard| self.leader.view().shards.get(shard)).find_map(
             |heartbeat| {
@@ -50,8 +49,9 @@ impl Prophet {
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
                 // A surplus voter goes when the others have caught up, and needs no place either.
                 let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
-                let has_place =
-                    has_learner || has_surplus || takers.iter().any(|store| shard.peer_on(*store).is_none());
+                let takes_it =
+                    |store: &StoreId| shard.peer_on(*store).is_none() && cluster.has_space_for(shard, *store);
+                let has_place = has_learner || has_surplus || takers.iter().any(takes_it);
                 if has_place && cluster.settings.repair_limit > 0 {
                     return None;
                 }

@@ -63,6 +63,8 @@ pub(super) struct Leader {
     next_save: Instant,
     /// The search for shards without a majority, while some stores are lost.
     search: Option<Search>,
+    /// Whether its search has found that every shard has gone on after a restore from snapshots.
+    pub has_restored_shards: bool,
     /// The shard at which the patrol resumes.
     patrolled: Option<ShardId>,
     /// How far the schedulers have come.
@@ -79,6 +81,7 @@ impl Leader {
             has_asked_for_ids: false,
             next_save,
             search: None,
+            has_restored_shards: false,
             patrolled: None,
             searches: BTreeMap::new(),
         }

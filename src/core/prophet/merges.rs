@@ -109,14 +109,6 @@ impl Prophet {
         }
     }
 
-    /// Whether a shard with a living leader has this key. Until then a replica of a dropped shard may be its last copy.
-    pub(super) fn is_served(&self, key: &[u8]) -> bool {
-        let owner = self.meta().and_then(|meta| meta.shard_of(key)).filter(|owner| !self.is_being_recovered(owner.id));
-        let route = owner.and_then(|owner| self.leader.view().shards.get(&owner.id)).map(|heartbeat| &heartbeat.route);
-        let leader = route.filter(|route| route.shard.range.contains(key)).and_then(|route| route.leader);
-        leader.is_some_and(|leader| self.leader.view().is_alive(leader.store, self.now))
-    }
-
     /// The heartbeats of the shard before `right` and of `right`, or the reason why these cannot be merged now.
     fn pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
         let (meta, cluster) = self.meta().zip(self.look()).ok_or("Prophet has not started")?;

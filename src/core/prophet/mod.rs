@@ -20,6 +20,7 @@ mod by_store;
 pub mod checker;
 pub mod cluster;
 mod conditions;
+mod copies;
 mod decide;
 mod guard;
 mod health;
@@ -65,7 +66,7 @@ use crate::{
     raft::{Group, Outcome, Outgoing},
     threshold::{Threshold, threshold},
     types::{ClusterId, ClusterVersion, Fact, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
-    wire::{JoinReply, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
+    wire::{JoinReply, Leaderless, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
 };
 
 /// Ids that a leader takes from the counter at once. It never uses those that are left when it loses the leadership.
@@ -78,7 +79,7 @@ const SCHEDULE_EVERY: Duration = Duration::from_millis(100);
 /// A request that waits for a proposal, or for a round that confirms the leader.
 enum Waiting {
     Register(Ticket),
-    Unknown(Ticket, NodeToken, StoreHeartbeat),
+    Unknown(Ticket, NodeToken, StoreHeartbeat, Vec<Leaderless>),
     Question(Ticket, policy::Question),
     Join(Ticket, MemberInfo),
     Ids,
@@ -413,7 +414,9 @@ impl Prophet {
             Waiting::Unknown(ticket, ..) if !self.leader.is_held() => {
                 (ticket, ProphetReply::NotLeader(self.leader_rpc()))
             }
-            Waiting::Unknown(ticket, node, heartbeat) => (ticket, self.judge_unknown(node, heartbeat)),
+            Waiting::Unknown(ticket, node, heartbeat, remnants) => {
+                (ticket, self.judge_unknown(node, heartbeat, remnants))
+            }
             Waiting::Question(ticket, question) => (ticket, self.answer_question(question)),
             _ => return None,
         };

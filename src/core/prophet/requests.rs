@@ -5,10 +5,10 @@ use crate::{
     config::ClusterSettings,
     log, planted,
     probe::probe,
-    types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
+    types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        Decision, MembershipAsk, ProphetReply, ProphetRequest, Removal, ShardHeartbeat, ShardOrder, StoreHeartbeat,
-        StoreInfo, StoreOrders, StoreState,
+        Decision, Leaderless, ProphetReply, ProphetRequest, ShardHeartbeat, ShardOrder, StoreHeartbeat, StoreInfo,
+        StoreOrders, StoreState,
     },
 };
 
@@ -37,7 +37,12 @@ impl Prophet {
     fn serve(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
         Some(match request {
             ProphetRequest::Register(info) => return self.register(ticket, node, info),
-            ProphetRequest::StoreHeartbeat(heartbeat) => return self.answer_store_heartbeat(ticket, node, *heartbeat),
+            ProphetRequest::StoreHeartbeat(heartbeat) => {
+                return self.answer_store_heartbeat(ticket, node, *heartbeat, Vec::new());
+            }
+            ProphetRequest::StoreHeartbeatWithRemnants(heartbeat, remnants) => {
+                return self.answer_store_heartbeat(ticket, node, *heartbeat, remnants);
+            }
             ProphetRequest::Admin(request) => return self.admin(ticket, request),
             ProphetRequest::SetSetting { key, value } => return self.set_setting(ticket, key, value),
             ProphetRequest::ShardHeartbeats { store, .. } if self.is_gone(store) => {
@@ -150,21 +155,27 @@ impl Prophet {
         ticket: Ticket,
         node: NodeToken,
         heartbeat: StoreHeartbeat,
+        remnants: Vec<Leaderless>,
     ) -> Option<ProphetReply> {
         match self.knows(node, &heartbeat.info) {
-            Some(known) => Some(self.hear(known, heartbeat)),
+            Some(known) => Some(self.hear(known, heartbeat, remnants)),
             None => {
-                planted!(RefuseUnconfirmed, return Some(self.judge_unknown(node, heartbeat)));
-                let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat));
+                planted!(RefuseUnconfirmed, return Some(self.judge_unknown(node, heartbeat, remnants)));
+                let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat, remnants));
                 (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
             }
         }
     }
 
     /// Answers an unknown store after a majority has confirmed this leader.
-    pub(super) fn judge_unknown(&mut self, node: NodeToken, heartbeat: StoreHeartbeat) -> ProphetReply {
+    pub(super) fn judge_unknown(
+        &mut self,
+        node: NodeToken,
+        heartbeat: StoreHeartbeat,
+        remnants: Vec<Leaderless>,
+    ) -> ProphetReply {
         match self.knows(node, &heartbeat.info) {
-            Some(known) => self.hear(known, heartbeat),
+            Some(known) => self.hear(known, heartbeat, remnants),
             None => ProphetReply::Refused(format!(
                 "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
                  reads out its rows, and with an empty data folder the node returns as a new store. Keep the present \
@@ -180,7 +191,7 @@ impl Prophet {
         (known.node == node && info.node == node).then(|| known.clone())
     }
 
-    fn hear(&mut self, known: StoreInfo, heartbeat: StoreHeartbeat) -> ProphetReply {
+    fn hear(&mut self, known: StoreInfo, heartbeat: StoreHeartbeat, remnants: Vec<Leaderless>) -> ProphetReply {
         let info = heartbeat.info.clone();
         let heard = self
             .leader
@@ -214,10 +225,13 @@ impl Prophet {
             || (known.build, known.folder) != (info.build, info.folder);
         let (id, build) = (info.id, info.build);
         self.hear_leaderless(&heartbeat.leaderless);
+        // This goes by the store's last heartbeat, so it comes before the new one replaces that.
+        let served = if remnants.is_empty() { Vec::new() } else { self.served_keys(id) };
         if self.leader.view_mut().hear_store(self.now, heartbeat) {
             // Quarantined replicas are replaced at once.
             self.next_patrol = self.now;
         }
+        self.leader.view_mut().stores.get_mut(&id).expect("it was heard just now").remnants = remnants;
         if moved {
             self.propose(Waiting::NoRequest, &Command::PutStores(vec![info]));
         }
@@ -225,7 +239,8 @@ impl Prophet {
         let (create, recover, seek) = (self.to_create(id), self.to_recover(id), self.sought());
         // A node that went back to its older build must be able to open its folder again.
         let (folder, settings) = (self.folder_version().min(build), self.settings());
-        ProphetReply::Store(StoreOrders { stores, members, create, recover, seek, version, folder, settings })
+        let orders = StoreOrders { stores, members, create, recover, seek, version, folder, settings };
+        if served.is_empty() { ProphetReply::Store(orders) } else { ProphetReply::StoreWithServedKeys(orders, served) }
     }
 
     /// Shards whose only replica belongs on `store`, and that no store has reported yet.
@@ -295,48 +310,6 @@ impl Prophet {
         self.refill_ids();
         let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }
-    }
-
-    /// Those of the asking replicas that a newer membership lacks. Replicas of unknown shards are never removed.
-    fn removed(&self, node: NodeToken, asks: &[MembershipAsk]) -> Vec<Removal> {
-        let judge = |ask: &MembershipAsk| {
-            let MembershipAsk { shard, replica, conf_ver } = *ask;
-            let heard = self.leader.view().shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
-            if self.is_being_recovered(shard) {
-                // The replica may have the data.
-                return None;
-            }
-            let dropped = self.meta()?.dropped(shard);
-            planted!(ForgetDropped, let dropped = None);
-            if let Some(start) = dropped {
-                probe!(Prophet, "a replica of a merged shard asks Prophet");
-                let replica =
-                    if replica.is_none() { ReplicaId(self.leader.get().ids().start.checked_sub(1)?) } else { replica };
-                return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
-            }
-            if replica.is_none() {
-                return self.removed_all(node, heard?);
-            }
-            planted!(ObeyUnknown if heard.is_none() && !self.meta()?.shards().contains_key(&shard), {
-                return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
-            });
-            let known = heard.or_else(|| self.meta()?.shards().get(&shard))?;
-            let is_removed =
-                known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);
-            probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
-            is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
-        };
-        asks.iter().filter_map(judge).collect()
-    }
-
-    /// The store cannot read which replica of the shard it has. If the membership has none there, the replica is one of
-    /// the earlier ones, and the last id that was given is higher than its own. If Prophet has not heard of a replica
-    /// that was just added there, nothing is lost either: it can never serve, and will be replaced.
-    fn removed_all(&self, node: NodeToken, known: &Shard) -> Option<Removal> {
-        let store = self.meta()?.store_of(node)?.id;
-        let last = ReplicaId(self.leader.get().ids().start.checked_sub(1)?);
-        let epoch = known.epoch;
-        known.peer_on(store).is_none().then_some(Removal { shard: known.id, replica: last, epoch })
     }
 
     fn settings(&self) -> Box<ClusterSettings> {

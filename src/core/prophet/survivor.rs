@@ -47,7 +47,11 @@ impl Callers {
 impl Prophet {
     /// This member does not lead, and has got `request`.
     pub(super) fn note_caller(&mut self, node: NodeToken, request: ProphetRequest) {
-        let ProphetRequest::StoreHeartbeat(heartbeat) = request else { return };
+        let (ProphetRequest::StoreHeartbeat(heartbeat) | ProphetRequest::StoreHeartbeatWithRemnants(heartbeat, _)) =
+            request
+        else {
+            return;
+        };
         let info = heartbeat.info;
         let is_store = info.node == node && !info.id.is_none();
         if is_store && self.group.leadership().0.is_none() {
@@ -167,7 +171,7 @@ impl Prophet {
         machine.lose_all_but(&own, batch)?;
         probe!(Recovery, "a member of Prophet goes on alone after the majority is lost");
         self.group.erase(batch);
-        self.group.write_successor(ShardId::METADATA, super::meta::peer_of(&own), &machine, batch);
+        Group::write_successor(self.group.end(), ShardId::METADATA, super::meta::peer_of(&own), &machine, batch);
         self.survivor = Some(Survivor::IsWritten(ticket));
         Ok(())
     }

@@ -27,8 +27,12 @@ pub struct HeardStore {
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// Its replicas with data that know no leader, ascending.
     pub leaderless: Vec<Leaderless>,
+    /// The rows that it has kept of former replicas, by their keys.
+    pub remnants: Vec<Leaderless>,
     /// Shards that Prophet sought data of, and that have none there.
     pub without: Vec<ShardId>,
+    /// Bytes of the new replicas that were on their way there at that time, or were ordered since.
+    pub(super) incoming_bytes: u64,
     /// The time of the heartbeat.
     pub at: Instant,
     /// The time of the first heartbeat of this incarnation.
@@ -100,7 +104,20 @@ impl ClusterView {
         let (id, reported) = (info.id, quarantined.clone());
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
         let first_at = known.map_or(now, |known| known.first_at);
-        let heard = HeardStore { info, quarantined, leaderless, without, at: now, first_at, saved: false };
+        let incoming =
+            self.operators.on(id).filter(|(_, operator)| operator.puts().is_some_and(|peer| peer.store == id));
+        let incoming_bytes = incoming.filter_map(|(shard, _)| self.shards.get(&shard)).map(|shard| shard.size).sum();
+        let heard = HeardStore {
+            info,
+            quarantined,
+            leaderless,
+            remnants: Vec::new(),
+            without,
+            incoming_bytes,
+            at: now,
+            first_at,
+            saved: false,
+        };
         let before = self.stores.insert(id, heard);
         before.map(|heard| heard.quarantined).unwrap_or_default() != reported
     }

@@ -177,7 +177,7 @@ impl Store {
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
         // Rows without an open replica are not counted, so the sum must not fall while there are some.
-        let is_all = self.replicas.are_all_active() && self.keys.garbage.is_empty();
+        let is_all = self.replicas.are_all_active() && self.keys.garbage.is_empty() && self.keys.remnants.is_empty();
         let rows = if is_all { counted } else { self.disk_space.live.rows.max(counted) };
         self.disk_space.live = Live { rows, logs: self.limit_logs() };
         if self.disk_space.are_views_too_dear(self.config.disk_reserve) {

@@ -88,12 +88,19 @@ impl Store {
         if now < self.due.store_heartbeat {
             return;
         }
-        self.due.store_heartbeat = now + self.store_heartbeat_interval();
+        // It takes two heartbeats to prove that a remnant may go, and it keeps its disk space until then.
+        let interval = if self.keys.remnants.is_empty() {
+            self.store_heartbeat_interval()
+        } else {
+            self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
+        };
+        self.due.store_heartbeat = now + interval;
         self.out.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
         self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
             quarantined: self.replicas.quarantined_reported(),
             leaderless: self.leaderless(),
+            remnants: self.keys.remnants.reports(),
             without: self.recoveries.sought().iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,
             stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
@@ -160,6 +167,7 @@ impl Store {
             ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
             ("removals of expired keys", self.tokens.pending(Proposer::Expiry).count()),
             ("recoveries", self.recoveries.len()),
+            ("remnants", self.keys.remnants.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()
     }

@@ -13,7 +13,7 @@ use crate::{
     wire::{
         Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
         Fullness, Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
-        ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
+        ServedKeys, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
 
@@ -57,8 +57,12 @@ pub enum Input {
         /// The new shard and its replicas.
         ids: Option<(ShardId, Vec<ReplicaId>)>,
     },
-    /// A peer or Prophet says that a replica was removed.
+    /// A peer says that a replica was removed.
     Removed(Removal),
+    /// Prophet says that a replica was removed. Unlike a peer it has no rows, so that proves no copy of them.
+    NoMember(Removal),
+    /// Prophet says that these keys of remnants are served.
+    Served(Vec<ServedKeys>),
     /// Another store runs.
     Alive {
         /// The other store.
@@ -333,6 +337,8 @@ pub struct StoreStats {
     pub quarantined: Vec<(ShardId, ReplicaId)>,
     /// Replicas with data that know no leader.
     pub leaderless: Vec<Leaderless>,
+    /// The rows that are kept of former replicas.
+    pub remnants: Vec<Leaderless>,
     /// Shards that Prophet sought data of, and that have none here.
     pub without: Vec<ShardId>,
     /// Bytes of the disk.

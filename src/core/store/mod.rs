@@ -55,6 +55,7 @@ pub use inspect::{
 pub use io::{
     Damaged, DetachedScan, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus,
 };
+pub use keyspace::remnants::stored_remnants;
 pub use readers::job::{Lane, ReadJob, ReadResult};
 pub use requests::scans::ScanResult;
 pub use scrub::{Scrub, Scrubbed, StoredReplica, arriving_ranges, stored_replicas};
@@ -65,7 +66,7 @@ use self::{
     contained::contained,
     copying::Copying,
     features::Features,
-    keyspace::{KeySpace, garbage::Garbage},
+    keyspace::KeySpace,
     lifecycle::replica::{Replicas, State},
     readers::Readers,
     requests::{throttle::Throttle, waiting::WaitingRequests},
@@ -147,7 +148,7 @@ impl Store {
             config,
             rng: rng.fork(),
             replicas: Replicas::default(),
-            keys: KeySpace::new(Garbage::open(view)?),
+            keys: KeySpace::open(view)?,
             features: Features::default(),
             throttle: Throttle::default(),
             tombstones: BTreeMap::new(),

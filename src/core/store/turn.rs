@@ -71,7 +71,9 @@ impl Store {
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),
             Input::SplitIds { shard, ids } => self.features.splits.take_ids(shard, ids, &mut context!(self)),
-            Input::Removed(removal) => self.hear_removal(removal),
+            Input::Removed(removal) => self.hear_removal_from_peer(removal),
+            Input::NoMember(removal) => self.hear_removal(removal, None),
+            Input::Served(served) => self.keys.served.extend(served),
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Fullness(store, fullness) => self.full_peers.hear(store, fullness, self.peers.ticks),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
@@ -167,6 +169,8 @@ impl Store {
             || !self.creations.is_empty()
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
+            || !self.keys.served.is_empty()
+            || self.recoveries.has_orders_for_remnants()
             || !self.copying.is_paused() && self.has_rows_to_copy()
             || self.features.has_work(&Conditions {
                 config: &self.config,
@@ -266,6 +270,7 @@ impl Store {
         // A recovery counts rows only if it divides a shard, and a shard that has lost its majority serves nothing.
         Patience::Waits.run(|| self.work_on_recoveries(batch))?;
         self.destroy_removed(batch)?;
+        self.drop_served_keys(batch);
         self.copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| Commit::Deferred))?;
 
         // 7. Reports on all of the above. Confirmations follow the appends, so that a follower has the entries up to

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all, join4};
+use futures_util::future::{BoxFuture, join_all, join4, join5};
 
 use super::verify::Verifier;
 use crate::{
@@ -44,9 +44,17 @@ impl<E: Env> HealthChecker<E> {
             let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
             let has_prophet = overseen.is_ok();
             let call = self.call_all(overseen.map(|(oversight, _)| oversight));
-            let (call, long_holds, hot_keys, last_backup) =
-                join4(call, self.long_holds(), self.hot_keys(has_prophet), self.last_backup(has_prophet)).await;
+            let verifier = Verifier::new(self.router.clone());
+            let (call, long_holds, hot_keys, last_backup, remnants) = join5(
+                call,
+                self.long_holds(),
+                self.hot_keys(has_prophet),
+                self.last_backup(has_prophet),
+                verifier.remnants(),
+            )
+            .await;
             let mut diagnosis = call.diagnose();
+            diagnosis.remnants = remnants;
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
             diagnosis.add_long_holds(long_holds);

@@ -13,7 +13,7 @@ use crate::{
     env::{Channel, Env},
     router::Router,
     types::{ClusterVersion, ShardId, StoreId},
-    wire::{DiskReply, DiskReport, DiskRequest, ReplicaHashes, Request, Response, StoreInfo},
+    wire::{DiskReply, DiskReport, DiskRequest, Leaderless, ReplicaHashes, Request, Response, StoreInfo},
 };
 
 /// The time for another node.
@@ -45,6 +45,19 @@ pub(crate) struct Verifier<E: Env> {
 impl<E: Env> Verifier<E> {
     pub fn new(router: Router<E>) -> Verifier<E> {
         Verifier { router }
+    }
+
+    /// The rows that the stores which answer have kept of former replicas.
+    pub async fn remnants(&self) -> Vec<(StoreInfo, Vec<Leaderless>)> {
+        if !self.router.knows(ClusterVersion::REMNANTS) {
+            return Vec::new();
+        }
+        let answers = self.ask(DiskRequest::Remnants).await.into_iter();
+        let kept = answers.filter_map(|(store, reply)| match reply? {
+            DiskReply::Remnants(remnants) => Some((store, remnants)),
+            _ => None,
+        });
+        kept.collect()
     }
 
     /// Sends `request` to each store in use, unless some nodes do not know it.

@@ -1,6 +1,7 @@
 //! Prophet turned by hand: ids, registrations, heartbeats, orders, joins.
 
 mod borders;
+mod copies;
 mod garbled;
 mod members;
 mod recovery;

@@ -58,28 +58,84 @@ fn orders(prophet: &mut Member, folders: &[Folder]) -> Vec<Recovery> {
     orders
 }
 
-/// Shard 801 was split at "p", and then merged into shard 800. Its old replica is destroyed as soon as that one serves,
-/// so the keys from "p" on must go on first.
+/// Shard 801 was split at "p", and then merged into shard 800. Its old replica has the only log of the keys from "p" on,
+/// so it stays while shard 800 serves.
 #[test]
-fn the_last_rows_of_a_merged_shard_go_on_before_the_shard_that_absorbed_it() {
+fn the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it() {
     crate::planted::fails_only_with(Bug::RestoreAbsorberFirst, restore_after_split_and_merge);
 }
 
 fn restore_after_split_and_merge() {
     let (mut prophet, folders) = restored(&[(800, range("", "p"), 4), (801, range("m", ""), 2)]);
     let ordered = orders(&mut prophet, &folders);
-    let [Recovery { shard: ShardId(801), into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
-    assert_eq!(into[0].range, range("p", ""));
+    let [Recovery { shard: ShardId(800), into: left, .. }, Recovery { shard: ShardId(801), into: right, .. }] =
+        &ordered[..]
+    else {
+        panic!("{ordered:?}")
+    };
+    assert_eq!(right[0].range, range("p", ""));
     assert_eq!(orders(&mut prophet, &folders), ordered, "a slow store gets the same order again");
 
-    let mut ordered = Vec::new();
-    for _ in 0..12 {
+    // The keys from "p" on wait for a round, since a shard that was just split off may yet report.
+    let (mut prophet, folders) = restored(&[(800, left[0].range.clone(), 4), (801, range("m", ""), 2)]);
+    let mut first = Vec::new();
+    while first.is_empty() {
         prophet.wait(10);
-        prophet.shard_heartbeat(&into[0], &[]);
-        prophet.report(folders[1].store, 2, &[]);
-        ordered = prophet.report(folders[0].store, 1, std::slice::from_ref(&folders[0].replica));
+        assert_eq!(prophet.report(folders[1].store, 2, std::slice::from_ref(&folders[1].replica)), []);
+        first = prophet.report(folders[0].store, 1, std::slice::from_ref(&folders[0].replica));
     }
-    assert!(matches!(ordered[..], [Recovery { shard: ShardId(800), .. }]), "{ordered:?}");
+    prophet.shard_heartbeat(&first[0].into[0], &[]);
+    let ask = MembershipAsk { shard: ShardId(801), replica: folders[1].replica.replica, conf_ver: 5 };
+    assert_eq!(prophet.ask(2, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
+}
+
+/// The disks are 90 % full, and have 100 bytes beyond their reserve.
+#[test]
+fn restored_shards_regain_their_replicas_on_full_disks() {
+    crate::planted::fails_only_with(Bug::RestoreOneReplica, restore_on_full_disks);
+}
+
+fn restore_on_full_disks() {
+    let (mut prophet, folders) = restored(&[(800, range("", "m"), 2), (801, range("m", ""), 2)]);
+    let mut shards: Vec<_> = orders(&mut prophet, &folders).into_iter().flat_map(|order| order.into).collect();
+    // The orders for the first shard in two minutes, if it has this size.
+    let mut orders_for = |shards: &[Shard], size| {
+        let mut orders = Vec::new();
+        for _ in 0..12 {
+            prophet.wait(10);
+            for Folder { store: id, node, .. } in &folders {
+                let (build, capacity, available) = (ClusterVersion::BUILD, 1000, 100);
+                let info = StoreInfo { build, folder: build, capacity, available, ..store(id.0, *node, 1) };
+                let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+                prophet.ask(*node, ProphetRequest::store_heartbeat(heartbeat, Vec::new()));
+            }
+            for (shard, size) in shards.iter().zip([size, 500]) {
+                let route = ShardRoute { leader: Some(shard.peers[0]), shard: shard.clone(), term: 6 };
+                let caught_up = shard.peers.iter().map(|peer| peer.replica).collect();
+                let heartbeats = vec![ShardHeartbeat { route, caught_up, down: vec![], size }];
+                let reply = prophet.ask(1, ProphetRequest::ShardHeartbeats { store: shard.peers[0].store, heartbeats });
+                let ProphetReply::Shards { orders: new, .. } = reply else { panic!("{reply:?}") };
+                orders.extend(new);
+            }
+        }
+        orders.dedup();
+        orders
+    };
+    assert_eq!(orders_for(&shards, 101), [], "it would take the reserve");
+    let learner = put(&orders_for(&shards, 99)[..1]);
+    assert_eq!(learner.store, folders[1].store);
+
+    // Once all shards have had their replicas, a missing one is an ordinary repair.
+    let other = Peer { replica: ReplicaId(learner.replica.0 + 1), store: folders[0].store, role: PeerRole::Voter };
+    for (shard, peer) in shards.iter_mut().zip([Peer { role: PeerRole::Voter, ..learner }, other]) {
+        shard.peers.push(peer);
+        shard.epoch.conf_ver += 2;
+    }
+    orders_for(&shards, 1);
+    shards[0].peers.pop();
+    shards[0].epoch.conf_ver += 1;
+    let is_added = |order: &ShardOrder| matches!(order.step, ShardStep::Put(_));
+    assert!(!orders_for(&shards, 1).iter().any(is_added));
 }
 
 /// Shard 802 was merged into shard 801, which took more writes before it was split and merged in turn.

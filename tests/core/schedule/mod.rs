@@ -115,7 +115,14 @@ impl Made {
     }
 
     fn cluster(&self) -> Cluster<'_> {
-        Cluster { settings: &self.settings, stores: &self.stores, places: &[], view: &self.view, now: self.now }
+        Cluster {
+            settings: &self.settings,
+            stores: &self.stores,
+            places: &[],
+            is_restoring: false,
+            view: &self.view,
+            now: self.now,
+        }
     }
 
     fn next_lead(&self) -> Option<(ShardId, OperatorDraft)> {

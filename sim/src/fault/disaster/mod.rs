@@ -388,14 +388,16 @@ impl Disaster {
         }
         for half in self.half_at_risk(lost, behind) {
             world.record().observer.lost_shard(half.id);
-            self.may_lose_half |= half.range.contains(KEYS[1].as_bytes());
+            let keeps_rows = world.knobs().all_know(ClusterVersion::REMNANTS);
+            self.may_lose_half |= !keeps_rows && half.range.contains(KEYS[1].as_bytes());
         }
         true
     }
 
     /// The shards of the witness's second half, which may have split again, of which no node that is left has a
-    /// replica, if the first half may take the rows of the node that is `behind` before anyone knows of the loss. It
-    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal.
+    /// replica, if the first half may take the replica of the node that is `behind` before anyone knows of the loss. It
+    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal. An older build then
+    /// drops the rows too.
     fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
         let mut shards = self.world.record().observer.model().shards.descriptors();
         let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {

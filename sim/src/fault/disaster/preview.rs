@@ -93,7 +93,7 @@ impl Preview {
         named.or_else(|| all.iter().rfind(|view| view["start"].as_str() <= Some(&*start))).unwrap_or(&Value::Null)
     }
 
-    /// Whether a replica that the `result` needs got its rows after the preview, by a split or by a snapshot. That is
+    /// Whether a replica that the `result` needs got its rows after the preview, by a split, a snapshot or a remnant. That is
     /// the replica that the shard went on with, or one of its voters.
     fn has_caught_up(&self, world: &World, shard: &Shard, result: Fate) -> bool {
         let source = source_of(world, shard).filter(|_| result == Fate::OneReplica);
@@ -102,6 +102,7 @@ impl Preview {
         since.any(|(at, node, fact)| match (fact, source) {
             (_, Some((used_at, used))) if *node != used || *at > used_at => false,
             (Fact::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
+            (Fact::RemnantKept { range }, Some(_)) => range.overlaps(&shard.range),
             (Fact::Split { right, .. }, None) => right.id == shard.id,
             (Fact::Installed { shard: id, replica, .. }, _) => *id == shard.id && shard.peer(*replica).is_some(),
             _ => false,

@@ -5,7 +5,7 @@ use matrixkv::{
     types::{Rng, StoreId},
 };
 
-use super::{Cluster, Filter, Kind, Pace, SHARD, checks::Checks, turns::WAVES_MAX};
+use super::{Cluster, Filter, Kind, Pace, SHARD, checks::Checks, ranges, turns::WAVES_MAX};
 
 /// The words of a command. A story is a test, so a word that is missing or wrong causes a panic.
 pub(super) struct Words<'a>(Vec<&'a str>);
@@ -105,6 +105,8 @@ impl Cluster {
             "recover" => self.recover(words.number(1), words.word(2)),
             "recover-all" => self.recover_all(words.number(1)),
             "recover-empty" => self.recover_empty(words.number(1)),
+            "recover-remnants" => self.recover_remnants(words.number(1)),
+            "served" => self.serve_keys(words.number(1), ranges::range(words, 2)),
             "seek" => self.seek(words.number(1)),
             "progress" => self.show_progress(words.number(1), words.number(2), words.word(3)),
             "rehearse" => self.show_copy_in_log(words.number(1), words.word(2), words.number(3)),

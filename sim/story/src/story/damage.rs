@@ -4,7 +4,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Table, group_key, log_key, row_hash},
     raft::GroupRow,
-    store::{Damaged, Input, Rehearsed, Rescued, StoredReplica, rehearse, rescue},
+    store::{Damaged, Input, Rehearsed, Rescued, StoredReplica, rehearse, rescue, stored_remnants},
     types::ShardId,
     wire::{Fate, RaftMessage, SnapshotId, decode, encode},
 };
@@ -69,6 +69,9 @@ impl Cluster {
             [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
         self.write_line(|| format!("  {id} has {replicas} replicas, {log} entries, {installs} installations"));
         self.write_line(|| format!("  {id} has {data} rows, and {stages} put aside"));
+        for remnant in stored_remnants(&view).unwrap() {
+            self.write_line(|| format!("  {id} keeps the rows of {:?}", remnant.shard.range));
+        }
     }
 
     /// Looks in the log of store `id` for the row that store `other` has at `key`, as a repair of that row would.

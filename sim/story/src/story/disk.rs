@@ -103,9 +103,10 @@ impl Drop for Disk {
     }
 }
 
-/// All rows of a store. Except for client sessions, the table `Meta` belongs to the engine and the node.
+/// All rows of a store. Except for client sessions and remnants, the table `Meta` belongs to the engine and the node.
 fn rows(view: &View) -> Rows {
     let rows_of = |table| view.scan(table, &[], &[]).unwrap().map(move |row| (table, row.unwrap()));
     let all = Table::ALL.iter().copied().flat_map(rows_of).map(|(table, (key, value))| (table, key, value));
-    all.filter(|(table, key, _)| *table != Table::Meta || key.starts_with(b"session/")).collect()
+    all.filter(|(table, key, _)| *table != Table::Meta || key.starts_with(b"session/") || key.starts_with(b"remnant/"))
+        .collect()
 }

@@ -50,7 +50,7 @@ impl Kind {
             Input::Raft(message) => Kind::of_raft(&message.message),
             Input::Chunk(_) => Kind::Chunk,
             Input::ChunkAck(_) => Kind::ChunkAck,
-            Input::Removed(_) => Kind::Removed,
+            Input::Removed(_) | Input::NoMember(_) => Kind::Removed,
             Input::Alive { .. } => Kind::Alive,
             Input::Confirm { confirmations, .. } if confirmations[0].step == ConfirmStep::Ask => Kind::Confirm,
             Input::Confirm { .. } => Kind::ConfirmAck,

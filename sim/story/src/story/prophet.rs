@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
-    store::{Input, Send},
+    store::{Input, Send, stored_remnants},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
-    wire::{Leaderless, MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
+    wire::{Leaderless, MembershipAsk, Recovery, Removal, ServedKeys, ShardOrder, ShardStep, StoreOrders},
 };
 
 use super::{
@@ -118,6 +118,29 @@ impl Cluster {
         self.input(id, Input::StoreOrders(orders));
     }
 
+    /// Each remnant of store `id` is to go on as a shard of its own.
+    pub(super) fn recover_remnants(&mut self, id: u64) {
+        for Leaderless { replica, shard, .. } in stored_remnants(&self.nodes[&id].disk.view()).unwrap() {
+            let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
+            let into = Shard {
+                id: ShardId(self.prophet.new_id()),
+                epoch: shard.epoch.after_loss(),
+                peers,
+                range: shard.range,
+            };
+            let recovery = Recovery { shard: shard.id, replica, into: vec![into] };
+            self.input(
+                id,
+                Input::StoreOrders(StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) }),
+            );
+        }
+    }
+
+    /// Prophet tells store `id` that these keys of its first replica are served.
+    pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
+        self.input(id, Input::Served(vec![ServedKeys { replica: ReplicaId(id * 10), range }]));
+    }
+
     /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
     pub(super) fn recover_all(&mut self, id: u64) {
         if self.prophet.recoveries.is_empty() {
@@ -214,7 +237,15 @@ impl Cluster {
                 }
             }
             _ if self.checks.is_none() || self.is_cut(id) => {}
-            Send::StoreHeartbeat(_) => {
+            Send::StoreHeartbeat(heartbeat) => {
+                // No story with checks loses a shard.
+                let served = heartbeat
+                    .remnants
+                    .into_iter()
+                    .map(|kept| ServedKeys { replica: kept.replica, range: kept.shard.range });
+                if served.len() > 0 {
+                    self.network.send(PROPHET, id, Input::Served(served.collect()));
+                }
                 self.network.send(PROPHET, id, Input::StoreOrders(self.orders(ClusterVersion::BUILD)));
             }
             Send::ShardHeartbeats(heartbeats) => {
@@ -222,7 +253,7 @@ impl Cluster {
             }
             Send::AskMembership(asks) => {
                 let removals = asks.into_iter().filter_map(|ask| self.prophet.removal(ask));
-                removals.for_each(|removal| self.network.send(PROPHET, id, Input::Removed(removal)));
+                removals.for_each(|removal| self.network.send(PROPHET, id, Input::NoMember(removal)));
             }
             _ => {}
         }

@@ -32,7 +32,7 @@ pub(super) fn key_before(start: &[u8]) -> Bytes {
 }
 
 /// `FIRST END` at this place, each of which may be `*`.
-fn range(words: &Words, place: usize) -> KeyRange {
+pub(super) fn range(words: &Words, place: usize) -> KeyRange {
     let key = |place| words.word(place).trim_matches('*').into();
     KeyRange { start: key(place), end: key(place + 1) }
 }

@@ -64,7 +64,7 @@ pub enum Command {
     DropShards(Vec<(ShardId, Vec<u8>)>),
     /// As [`Self::RemoveMember`], but its data folder may join again. Since `ClusterVersion::RESTORES`.
     ReplaceMember(ReplicaId),
-    /// Every shard has gone on after a restore from snapshots. Since `ClusterVersion::RESTORES`.
+    /// Every shard has its replicas after a restore from snapshots. Since `ClusterVersion::RESTORES`.
     FinishRestore,
     /// Changes the user of that name. Since `ClusterVersion::USER_EDITS`.
     EditUser(String, UserEdit),

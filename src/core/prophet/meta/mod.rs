@@ -74,7 +74,7 @@ pub struct MetaMachine {
     dropped: BTreeMap<ShardId, Vec<u8>>,
     /// Recoveries that no leader of a shard has confirmed yet, by the shard whose replica has the data.
     recoveries: BTreeMap<ShardId, Recovery>,
-    /// The first id after a restore from snapshots, until every shard has gone on.
+    /// The first id after a restore from snapshots, until every shard has gone on and has its replicas.
     restoring: Option<ReplicaId>,
     /// By name.
     users: Vec<User>,

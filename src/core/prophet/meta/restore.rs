@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl MetaMachine {
-    /// Whether some shards may still have to go on from their snapshots.
+    /// Whether some shards may still have to go on from their snapshots, or to regain their replicas.
     pub(in crate::prophet) fn is_restoring(&self) -> bool {
         self.restoring.is_some()
     }

@@ -9,6 +9,7 @@
 //! - a shard is recovered only after a time in which no leader reported it, and every store that may have its data did
 //!   report;
 //! - a shard goes on with no key of a shard that was split off it, however old Prophet's descriptor is;
+//! - no keys begin empty while a store reports rows of them, in a replica of any shard or in a remnant;
 //! - the decision is replicated before a store hears of it, so two replicas never both go on;
 //! - the new epoch is further ahead than a lost replica can have come, so whatever it says is old.
 
@@ -20,7 +21,6 @@ use self::plan::Plan;
 pub(super) use self::search::Search;
 use super::{Command, Prophet, Waiting};
 use crate::{
-    health::Contact,
     types::{Instant, Peer, Shard, ShardId, StoreId},
     wire::{Recovery, StoreInfo, StoreState},
 };
@@ -44,7 +44,10 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let lost: Vec<StoreId> =
             meta.stores().values().filter(|store| store.state == StoreState::Lost).map(|store| store.id).collect();
-        let is_restoring = meta.is_restoring();
+        let is_restoring = self.is_restoring();
+        if meta.is_restoring() && !is_restoring {
+            self.finish_restore();
+        }
         if lost.is_empty() && !is_restoring {
             self.leader.get_mut().replace_search(None);
             return;
@@ -83,13 +86,31 @@ impl Prophet {
             self.decide(reason);
         }
         // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
-        if is_restoring && is_confirmed && is_done && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
-            self.decide("the restore from snapshots is finished: every shard has gone on".into());
+        if is_restoring && is_confirmed && is_done {
+            self.leader.get_mut().has_restored_shards = true;
+            self.decide("every shard has gone on after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
             if self.check_store_removal(store).is_ok() {
                 self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
             }
+        }
+    }
+
+    /// Whether some shards may still have to go on from their snapshots.
+    pub(super) fn is_restoring(&self) -> bool {
+        self.meta().is_some_and(|meta| meta.is_restoring()) && !self.leader.get().has_restored_shards
+    }
+
+    /// Ends the restore once the shards have their replicas again. Until then they may
+    /// [fill the disks](super::cluster::Cluster::is_restoring) as far as those were filled before.
+    fn finish_restore(&mut self) {
+        let Some(meta) = self.meta() else { return };
+        let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
+        let wanted = meta.settings().max_replicas.min(stores.count());
+        let is_replicated = meta.shards().values().all(|shard| shard.voters().count() >= wanted);
+        if is_replicated && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
+            self.decide("the restore from snapshots is finished: every shard has its replicas".into());
         }
     }
 
@@ -153,12 +174,6 @@ impl Prophet {
             })
     }
 
-    /// Whether a replica that was removed from the shard may be the last one with its rows.
-    pub(super) fn may_be_lost(&self, shard: &Shard) -> bool {
-        let is_away = |peer: &Peer| self.is_gone(peer.store) || self.contact(peer.store) != Contact::Answers;
-        self.is_unconfirmed(shard.id) || shard.voters().all(is_away)
-    }
-
     /// Whether the replica that the shard was to go on with is quarantined.
     fn has_failed(&self, shard: ShardId, store: StoreId) -> bool {
         let Some(heard) = self.leader.view().stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
@@ -171,7 +186,7 @@ impl Prophet {
         })
     }
 
-    fn had_leader(&self, shard: ShardId, since: Instant) -> bool {
+    pub(super) fn had_leader(&self, shard: ShardId, since: Instant) -> bool {
         self.leader.view().shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
     }
 

@@ -1,13 +1,12 @@
 //! Chooses the data with which each shard goes on that has lost its majority.
 //!
 //! Descriptors may be older than splits, so the plan is made for the [`Layout`] of all that Prophet has heard. A
-//! replica whose log lacks a split has the rows of several shards, and loses those that do not go on with it at once.
+//! replica whose log lacks a split has the rows of several shards. Those that do not go on with it become a remnant.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::search::Search;
 use crate::{
-    planted,
     probe::probe,
     prophet::{HeardStore, Prophet},
     types::{ClusterVersion, Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
@@ -66,7 +65,7 @@ impl Prophet {
         let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
         let Layout { shards, gaps } =
             Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
-        let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), Vec::new());
+        let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), VecDeque::new());
         // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
         let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
         let (may_merge, mut left) = (meta.version() >= ClusterVersion::RANGES, Left::Led);
@@ -107,7 +106,7 @@ impl Prophet {
                 Some((store, source)) => {
                     drafts.push(Draft { store, source: source.clone(), shards: vec![shard.clone()] })
                 }
-                None => without_data.push(shard.clone()),
+                None => without_data.push_back(shard.clone()),
             }
         }
         plan.is_done = outvoted.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
@@ -119,7 +118,8 @@ impl Prophet {
                 .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are asked".into())));
             return plan;
         }
-        let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| heard.leaderless.len() < Leaderless::MAX);
+        let has_told_all = |heard: &HeardStore| heard.leaderless.len().max(heard.remnants.len()) < Leaderless::MAX;
+        let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| has_told_all(heard));
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
             // A shard that has just been split off is reported within a round.
@@ -127,53 +127,52 @@ impl Prophet {
                 && search.gaps.contains(&range)
                 && !self.leader.view().merges.is_offered(&range, search.since)
             {
-                true => without_data.push(unnamed(range, &shards)),
+                true => without_data.push_back(unnamed(range, &shards)),
                 false => open.push(range),
             }
         }
+        // A member of a shard that keeps its majority is no source. It will apply the split, or leave a remnant.
+        let kept = shards.iter().filter(|shard| !outvoted.contains(&shard.id));
+        let members: BTreeSet<_> = kept.flat_map(|shard| &shard.peers).map(|peer| peer.replica).collect();
+        let (lagging, mut sources): (Vec<_>, Vec<_>) =
+            reports.iter().copied().partition(|(_, replica)| members.contains(&replica.replica));
+        // The stores of an older build take rows only from a replica whose own shard goes on with it.
+        let is_chosen = |replica: &Leaderless| drafts.iter().any(|draft| draft.source == *replica);
+        sources.retain(|(_, replica)| meta.version() >= ClusterVersion::REPORTS || is_chosen(replica));
+        sources.extend(heard.iter().flat_map(|(store, heard)| heard.remnants.iter().map(|rows| (*store, rows))));
         let mut empty = Vec::new();
-        for shard in without_data {
-            let has_rows = |(_, replica): &(_, &Leaderless)| {
-                outvoted.contains(&replica.shard.id) && replica.shard.range.covers(&shard.range)
-            };
-            let had_rows = |(_, replica): &(_, &Leaderless)| {
-                meta.dropped(replica.shard.id).is_some() && replica.shard.range.covers(&shard.range)
-            };
-            let is_chosen = |(_, replica): &(_, &Leaderless)| drafts.iter().any(|draft| draft.source == **replica);
-            // The stores of an older build take rows only from a replica whose own shard goes on with it.
-            let is_usable = |report: &_| meta.version() >= ClusterVersion::REPORTS || is_chosen(report);
-            let best = match meta.is_restoring() {
-                true => last_owner(reports.iter().copied().filter(|report| has_rows(report) || had_rows(report))),
-                false => longest(reports.iter().copied().filter(has_rows).filter(is_usable)),
-            };
-            match best.or_else(|| longest(reports.iter().copied().filter(had_rows))) {
+        while let Some(mut shard) = without_data.pop_front() {
+            if let Some((store, _)) = lagging.iter().find(|(_, replica)| replica.shard.range.overlaps(&shard.range)) {
+                // Keys without a known shard have no id to be listed under.
+                if !shard.peers.is_empty() {
+                    let why = format!("{} has its rows in a replica that has yet to catch up", self.name_of(*store));
+                    plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
+                }
+                open.push(shard.range);
+                continue;
+            }
+            let (best, rest) = choose_rows(&sources, &shard.range);
+            if let Some(rest) = rest {
+                shard.range.end.clone_from(&rest.start);
+                without_data.push_back(unnamed(rest, &shards));
+            }
+            match best {
                 Some((store, source)) => add_rows(&mut drafts, store, source, shard),
-                None => empty.push(shard),
+                None if is_complete => empty.push(shard),
+                None => {}
             }
         }
         let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
-        // The replicas of a merged shard are destroyed once its first key is served. A snapshot from before a split of
-        // that shard may have the only rows of other keys, so those go on first.
-        let sources = drafts.iter().map(|draft| draft.source.replica);
-        let sources: BTreeSet<_> = sources.chain(self.open_recoveries().map(|recovery| recovery.replica)).collect();
-        for (_, replica) in reports.iter().filter(|(_, replica)| meta.is_fenced(replica.replica)) {
-            planted!(RestoreAbsorberFirst, break);
-            let Shard { id, range, .. } = &replica.shard;
-            if !outvoted.contains(id) && (has_open_rows(replica) || sources.contains(&replica.replica)) {
-                let has_first_key = |shard: &Shard| shard.range.contains(&range.start);
-                drafts.retain(|draft| draft.source.shard.id == *id || !draft.shards.iter().any(has_first_key));
-                empty.retain(|shard| !has_first_key(shard));
-            }
-        }
-        // One replica of a shard at a time is a source, and the last one is that of the shard itself: the others are
-        // destroyed when it has gone on.
+        // Prophet keeps one order for each shard that is a source. The last one is that of the shard itself, since its
+        // other replicas lose their logs when it has gone on.
         let is_under_way = |recovery: &&Recovery| recovery.into.iter().all(|target| !outvoted.contains(&target.id));
         let mut busy: BTreeSet<_> =
             self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
+        empty.retain(|shard| !busy.contains(&shard.id));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
-        // A shard that waits keeps its replicas, since a source is destroyed with all rows that do not go on.
+        // A shard that waits keeps its replicas, since a source is destroyed, and its remnant has no log.
         let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
@@ -229,23 +228,29 @@ fn unnamed(range: KeyRange, others: &[Shard]) -> Shard {
     Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
 }
 
-/// The replica with the latest data.
-fn longest<'a>(reports: impl Iterator<Item = (StoreId, &'a Leaderless)>) -> Option<(StoreId, &'a Leaderless)> {
-    // Of two shards with the same keys, the one with the higher id was split off the other.
-    reports
-        .max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.shard.id, replica.log_end, replica.replica))
+/// A replica or a remnant, and its store.
+type Source<'a> = (StoreId, &'a Leaderless);
+
+/// The replica with the latest data, among those of one shard.
+fn longest<'a>(reports: impl Iterator<Item = Source<'a>>) -> Option<Source<'a>> {
+    reports.max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.log_end, replica.replica))
 }
 
-/// As [`longest`], among the replicas of the shard that has had some keys last. After a merge that shard may have the
-/// lower id.
-fn last_owner<'a>(
-    reports: impl Iterator<Item = (StoreId, &'a Leaderless)> + Clone,
-) -> Option<(StoreId, &'a Leaderless)> {
-    let (_, newest) = reports.clone().max_by_key(|(_, replica)| replica.shard.epoch.version)?;
-    longest(reports.filter(|(_, replica)| replica.shard.id == newest.shard.id))
+/// The latest rows of the first key in `range`, if there are any. Also the rest of `range` from the key on at which
+/// later rows begin, since that needs a source of its own.
+fn choose_rows<'a>(sources: &[Source<'a>], range: &KeyRange) -> (Option<Source<'a>>, Option<KeyRange>) {
+    let with_first_key = || sources.iter().copied().filter(|(_, source)| source.shard.range.contains(&range.start));
+    // The version of a key rises with each split and merge, so the highest one is that of its last owner.
+    let version = |source: &Leaderless| source.shard.epoch.version;
+    let owner = with_first_key().map(|(_, source)| source).max_by_key(|source| version(source));
+    let best =
+        owner.and_then(|owner| longest(with_first_key().filter(|(_, source)| source.shard.id == owner.shard.id)));
+    let later = sources.iter().filter(|(_, source)| owner.is_none_or(|owner| version(source) > version(owner)));
+    let start = later.map(|(_, source)| &source.shard.range.start).filter(|start| range.contains(start)).min();
+    (best, start.map(|start| KeyRange { start: start.clone(), end: range.end.clone() }))
 }
 
-/// `shard` goes on with its rows in `source`, a replica of the shard that it was split off.
+/// `shard` goes on with its rows in `source`, which had these keys before a split or a merge.
 fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source == *source) {

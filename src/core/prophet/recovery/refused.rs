@@ -40,7 +40,7 @@ impl Prophet {
     fn is_undone(&self, order: &Recovery, search: &Search) -> bool {
         let heard = self.leader.view().stores.get(&order.into[0].peers[0].store);
         heard.filter(|heard| self.now.since(heard.at) < self.now.since(search.since) / 2).is_some_and(|heard| {
-            let has_source = heard.leaderless.iter().any(|own| own.replica == order.replica);
+            let has_source = heard.leaderless.iter().chain(&heard.remnants).any(|own| own.replica == order.replica);
             has_source || order.replica.is_none() && heard.without.contains(&order.shard)
         })
     }

@@ -26,13 +26,24 @@ impl<M: Machine> Group<M> {
         self.row.applied == self.raft.raft_log.last_index()
     }
 
-    /// Writes the only replica of the group `shard`, which goes on where this group ends, with `machine` as its data.
-    pub fn write_successor(&self, shard: ShardId, peer: Peer, machine: &M, batch: &mut Batch) {
-        let (term, index) = (self.raft.term + AHEAD, self.row.applied + AHEAD);
+    /// Writes the only replica of the group `shard`, with `machine` as its data. It goes on where a group has ended, at
+    /// this term and index.
+    pub fn write_successor((term, index): (u64, u64), shard: ShardId, peer: Peer, machine: &M, batch: &mut Batch) {
+        let (term, index) = (term + AHEAD, index + AHEAD);
         let first = GroupRow::first(peer.replica, &[peer], machine.row());
         let row = GroupRow { applied: index, truncated: index, applied_term: term, truncated_term: term, ..first };
         row.write(shard, batch);
         Log::write_beginning(shard, term, index, batch);
+    }
+
+    /// The current term and the applied index, behind which a successor goes on.
+    pub fn end(&self) -> (u64, u64) {
+        (self.raft.term, self.row.applied)
+    }
+
+    /// The term and the index of the last applied entry.
+    pub fn applied_end(&self) -> (u64, u64) {
+        (self.row.applied_term, self.row.applied)
     }
 
     /// The term and the index of the last entry. Of two replicas that with the higher pair has all that the other has.

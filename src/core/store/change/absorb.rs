@@ -134,7 +134,7 @@ impl Claims<'_> {
 
     pub fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
         planted!(AbsorbOverOwners, return true);
-        self.keys.is_free(shard, &right.range)
+        self.keys.is_free(shard, &right.range) && self.keys.remnants.yield_to(&right.range, right.epoch)
     }
 }
 

@@ -16,11 +16,12 @@ use crate::{
         Send, Store,
         budget::{Budget, clear},
         feature::context,
+        keyspace::remnants::Remnant,
         lifecycle::replica::FirstLeader,
         readers::job::Slice,
         tokens::Proposer,
     },
-    types::{Epoch, Fact, ReplicaId, Shard, ShardId},
+    types::{Epoch, Fact, Shard, ShardId},
     wire::{BorderOrder, Frozen, RangeAnswer, Removal},
 };
 
@@ -90,7 +91,8 @@ impl Store {
         else {
             // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
             self.features.histories.split((left_id, &kept), None);
-            self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
+            let rows = Remnant::new(self.replicas.group(left_id).expect("it has just applied its split"), &right);
+            self.give_up_rows(&rows, None, batch);
             return Ok(());
         };
         right.unpack_sessions(batch)?;
@@ -149,10 +151,13 @@ impl Store {
 
     /// The left shard's answer to [`Send::Absorb`]. Once the merge is confirmed, the replicas of `shard` are removed.
     pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
-        for peer in self.features.merges.hear_absorbed(shard, answer, &mut context!(self)) {
-            let removal = Removal { shard, replica: peer.replica, epoch: Epoch::ENDED };
+        let Some(frozen) = self.features.merges.hear_absorbed(shard, answer, &mut context!(self)) else { return };
+        // A peer with another version has missed a split, and has keys that the left shard has not taken.
+        let epoch = Epoch { version: frozen.epoch.version, ..Epoch::ENDED };
+        for peer in frozen.peers {
+            let removal = Removal { shard, replica: peer.replica, epoch };
             match peer.store == self.id {
-                true => self.hear_removal(removal),
+                true => self.hear_removal_from_peer(removal),
                 false => self.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
             }
         }
@@ -170,14 +175,21 @@ impl Store {
             let owners = self.claims().old_owners(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
             self.features.absorptions.report_claim(shard, &right, &mut self.out);
-            owners.into_iter().for_each(|owner| self.mark_removed(owner));
+            owners.into_iter().for_each(|owner| self.mark_removed(owner, Some(right.range.clone())));
             for owner in self.features.receiving.older_in(&right) {
                 self.features.receiving.stop(owner, &mut self.keys);
             }
-            // Rows without a known owner are left of a replica whose range could not be read.
+            if !self.claims().are_keys_free(shard, &right) {
+                continue;
+            }
+            // The rows are cleared here. Their keys must not be garbage, or the claim would wait for that sweep too.
+            if !self.keys.remnants.take(&right.range, None, batch).is_empty() {
+                self.keys.garbage.add_unowned(right.id, batch);
+            }
+            // Other rows without a known owner are left of a replica whose range could not be read.
             // Mostly there are none, which takes one lookup.
             let clear = || clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
-            if self.claims().are_keys_free(shard, &right) && Patience::Waits.run(clear)?.is_none() {
+            if Patience::Waits.run(clear)?.is_none() {
                 self.with_group(shard, Group::grant_claim);
                 self.touch(shard);
             }

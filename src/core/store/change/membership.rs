@@ -13,7 +13,9 @@
 //!   asked for its vote before this store has applied the split. Then vote requests and the leader's first append wait,
 //!   and other messages are dropped (check R);
 //! - a removal names one replica id, and counts only with a newer `conf_ver` than the newest membership that is
-//!   known to include it (check R).
+//!   known to include it (check R);
+//! - a removal proves a copy only of the keys that its sender has. A replica that has missed a split has more (story
+//!   `a_removed_replica_keeps_the_keys_that_it_never_split_off`).
 
 use raft::eraftpb::MessageType;
 
@@ -28,7 +30,7 @@ use crate::{
             replica::{Replica, State},
         },
     },
-    types::{Instant, Peer, Shard, ShardId, Stale},
+    types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, Stale},
     wire::{MembershipAsk, RaftMessage, Removal},
 };
 
@@ -65,7 +67,10 @@ impl Store {
         }
         match self.replicas.get(shard) {
             None | Some(Replica::Creating(_)) => self.message_for_absent_replica(message),
-            Some(ours) if is_superseded(ours, message) => self.mark_removed(shard),
+            Some(ours) if is_superseded(ours, message) => {
+                let copied = message.range.clone().or_else(|| self.keys_of_peer(shard, message.epoch));
+                self.mark_removed(shard, copied);
+            }
             Some(_) => {}
         }
         false
@@ -114,15 +119,27 @@ impl Store {
         self.early_messages.hold(message);
     }
 
-    /// A peer or Prophet reports that a replica was removed.
-    pub(in crate::store) fn hear_removal(&mut self, Removal { shard, replica, epoch }: Removal) {
+    /// The keys of a peer whose descriptor of `shard` has `epoch`, if they are those of the replica here.
+    fn keys_of_peer(&self, shard: ShardId, epoch: Epoch) -> Option<KeyRange> {
+        let own = self.replicas.descriptor(shard)?;
+        (own.epoch.version == epoch.version).then(|| own.range.clone())
+    }
+
+    /// A replica with data reports that another one was removed.
+    pub(in crate::store) fn hear_removal_from_peer(&mut self, removal: Removal) {
+        self.hear_removal(removal, self.keys_of_peer(removal.shard, removal.epoch));
+    }
+
+    /// A replica was removed. `copied` has those of its keys that are known to have another copy.
+    pub(in crate::store) fn hear_removal(&mut self, removal: Removal, copied: Option<KeyRange>) {
+        let Removal { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_meant = group.replica() == replica && epoch.conf_ver > group.conf_ver();
             planted!(HonourAnyDestroy, let is_meant = true);
             planted!(ReadAfterRemoval if was_destroyed, return);
             if is_meant {
-                self.mark_removed(shard);
+                self.mark_removed(shard, copied);
             }
         } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
             // If its id cannot be read, the reported replica is this one or a later one.
@@ -130,7 +147,7 @@ impl Store {
             if is_meant && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
                 probe!(Membership, "a quarantined replica hears of its removal");
                 quarantined.replica = replica;
-                self.mark_removed(shard);
+                self.mark_removed(shard, copied);
             }
         }
     }
@@ -157,7 +174,9 @@ impl Store {
             // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
             // committed, and may need its vote. So it stays until the next leader or Prophet reports the removal.
             if !group.leads() && !self.is_fenced(removed.replica) {
-                self.mark_removed(shard);
+                // After a start the entry may come from the replica's own log, and its peers may be long gone.
+                let has_leader = !group.leadership().0.is_none();
+                self.mark_removed(shard, has_leader.then(KeyRange::all));
             }
         } else if group.leads() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
@@ -198,6 +217,6 @@ fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) ->
         Replica::Quarantined(bad) => {
             !bad.replica.is_none() && to.replica > bad.replica && epoch.conf_ver > bad.first_conf_ver
         }
-        Replica::Creating(_) | Replica::Installing(..) | Replica::Removing(_) => false,
+        Replica::Creating(_) | Replica::Installing(..) | Replica::Removing(..) => false,
     }
 }

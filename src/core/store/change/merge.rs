@@ -25,7 +25,7 @@ use crate::{
         route,
     },
     threshold::{Threshold, threshold},
-    types::{Instant, KeyRange, Peer, Shard, ShardId},
+    types::{Instant, KeyRange, Shard, ShardId},
     wire::{DataReply, Frozen, Op, RangeAnswer, Refusal},
 };
 
@@ -237,22 +237,20 @@ impl Merges {
         }
     }
 
-    /// The left shard's answer to [`Send::Absorb`], if it has given one. Gives the replicas that may go now.
-    pub fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>, cx: &mut Context) -> Vec<Peer> {
-        let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent)) else {
-            return Vec::new();
-        };
+    /// The left shard's answer to [`Send::Absorb`], if it has given one. Gives the frozen shard if its replicas may go.
+    pub fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>, cx: &mut Context) -> Option<Shard> {
+        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent))?;
         let is_taken = matches!(answer, Some(RangeAnswer::Done | RangeAnswer::Unconfirmed));
         job.absorbed = is_taken.then(|| job.absorbed.unwrap_or(cx.now));
-        let Shard { peers, .. } = cx.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
+        let frozen = cx.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
         let unknown = || DataReply::Unknown(format!("{shard} is frozen, and its left neighbour does not answer yet"));
         self.answer(shard, if is_taken { RangeAnswer::Done.into() } else { unknown() }, cx.out);
         if answer != Some(RangeAnswer::Done) {
             self.enter(shard, Stage::Pausing, cx.now);
-            return Vec::new();
+            return None;
         }
         self.jobs.remove(&shard);
-        peers
+        Some(frozen)
     }
 
     /// Ends pauses, and jobs that take too long. Prophet removes the replicas that these leave behind.

@@ -3,7 +3,8 @@
 //!
 //! The replica takes its whole log for committed and applies it. Then one batch destroys it, and creates a replica with
 //! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
-//! the rows of one replica become several shards.
+//! the rows of one replica become several shards. A [remnant](crate::store::keyspace::remnants) has no log, so a shard
+//! goes on with its rows at once.
 //!
 //! Invariant: no recovery takes the keys of a shard that this store knows to have a leader
 //! (story `a_recovery_takes_no_keys_of_a_living_shard`).
@@ -17,9 +18,9 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
-    store::{Store, StoreConfig, lifecycle::replica::State},
+    store::{Store, StoreConfig, keyspace::remnants::Remnant, lifecycle::replica::State},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{Leaderless, RaftMessage, Recovery},
+    wire::{Leaderless, RaftMessage, Recovery, decode},
 };
 
 /// A shard counts as living for this many election time-outs after a message of its leader.
@@ -32,6 +33,8 @@ const LIVING_MAX: usize = 1024;
 pub struct Recoveries {
     /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
     pending: BTreeMap<ShardId, Recovery>,
+    /// Shards that are to go on with a remnant in the next turn, each with the replica that has left it.
+    from_remnants: Vec<(ReplicaId, Shard)>,
     /// Shards that have lost their majority, and that Prophet seeks data of.
     sought: Vec<ShardId>,
     /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
@@ -41,6 +44,10 @@ pub struct Recoveries {
 impl Recoveries {
     pub fn len(&self) -> usize {
         self.pending.len()
+    }
+
+    pub fn has_orders_for_remnants(&self) -> bool {
+        !self.from_remnants.is_empty()
     }
 
     /// Whether a recovery needs the rows of `shard`.
@@ -127,6 +134,11 @@ impl Store {
             }
             return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
         }
+        let has_remnant = |target: &&Shard| self.keys.remnants.at_start_of(&target.range, recovery.replica).is_some();
+        let targets: Vec<_> = recovery.into.iter().filter(has_remnant).cloned().collect();
+        if !targets.is_empty() {
+            return self.recoveries.from_remnants.extend(targets.into_iter().map(|target| (recovery.replica, target)));
+        }
         let mut sources = vec![recovery.shard];
         sources.extend(recovery.into.iter().map(|shard| shard.id));
         sources.retain(|shard| self.is_source(*shard, &recovery));
@@ -159,6 +171,9 @@ impl Store {
 
     /// Carries out the recoveries whose replicas have applied their logs.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        for (replica, target) in std::mem::take(&mut self.recoveries.from_remnants) {
+            self.go_on_with_remnant(replica, target, batch)?;
+        }
         for (id, recovery) in self.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Prophet chooses another replica.
@@ -210,45 +225,72 @@ impl Store {
     ) -> Result<(), EngineError> {
         let old = self.erase(source, batch);
         erase_sessions(source, batch)?;
-        let machine = old.machine().expect("a source has data");
-        let held = self.keys.release(source).expect("a replica with data holds its keys");
-        let mut ranges = Vec::new();
-        for Shard { id, range, epoch, peers } in shards {
-            // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
-            let shared = range.shared_with(&held).expect("the source was found by these keys");
-            let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
-            let sums = match shared == held {
-                true => machine.sums(),
-                false => KvMachine::count_readable(&shared, batch)?,
-            };
-            let (peer, shard) = (peers[0], Shard { id, range: shared.clone(), epoch, peers });
-            let voters = Some(vec![peer.replica]);
-            self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
-            // A replica of that shard may be here already, without data.
-            if self.replicas.active(id).is_some() {
-                let replica = self.erase(id, batch).replica();
-                self.write_tombstone(id, replica, batch);
-            }
-            let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
-            let successor = successor.with_tail_of(machine).after_sessions_of(machine);
-            planted!(ReuseVersions, let successor = {
-                let mut reusing = successor;
-                reusing.revision = machine.revision;
-                reusing
-            });
-            old.write_successor(id, peer, &successor, batch);
-            self.create_with_data(shard, None);
-            invariant!(successor.time() >= machine.time(), "{id}: a recovery turns its time back");
-            ranges.push(shared);
+        let rows = Remnant::new(&old, old.machine().expect("a source has data"));
+        self.keys.release(source);
+        for rest in rows.range().without(shards.iter().map(|shard| shard.range.clone()).collect()) {
+            self.give_up_rows(&rows.part(rest), None, batch);
         }
-        match &held.without(ranges)[..] {
-            [] => {}
-            [rest] => self.keys.discard(source, old.replica(), rest.clone(), batch),
-            _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
+        for target in shards {
+            self.create_successor(&rows, old.end(), target, batch)?;
         }
-        log::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
-        probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         self.write_tombstone(source, old.replica(), batch);
+        Ok(())
+    }
+
+    /// Creates a replica of `target` over the remnant of `replica`, unless something is in its way. Prophet repeats the
+    /// order.
+    fn go_on_with_remnant(&mut self, replica: ReplicaId, target: Shard, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(remnant) = self.keys.remnants.at_start_of(&target.range, replica) else { return Ok(()) };
+        let shared = remnant.range().shared_with(&target.range).expect("it has the first key");
+        let has_place = self.replicas.get(target.id).is_none() || self.replicas.is(target.id, State::AwaitingSnapshot);
+        if !has_place || !self.keys.is_unused(&shared) || self.was_destroyed(target.id, target.peers[0].replica) {
+            return Ok(());
+        }
+        probe!(Recovery, "a shard goes on with the rows that a store has kept of a former replica");
+        for rows in self.keys.remnants.take(&shared, Some(replica), batch) {
+            self.out.facts.push(Fact::Recovers { range: shared.clone(), epoch: rows.report.shard.epoch });
+            self.create_successor(&rows, rows.report.log_end, target.clone(), batch)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the only replica of `target` over those of the `rows` that it shares with them. Their group has ended at
+    /// the term and the index in `end`.
+    fn create_successor(
+        &mut self,
+        rows: &Remnant,
+        end: (u64, u64),
+        Shard { id, range, epoch, peers }: Shard,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let machine: &KvMachine = &decode(&rows.machine)?;
+        // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
+        let shared = range.shared_with(rows.range()).expect("the source was found by these keys");
+        let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
+        let sums = match shared == machine.shard().range {
+            true => machine.sums(),
+            false => KvMachine::count_readable(&shared, batch)?,
+        };
+        let (peer, shard) = (peers[0], Shard { id, range: shared, epoch, peers });
+        let voters = Some(vec![peer.replica]);
+        self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
+        // A replica of that shard may be here already, without data.
+        if self.replicas.active(id).is_some() {
+            let replica = self.erase(id, batch).replica();
+            self.write_tombstone(id, replica, batch);
+        }
+        let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
+        let successor = successor.with_tail_of(machine).after_sessions_of(machine);
+        planted!(ReuseVersions, let successor = {
+            let mut reusing = successor;
+            reusing.revision = machine.revision;
+            reusing
+        });
+        Group::write_successor(end, id, peer, &successor, batch);
+        self.create_with_data(shard, None);
+        invariant!(successor.time() >= machine.time(), "{id}: a recovery turns its time back");
+        log::warn!(shard = %id, "its majority is lost: it goes on with the data of this store");
+        probe!(Recovery, "a shard that lost its majority goes on with the data of one replica");
         Ok(())
     }
 }

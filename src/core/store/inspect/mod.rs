@@ -1,7 +1,7 @@
 //! Checks the data of a stopped node. It reads every row once and writes nothing.
 //!
 //! It checks that:
-//! - every row lies in the range of one replica, or in one that is still to be swept, and these ranges do not overlap;
+//! - every row lies in the range of one replica, or in one that is kept or still to be swept, and these ranges do not overlap;
 //! - the sums of each replica match its rows;
 //! - each log and hard state has a replica.
 
@@ -12,7 +12,7 @@ pub mod rescue;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    keyspace::{garbage::Garbage, ranges::Ranges},
+    keyspace::{garbage::Garbage, ranges::Ranges, remnants::Remnants},
     lifecycle::replica::Installing,
 };
 use crate::{
@@ -47,6 +47,8 @@ pub struct Inspection {
     pub garbage_ranges: u64,
     /// Rows in them.
     pub garbage_rows: u64,
+    /// Rows of former replicas that are kept, since no other copy of them is known.
+    pub remnant_rows: u64,
     /// Rows without an owner.
     pub orphans: u64,
     /// Contradictions.
@@ -73,6 +75,8 @@ pub(super) enum Owner {
     Installing,
     /// A destroyed replica.
     Garbage,
+    /// A former replica whose rows are kept.
+    Remnant,
 }
 
 /// Checks all rows of `view`.
@@ -161,6 +165,16 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
         }
         owners.insert(range.start.clone(), (range.clone(), Owner::Garbage));
     }
+    // An installation still counts with its old keys, and an unfinished snapshot may lie in a remnant without rows.
+    let taken: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
+    for range in Remnants::open(view)?.ranges() {
+        let replica = owners.values().find(|(held, owner)| matches!(owner, Owner::Replica(..)) && held.overlaps(range));
+        if let Some((held, _)) = replica {
+            found.fault(format!("the rows of {range:?} are kept, and overlap those of a replica with {held:?}"));
+        }
+        let parts = range.without(taken.clone()).into_iter();
+        owners.extend(parts.map(|part| (part.start.clone(), (part, Owner::Remnant))));
+    }
     if garbage.unknown() > 0 {
         let gaps = KeyRange::all().without(owners.values().map(|(range, _)| range.clone()).collect());
         owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, Owner::Garbage))));
@@ -203,6 +217,7 @@ fn inspect_rows(view: &View, owners: &[(KeyRange, Owner)], found: &mut Inspectio
         }
         match owner {
             Owner::Garbage => found.garbage_rows += count,
+            Owner::Remnant => found.remnant_rows += count,
             Owner::Installing => found.installing_rows += count,
             Owner::Replica(shard, counted) => {
                 found.rows += count;

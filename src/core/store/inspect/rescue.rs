@@ -70,7 +70,9 @@ pub fn rescue_with(
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, Owner::Replica(..))) => take(Rescued::Row(key, value)),
-            Some((_, Owner::Garbage | Owner::Installing)) | None => take(Rescued::Doubtful(key, value)),
+            Some((_, Owner::Garbage | Owner::Remnant | Owner::Installing)) | None => {
+                take(Rescued::Doubtful(key, value))
+            }
         }
     })?;
     committed.into_iter().for_each(&mut take);

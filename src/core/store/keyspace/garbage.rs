@@ -103,10 +103,21 @@ impl Garbage {
     /// The replica of `shard` is about to skip a split. Its rows of the other half stay for a while, and occupy no
     /// keys: the leader of that half may need them to repair a value before it can send its own snapshot.
     pub fn spare(&mut self, shard: ShardId, election_ticks: u64, batch: &mut Batch) {
+        self.add_unowned(shard, batch);
+        self.renew_sparing(election_ticks);
+    }
+
+    /// Some rows of `shard` lose their owner in this batch, and their keys are not to be occupied. They go with all
+    /// rows without an owner.
+    pub fn add_unowned(&mut self, shard: ShardId, batch: &mut Batch) {
         self.add_unknown(shard, SPARED, batch);
         // A sweep under way may have passed these rows.
         self.next = None;
-        self.renew_sparing(election_ticks);
+    }
+
+    /// Whether rows of this replica are still to be swept. It can have only one such range at a time.
+    pub fn has(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.ranges.contains_key(&(shard, replica))
     }
 
     /// Spared rows get their whole time again. After a start the other nodes may need that time to start too.
@@ -118,7 +129,7 @@ impl Garbage {
 
     /// Whether the rows that `shard` has lost by a skipped split are left to a sweep.
     pub fn has_spared(&self, shard: ShardId) -> bool {
-        self.ranges.contains_key(&(shard, SPARED))
+        self.has(shard, SPARED)
     }
 
     pub fn is_sparing(&self) -> bool {

@@ -1,32 +1,51 @@
 //! The owner of each key on this store:
 //! - a replica **holds** the keys of its shard;
 //! - a snapshot on its way **reserves** its keys, so that no other replica takes them;
-//! - rows of destroyed replicas are **garbage** until they are removed.
+//! - rows of destroyed replicas are **garbage** until they are removed;
+//! - those of which no other copy is known are [**remnants**](remnants) instead, which give way to any newer owner.
 //!
 //! Invariant: the ranges of different shards never overlap (asserted).
 
 pub mod garbage;
 pub mod ranges;
+pub mod remnants;
 
 use std::collections::BTreeMap;
 
-use self::{garbage::Garbage, ranges::Ranges};
+use self::{
+    garbage::Garbage,
+    ranges::Ranges,
+    remnants::{Remnant, Remnants},
+};
 use super::{Store, budget::Budget};
 use crate::{
-    engine::{Batch, EngineError},
+    engine::{Batch, EngineError, View},
+    log, planted,
+    probe::probe,
     store::readers::job::Slice,
-    types::{KeyRange, ReplicaId, ShardId},
+    types::{ClusterVersion, Fact, KeyRange, ReplicaId, ShardId},
+    wire::{Leaderless, ServedKeys},
 };
 
 pub struct KeySpace {
     held: Ranges,
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,
+    pub remnants: Remnants,
+    /// The keys of remnants that Prophet has reported as served. The next turn drops them.
+    pub served: Vec<ServedKeys>,
 }
 
 impl KeySpace {
-    pub fn new(garbage: Garbage) -> KeySpace {
-        KeySpace { held: Ranges::default(), reserved: BTreeMap::new(), garbage }
+    /// The garbage and the remnants of `view`. Each replica claims its keys when it is opened.
+    pub fn open(view: &View) -> Result<KeySpace, EngineError> {
+        Ok(KeySpace {
+            held: Ranges::default(),
+            reserved: BTreeMap::new(),
+            garbage: Garbage::open(view)?,
+            remnants: Remnants::open(view)?,
+            served: Vec::new(),
+        })
     }
 
     /// Whether no other shard has a replica, a snapshot or garbage in this range.
@@ -51,7 +70,32 @@ impl KeySpace {
     pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         let holder = self.held.overlapping(&range).next();
         assert!(holder.is_none(), "{shard} {range:?} would be swept, and {holder:?} holds some of these keys");
-        self.garbage.add(shard, replica, range, batch);
+        // A replica that was quarantined in the installation that skips a split still held the keys of its remnant.
+        if self.remnants.overlapping(&range).next().is_some() || self.garbage.has(shard, replica) {
+            self.garbage.add_unowned(shard, batch);
+        } else {
+            self.garbage.add(shard, replica, range, batch);
+        }
+    }
+
+    /// The rows that remnants have in `range`, or only those of `replica`, become garbage in this batch.
+    pub fn drop_remnants(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
+        for part in self.remnants.take(range, replica, batch) {
+            let Leaderless { replica, shard, .. } = part.report;
+            // Garbage with a known range occupies its keys, and is swept at once.
+            if self.is_unused(&shard.range) && !self.garbage.is_sparing() {
+                self.discard(shard.id, replica, shard.range, batch);
+            } else {
+                self.garbage.add_unowned(shard.id, batch);
+            }
+        }
+    }
+
+    /// Whether no replica, snapshot or garbage has any of these keys.
+    pub fn is_unused(&self, range: &KeyRange) -> bool {
+        self.held.overlapping(range).next().is_none()
+            && !self.garbage.overlaps(range)
+            && !self.reserved.values().any(|reserved| reserved.overlaps(range))
     }
 
     /// The keys of the replica of `shard`, if they are known.
@@ -87,15 +131,49 @@ impl KeySpace {
         self.reserved.keys().copied()
     }
 
-    /// All keys that are neither held nor reserved.
+    /// All keys that are neither held, nor reserved, nor kept in a remnant.
     pub fn unowned(&self) -> Vec<KeyRange> {
         let all = KeyRange::all();
         let held = self.held.held_in(&all).map(|(range, _)| range);
-        all.without(held.chain(self.reserved.values()).cloned().collect())
+        all.without(held.chain(self.reserved.values()).chain(self.remnants.ranges()).cloned().collect())
     }
 }
 
 impl Store {
+    /// The one way for readable rows to lose their replica. Those of the keys in `copied` have another copy, and become
+    /// garbage. All others are kept.
+    pub(super) fn give_up_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
+        let copied = if self.keeps_remnants() { copied } else { Some(rows.range()) };
+        planted!(RemoveUnprovenKeys, let copied = Some(rows.range()));
+        self.keep_rows(rows, copied, batch);
+        if let Some(range) = copied.and_then(|copied| copied.shared_with(rows.range())) {
+            self.keys.discard(rows.report.shard.id, rows.report.replica, range, batch);
+        }
+    }
+
+    /// Makes remnants of the `rows` outside of `copied`.
+    pub(super) fn keep_rows(&mut self, rows: &Remnant, copied: Option<&KeyRange>, batch: &mut Batch) {
+        for range in rows.range().without(Vec::from_iter(copied.cloned())) {
+            probe!(Membership, "a store keeps rows of which it knows no other copy");
+            log::info!(shard = %rows.report.shard.id, ?range, "rows are kept until their keys are served elsewhere");
+            self.out.facts.push(Fact::RemnantKept { range: range.clone() });
+            self.keys.remnants.add(rows.part(range), batch);
+            self.due.store_heartbeat = self.now;
+        }
+    }
+
+    /// An older build would take the rows of a remnant for garbage, or for those of a new shard.
+    pub(super) fn keeps_remnants(&self) -> bool {
+        self.cluster_version >= ClusterVersion::REMNANTS
+    }
+
+    /// Drops the parts of remnants whose keys are served.
+    pub(super) fn drop_served_keys(&mut self, batch: &mut Batch) {
+        for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served) {
+            self.keys.drop_remnants(&range, Some(replica), batch);
+        }
+    }
+
     /// Whether garbage can be swept. If the range of a destroyed replica is unknown, all rows without an owner are
     /// swept. That must wait while the range of a quarantined replica is unknown, since its rows seem to have no owner.
     /// It must also wait while a snapshot reserves keys: the sweep would skip them, and old rows would stay if the

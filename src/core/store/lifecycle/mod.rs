@@ -21,14 +21,15 @@
 //! Invariants:
 //! - a shard has one replica on a store, in one state (asserted in `lifecycle/replica.rs`);
 //! - one batch removes a replica's log, hard state and row, and writes its tombstone: no replica with this id or a
-//!   lower one comes back. Its data become garbage, of which each turn removes a slice (asserted, check R).
+//!   lower one comes back. Its rows become garbage as far as another copy of their keys is known, and a
+//!   [remnant](super::keyspace::remnants) otherwise (asserted, check R).
 
 pub mod replica;
 
 use std::collections::BTreeSet;
 
 use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replica, State};
-use super::{Store, contained::contained_rows, feature::context};
+use super::{Store, contained::contained_rows, feature::context, keyspace::remnants::Remnant};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     invariant::invariant,
@@ -36,7 +37,7 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
-    types::{Epoch, Fact, ReplicaId, Shard, ShardId},
+    types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId},
 };
 
 /// A replica that the next batch creates.
@@ -59,6 +60,7 @@ impl Store {
         for creation in std::mem::take(&mut self.creations) {
             if let PendingCreation::First(shard) = &creation {
                 // An empty shard would take such rows for its own. Prophet repeats the order.
+                self.keys.drop_remnants(&shard.range, None, batch);
                 if self.has_unowned_rows() {
                     self.keys.garbage.stop_sparing();
                     continue;
@@ -163,7 +165,7 @@ impl Store {
             self.keys.garbage.ranges().next().is_some(),
             "a replica is opened while rows of a destroyed one are still swept"
         );
-        Ok(if is_member || self.is_fenced(replica) { Replica::Serving(open) } else { Replica::Removing(open) })
+        Ok(if is_member || self.is_fenced(replica) { Replica::Serving(open) } else { Replica::Removing(open, None) })
     }
 }
 
@@ -221,14 +223,15 @@ impl Store {
 
 /// Destruction.
 impl Store {
-    /// The replica, which is active or quarantined, is no member of its shard any more.
-    pub(super) fn mark_removed(&mut self, shard: ShardId) {
+    /// The replica, which is active or quarantined, is no member of its shard any more. `copied` has the keys that
+    /// another replica is known to have, at least as new.
+    pub(super) fn mark_removed(&mut self, shard: ShardId, copied: Option<KeyRange>) {
         if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
             quarantined.is_removed = true;
             return;
         }
         let open = self.replicas.take_active(shard);
-        self.replicas.put(shard, Replica::Removing(open));
+        self.replicas.put(shard, Replica::Removing(open, copied.map(Box::new)));
     }
 
     /// Destroys the replicas that are marked as removed.
@@ -253,13 +256,8 @@ impl Store {
                 continue;
             }
             let replica =
-                if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase(shard, batch).replica() };
+                if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase_removed(shard, batch) };
             erase_sessions(shard, batch)?;
-            match self.keys.release(shard) {
-                Some(range) => self.keys.discard(shard, replica, range, batch),
-                None if is_quarantined => self.keys.garbage.add_unknown(shard, replica, batch),
-                None => {}
-            }
             self.write_tombstone(shard, replica, batch);
         }
         Ok(())
@@ -272,7 +270,21 @@ impl Store {
         group
     }
 
-    /// As [`Self::erase`]. An interrupted installation is removed too.
+    /// As [`Self::erase`], for a replica that is marked as removed. It gives up its rows too.
+    fn erase_removed(&mut self, shard: ShardId, batch: &mut Batch) -> ReplicaId {
+        let Some(Replica::Removing(open, copied)) = self.replicas.take(shard) else {
+            panic!("{shard}: its replica is not being removed");
+        };
+        open.group.erase(batch);
+        self.keys.release(shard);
+        if let Some(machine) = open.group.machine() {
+            self.give_up_rows(&Remnant::new(&open.group, machine), copied.as_deref(), batch);
+        }
+        open.group.replica()
+    }
+
+    /// As [`Self::erase_removed`], and an interrupted installation is removed too. The rows of a damaged replica are no
+    /// copy that a recovery could trust, so none is kept.
     fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<ReplicaId, EngineError> {
         let Some(Replica::Quarantined(quarantined)) = self.replicas.take(shard) else {
             panic!("{shard}: its replica is not quarantined");
@@ -283,6 +295,10 @@ impl Store {
         batch.delete(Table::Install, group_key(shard));
         stage.into_iter().for_each(|stage| self.features.receiving.discard(stage));
         self.keys.hold_reserved(shard);
+        match self.keys.release(shard) {
+            Some(range) => self.keys.discard(shard, replica, range, batch),
+            None => self.keys.garbage.add_unknown(shard, replica, batch),
+        }
         self.quarantine_changed();
         Ok(replica)
     }

@@ -35,8 +35,9 @@ pub enum Replica {
     Installing(Box<Open>, Box<Installing>),
     /// It is damaged, or contradicted itself. It does nothing until it is destroyed or the store restarts.
     Quarantined(Box<Quarantined>),
-    /// It was removed from its shard. It takes part until a turn ends, and is destroyed then.
-    Removing(Box<Open>),
+    /// It was removed from its shard. It takes part until a turn ends, and is destroyed then. The range has the keys
+    /// of which another copy is known.
+    Removing(Box<Open>, Option<Box<KeyRange>>),
 }
 
 /// A replica that is being written.
@@ -102,16 +103,17 @@ impl Replica {
     /// Its group, if it is open.
     pub fn group(&self) -> Option<&Group<KvMachine>> {
         match self {
-            Self::AwaitingSnapshot(open) | Self::Serving(open) | Self::Installing(open, _) | Self::Removing(open) => {
-                Some(&open.group)
-            }
+            Self::AwaitingSnapshot(open)
+            | Self::Serving(open)
+            | Self::Installing(open, _)
+            | Self::Removing(open, _) => Some(&open.group),
             Self::Creating(_) | Self::Quarantined(_) => None,
         }
     }
 
     fn active_mut(&mut self) -> Option<&mut Open> {
         match self {
-            Self::AwaitingSnapshot(open) | Self::Serving(open) | Self::Removing(open) => Some(open),
+            Self::AwaitingSnapshot(open) | Self::Serving(open) | Self::Removing(open, _) => Some(open),
             Self::Creating(_) | Self::Installing(..) | Self::Quarantined(_) => None,
         }
     }
@@ -140,7 +142,7 @@ impl Replicas {
 
     pub(super) fn take_active(&mut self, shard: ShardId) -> Box<Open> {
         match self.take(shard) {
-            Some(Replica::AwaitingSnapshot(open) | Replica::Serving(open) | Replica::Removing(open)) => open,
+            Some(Replica::AwaitingSnapshot(open) | Replica::Serving(open) | Replica::Removing(open, _)) => open,
             other => panic!("{shard}: its replica is {:?}, and should be active", other.map(State::from)),
         }
     }

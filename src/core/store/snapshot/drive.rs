@@ -19,11 +19,11 @@ use crate::{
         contained::contained_rows,
         copying::Commit,
         feature::context,
-        keyspace::garbage::Garbage,
+        keyspace::{garbage::Garbage, remnants::Remnant},
         lifecycle::replica::{Installing, State},
         readers::job::Slice,
     },
-    types::{ClusterVersion, Fact, ReplicaId, ShardId},
+    types::{ClusterVersion, Fact, KeyRange, ReplicaId, ShardId},
     wire::{SnapshotAck, SnapshotChunk, SnapshotState, decode},
 };
 
@@ -133,7 +133,9 @@ impl Store {
     /// All chunks of a snapshot are staged. Says whether its installation begins.
     fn check_and_install(&mut self, receiving: Receiving, batch: &mut Batch) -> Result<bool, EngineError> {
         let shard = receiving.head.shard;
+        let range = receiving.head.range.clone().expect("a snapshot is received under its range");
         let may_install = is_intact(&receiving, batch.view())?
+            && self.keys.remnants.yield_to(&range, receiving.head.epoch)
             && self.with_group(shard, |group| group.judge_snapshot(&receiving.head)) == Some(SnapshotUse::Needed)
             && !self.replicas.is(shard, State::Removing);
         if !may_install {
@@ -142,12 +144,9 @@ impl Store {
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
         }
-        let may_spare = self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full();
-        // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
-        let may_spare = may_spare || self.keys.garbage.has_spared(shard);
-        if may_spare && skips_split(&receiving.head, &self.replicas) {
-            probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
-            self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
+        self.keys.drop_remnants(&range, None, batch);
+        if skips_split(&receiving.head, &self.replicas) {
+            self.spare_other_half(shard, &range, batch);
         }
         let Receiving { head, id, stage, is_in_place, .. } = receiving;
         let to_clear = if is_in_place {
@@ -164,6 +163,23 @@ impl Store {
         self.out.facts.push(Fact::Installing { shard, replica, index });
         self.begin_install(shard, installing);
         Ok(true)
+    }
+
+    /// The replica of `shard` is about to skip a split, and to have only the keys in `range`. The snapshot is no copy of
+    /// its other rows.
+    fn spare_other_half(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
+        let may_spare = self.cluster_version >= ClusterVersion::REPAIRS && !self.is_disk_full();
+        // An earlier mark leaves these rows to its sweep as well, which has to begin anew.
+        if may_spare || self.keeps_remnants() || self.keys.garbage.has_spared(shard) {
+            probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
+            self.keys.garbage.spare(shard, self.config.group.election_ticks as u64, batch);
+        }
+        planted!(SweepSkippedHalf, return);
+        if self.keeps_remnants() {
+            let group = self.replicas.group(shard).expect("it has just judged the snapshot");
+            let rows = Remnant::new(group, group.machine().expect("only a replica with data skips a split"));
+            self.keep_rows(&rows, Some(range), batch);
+        }
     }
 
     /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     router::CallError,
-    types::{NodeToken, Shard, ShardId, StoreId},
+    types::{KeyRange, NodeToken, Shard, ShardId, StoreId},
     wire::{Inventory, Knowledge, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
 };
 
@@ -14,6 +14,8 @@ pub(super) struct Census {
     pub knowledge: Knowledge,
     /// The replicas with data, for each store that has answered.
     pub replicas: BTreeMap<StoreId, Vec<Shard>>,
+    /// The keys of the rows that each store has kept of former replicas.
+    pub remnants: Vec<(StoreId, KeyRange)>,
     /// The stores that have not answered, and at whose address a node runs that has set files aside.
     pub files_aside: BTreeSet<StoreId>,
     /// The reason why a member may not have heard of all stores yet.

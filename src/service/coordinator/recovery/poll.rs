@@ -10,7 +10,7 @@ use crate::{
     env::{Channel, Env},
     error::{Cause, Error},
     router::{AddressBook, Router},
-    types::{ClusterVersion, ShardId, StoreId},
+    types::{ClusterVersion, KeyRange, ShardId, StoreId},
     wire::{DiskReply, DiskRequest, ProphetRequest, Request, Response, StoreInfo, StoreState},
 };
 
@@ -67,8 +67,26 @@ pub(super) fn ask_stores<'a, E: Env>(
         }));
         let (answers, files_aside) = join(answers, ask_for_files_aside(router, census)).await;
         census.files_aside = files_aside;
+        // These come second, so a replica that becomes a remnant meanwhile is in one of the answers.
+        census.remnants = ask_for_remnants(router, census).await;
         census.add_checkups(answers)
     })
+}
+
+/// See [`Census::remnants`].
+async fn ask_for_remnants<E: Env>(router: &Router<E>, census: &Census) -> Vec<(StoreId, KeyRange)> {
+    let may_ask = census.knowledge.version >= ClusterVersion::REMNANTS;
+    let stores = census.knowledge.stores.iter().filter(|store| may_ask && census.replicas.contains_key(&store.id));
+    let answers = stores.map(async |store| {
+        let request = Request::Disk(DiskRequest::Remnants);
+        match router.rpc().call(Channel::Client, &store.client_address, request, PATIENCE).await {
+            Ok(Response::Disk(DiskReply::Remnants(remnants))) => {
+                remnants.into_iter().map(|remnant| (store.id, remnant.shard.range)).collect()
+            }
+            _ => Vec::new(),
+        }
+    });
+    join_all(answers).await.concat()
 }
 
 /// See [`Census::files_aside`].

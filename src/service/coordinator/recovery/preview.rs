@@ -51,7 +51,9 @@ impl Preview {
         let keeps_prophet = 2 * voters().filter(is_left).count() > voters().count();
         let replicas =
             left.iter().map(|store| (store.id, census.replicas[&store.id].iter().map(|shard| (shard.id, shard))));
+        let remnants = census.remnants.iter().filter(|(id, _)| left.iter().any(|store| store.id == *id));
         let held = Held {
+            remnants: remnants.map(|(_, range)| range.clone()).collect(),
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
             silent: silent.iter().map(|store| store.id).collect(),
             is_current: keeps_prophet,
@@ -69,6 +71,8 @@ impl Preview {
 /// The replicas that are left.
 struct Held<'a> {
     replicas: BTreeMap<StoreId, BTreeMap<ShardId, &'a Shard>>,
+    /// The keys of the rows that these stores have kept of former replicas.
+    remnants: Vec<KeyRange>,
     /// These stores are taken to come back with their replicas.
     silent: BTreeSet<StoreId>,
     /// Whether the descriptors have every move. Otherwise a voter may have left its store long ago.
@@ -76,6 +80,9 @@ struct Held<'a> {
     /// The shards with a leader, whose descriptors have every move.
     led: BTreeSet<ShardId>,
 }
+
+/// The shards that keep a majority, with their members.
+type Kept = BTreeMap<ShardId, Vec<Peer>>;
 
 /// The future of some keys.
 struct Outlook {
@@ -116,21 +123,20 @@ impl Held<'_> {
     fn fates_despite(&self, Layout { shards, gaps }: &Layout, evicted: &BTreeSet<ShardId>) -> Vec<Outlook> {
         // A shard has a higher id than the one that it was split off, whose fate is known by then.
         let by_id: BTreeMap<_, _> = shards.iter().map(|shard| (shard.id, shard.clone())).collect();
-        let (mut kept, mut fates) = (BTreeSet::new(), Vec::new());
+        let (mut kept, mut fates) = (Kept::new(), Vec::new());
         for shard in by_id.into_values() {
             if !evicted.contains(&shard.id) && has_majority(&shard, |peer| self.votes(&shard, peer, &kept)) {
-                kept.insert(shard.id);
+                kept.insert(shard.id, shard.peers);
                 fates.push(Outlook { range: shard.range, id: Some(shard.id), fate: Fate::Kept, is_final: true });
                 continue;
             }
             let (own, merged) = self.without_missed_merges(&shard);
-            fates.push(self.without_majority(&own, Some(&shard), &kept));
+            fates.extend(self.without_majority(&own, Some(&shard), &kept));
             // The log of a replica may have the merge.
-            let outlook =
-                |range| Outlook { id: Some(shard.id), is_final: false, ..self.without_majority(&range, None, &kept) };
-            fates.extend(merged.into_iter().map(outlook));
+            let parts = merged.iter().flat_map(|range| self.without_majority(range, None, &kept));
+            fates.extend(parts.map(|part| Outlook { id: Some(shard.id), is_final: false, ..part }));
         }
-        fates.extend(gaps.iter().map(|range| self.without_majority(range, None, &kept)));
+        fates.extend(gaps.iter().flat_map(|range| self.without_majority(range, None, &kept)));
         fates.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         fates
     }
@@ -152,29 +158,41 @@ impl Held<'_> {
     }
 
     /// Whether the voter is left. A voter that has missed its split catches up if the shard before it is `kept`.
-    fn votes(&self, shard: &Shard, peer: &Peer, kept: &BTreeSet<ShardId>) -> bool {
+    fn votes(&self, shard: &Shard, peer: &Peer, kept: &Kept) -> bool {
         let Some(replicas) = self.replicas.get(&peer.store) else { return self.silent.contains(&peer.store) };
-        let catches_up = |other: &&Shard| kept.contains(&other.id) && other.range.covers(&shard.range);
+        let catches_up = |other: &&Shard| kept.contains_key(&other.id) && other.range.covers(&shard.range);
         let is_current = self.is_current || self.led.contains(&shard.id);
         is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
     }
 
-    /// The future of keys without a majority.
-    fn without_majority(&self, range: &KeyRange, shard: Option<&Shard>, kept: &BTreeSet<ShardId>) -> Outlook {
+    /// The future of keys without a majority. Where `shard` has no replica left, each key fares by the rows that are.
+    fn without_majority(&self, range: &KeyRange, shard: Option<&Shard>, kept: &Kept) -> Vec<Outlook> {
         let has_replica = shard.is_some_and(|shard| {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.silent.contains(&peer.store))
         });
-        let unsplit = || self.replicas.values().flat_map(BTreeMap::values).filter(|other| other.range.covers(range));
-        let is_left = |peer: &Peer| self.replicas.contains_key(&peer.store);
-        let (fate, may_improve) = if has_replica || unsplit().any(|other| !kept.contains(&other.id)) {
+        // A member of a shard that is kept is no source before it has applied the split, or has skipped it.
+        let (mut lagging, mut sources) = (Vec::new(), self.remnants.clone());
+        for (store, replicas) in &self.replicas {
+            for other in replicas.values().filter(|other| other.range.overlaps(range)) {
+                let is_member = kept.get(&other.id).is_some_and(|peers| peers.iter().any(|peer| peer.store == *store));
+                if is_member { &mut lagging } else { &mut sources }.push(other.range.clone());
+            }
+        }
+        let empty = if has_replica { Vec::new() } else { range.without(sources) };
+        let (id, is_left) = (shard.map(|shard| shard.id), |peer: &Peer| self.replicas.contains_key(&peer.store));
+        let mut outlooks = Vec::new();
+        for range in range.without(empty.clone()) {
             // A voter without data may have been removed long ago, or may get its data yet.
-            (Fate::OneReplica, shard.is_some_and(|shard| has_majority(shard, is_left)))
-        } else {
-            // A replica of a shard that is kept applies the split, or skips it with a snapshot and drops these rows.
-            (Fate::Empty, unsplit().next().is_some() || shard.is_some_and(|shard| shard.peers.iter().any(is_left)))
-        };
-        Outlook { range: range.clone(), id: shard.map(|shard| shard.id), fate, is_final: !may_improve }
+            let may_improve = shard.is_some_and(|shard| has_majority(shard, is_left));
+            outlooks.push(Outlook { range, id, fate: Fate::OneReplica, is_final: !may_improve });
+        }
+        for range in empty {
+            let may_improve = lagging.iter().any(|rows| rows.overlaps(&range))
+                || shard.is_some_and(|shard| shard.peers.iter().any(is_left));
+            outlooks.push(Outlook { range, id, fate: Fate::Empty, is_final: !may_improve });
+        }
+        outlooks
     }
 }
 
@@ -199,6 +217,7 @@ mod tests {
         let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
         let held = Held {
             replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
+            remnants: Vec::new(),
             silent: BTreeSet::new(),
             is_current: false,
             led: led.iter().copied().collect(),
@@ -232,10 +251,39 @@ mod tests {
             let left = shard(1, ["", "m"], 2, stores);
             let replicas = [BTreeMap::from([(left.id, &left)]), [(left.id, &left), (right.id, &right)].into()];
             let replicas = [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect();
-            let held = Held { replicas, silent: BTreeSet::new(), is_current: true, led: BTreeSet::new() };
+            let held = Held {
+                replicas,
+                remnants: Vec::new(),
+                silent: BTreeSet::new(),
+                is_current: true,
+                led: BTreeSet::new(),
+            };
             let last = held.fates(Layout::new([&left, &right])).pop().unwrap();
             assert_eq!((last.fate, last.is_final), expected);
         }
+    }
+
+    #[test]
+    fn each_key_of_a_lost_shard_fares_by_the_rows_that_are_left() {
+        let (left, right) = (shard(1, ["", "m"], 2, [1, 3, 4]), shard(2, ["m", ""], 2, [7, 8, 9]));
+        let fates = |removed: Option<&Shard>, remnants| {
+            let replicas = [(1, Some(&left)), (2, removed), (3, Some(&left))];
+            let replicas =
+                replicas.map(|(store, own)| (StoreId(store), own.map(|own| (own.id, own)).into_iter().collect()));
+            let held = Held {
+                replicas: replicas.into(),
+                remnants,
+                silent: BTreeSet::new(),
+                is_current: true,
+                led: BTreeSet::new(),
+            };
+            Vec::from_iter(
+                held.fates(Layout::new([&left, &right])).into_iter().skip(1).map(|part| (part.range, part.fate)),
+            )
+        };
+        assert_eq!(fates(Some(&shard(1, ["", ""], 1, [1, 2, 3])), vec![]), [(right.range.clone(), Fate::OneReplica)]);
+        let [first, last] = <[_; 2]>::try_from(right.range.cut(&["t".into()])).unwrap();
+        assert_eq!(fates(None, vec![last.clone()]), [(first, Fate::Empty), (last, Fate::OneReplica)]);
     }
 
     #[test]

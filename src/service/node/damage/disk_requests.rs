@@ -39,6 +39,7 @@ impl<E: Env> DiskRequests<E> {
             DiskRequest::Copy { shard, key, hash, start } => {
                 return self.clone().send_copy(ticket, shard, key, hash, start);
             }
+            DiskRequest::Remnants => return self.clone().send_remnants(ticket),
             DiskRequest::Verify => {
                 let mut report = state.report();
                 report.verification = Some(Verification::default());
@@ -74,6 +75,14 @@ impl<E: Env> DiskRequests<E> {
             **report = DiskReport { store, drops_entries, stalls, damaged, ..own };
         }
         self.store.answer(ticket, Response::Disk(reply));
+    }
+
+    fn send_remnants(self, ticket: u64) {
+        self.context.env.clone().spawn("send the remnants", async move {
+            let engine = self.context.engine.clone();
+            let remnants = self.context.env.disk().offload_read(move || store::stored_remnants(&engine.view())).await;
+            self.answer(ticket, remnants.map_or_else(|_| undecided(), DiskReply::Remnants));
+        });
     }
 
     fn send_copy(self, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {

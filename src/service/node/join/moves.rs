@@ -240,7 +240,9 @@ pub(in crate::node) fn hear(allowed: &AllowList, sender: &Identity, via: &Via, b
         Body::Addresses(store) if store.incarnation == sender.incarnation => allowed.add(store_addresses(store)),
         Body::Response { response, .. } if matches!(via, Via::Dialled { .. }) => {
             let stores = match response {
-                Response::Prophet(ProphetReply::Store(orders)) => &orders.stores,
+                Response::Prophet(ProphetReply::Store(orders) | ProphetReply::StoreWithServedKeys(orders, _)) => {
+                    &orders.stores
+                }
                 Response::Prophet(ProphetReply::Cluster { stores, .. }) | Response::Routes { stores, .. } => stores,
                 Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) => {
                     return allowed.add(leader.clone());

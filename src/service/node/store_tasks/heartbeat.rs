@@ -167,10 +167,10 @@ impl<E: Env> HeartbeatClient<E> {
             self.report_calls();
             let folder = self.folder.lock().await.record.version;
             let info = self.info(self.context.identity.get().store, folder, &stats);
-            let StoreStats { quarantined, leaderless, without, .. } = stats;
+            let StoreStats { quarantined, leaderless, remnants, without, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, without };
             buggify!(E, Prophet, "store-heartbeat-late");
-            let answer = self.context.router.prophet().ask(ProphetRequest::StoreHeartbeat(Box::new(heartbeat))).await;
+            let answer = self.context.router.prophet().ask(ProphetRequest::store_heartbeat(heartbeat, remnants)).await;
             self.report_calls();
             if answer.is_ok() != is_answered {
                 is_answered = answer.is_ok();
@@ -181,8 +181,11 @@ impl<E: Env> HeartbeatClient<E> {
                     }
                 }
             }
+            if let Ok(ProphetReply::StoreWithServedKeys(_, served)) = &answer {
+                self.store.send(store::Input::Served(served.clone()));
+            }
             match answer {
-                Ok(ProphetReply::Store(mut orders)) => {
+                Ok(ProphetReply::Store(mut orders) | ProphetReply::StoreWithServedKeys(mut orders, _)) => {
                     self.context.router.hear_prophet();
                     self.users.confirm_settings(&mut orders).await?;
                     self.warn_of_settings(&orders.settings, &mut warned);
@@ -304,7 +307,7 @@ impl<E: Env> HeartbeatClient<E> {
                     let Ok(ProphetReply::Removed(removals)) = answer else { continue };
                     for removal in removals {
                         buggify!(E, Membership, "replica-removal-late");
-                        self.store.send(store::Input::Removed(removal));
+                        self.store.send(store::Input::NoMember(removal));
                     }
                 }
                 Ask::Borders(activity) => {

@@ -74,6 +74,7 @@ impl Known {
             Fact::Disk(DiskFact::Flushing(file)) => format!("a flush to {file} begins"),
             Fact::Disk(DiskFact::Flushed(file)) => format!("the flush to {file} ends"),
             Fact::Disk(DiskFact::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
+            Fact::RemnantKept { range } => format!("keeps its rows of {}", show::range(range)),
             Fact::Recovers { range, .. } => format!("{} go on without their majority", show::range(range)),
             Fact::UsersKnown { hash } => format!("knows the list of users {hash:016x}"),
             fact => format!("{fact:?}"),
