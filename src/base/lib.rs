@@ -4,6 +4,7 @@
 
 pub mod backoff;
 pub mod buggify;
+pub mod claim;
 pub mod config;
 pub mod disk;
 pub mod gauge;

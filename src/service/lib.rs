@@ -50,7 +50,7 @@ mod txn;
 #[cfg(feature = "server")]
 mod watch;
 
-pub use matrixkv_base::{buggify, config, gauge, invariant, log, planted, probe, text, threshold, types, wire};
+pub use matrixkv_base::{buggify, claim, config, gauge, invariant, log, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]
 pub use matrixkv_core::{admission, engine, folder_life, health, prophet, raft, restore, shard, store};
 #[cfg(feature = "server")]

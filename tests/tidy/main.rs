@@ -62,6 +62,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "threshold",
             "backoff",
             "types",
+            "claim",
             "text",
             "config",
             "wire",

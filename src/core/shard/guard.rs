@@ -16,6 +16,7 @@ use bytes::Bytes;
 
 use super::{Content, Head, Hold, KvMachine, Row};
 use crate::{
+    claim::{self, AsOf, Claim, KeyState},
     engine::{EngineError, Table, View, shard_key},
     planted,
     probe::probe,
@@ -130,7 +131,17 @@ impl<'a> ShardView<'a> {
             return Ok(Err(NotOwned));
         };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
-        Ok(Ok(Guarded::new(machine, key, row.unwrap_or_default())))
+        let row = Guarded::new(machine, key, row.unwrap_or_default());
+        claim::report(|| {
+            Claim::Read(self.as_of(machine), KeyRange::of_key(key), vec![(Bytes::copy_from_slice(key), row.state())])
+        });
+        Ok(Ok(row))
+    }
+
+    /// `machine` is that of [`Self::owner_of`].
+    fn as_of(&self, machine: &KvMachine) -> AsOf {
+        let applied = self.applied().expect("the machine was read with this index");
+        AsOf { shard: self.shard, epoch: machine.shard().epoch, applied }
     }
 
     /// Gives the rows of `range` to `take` until it refuses one, or they have about `bytes_max` bytes. Gives the position
@@ -209,13 +220,15 @@ impl<'a> ShardView<'a> {
         if order == Order::Descending && !is_over {
             return Ok(Ok((None, shard_end)));
         }
-        let mut last = None::<Bytes>;
+        let (mut last, mut stop) = (None::<Bytes>, None);
         let mut bytes = 0;
+        let mut claimed = claim::is_heard().then(Vec::new);
         for row in rows_before(end)? {
             let (key, row, stored_bytes) = match row {
                 // The page may be full without that row.
                 Err(EngineError::DamagedValue(key)) if last.is_some() => {
-                    return Ok(Ok((Some(order.position_of(key)), shard_end)));
+                    stop = Some(order.position_of(key));
+                    break;
                 }
                 row => row?,
             };
@@ -228,13 +241,26 @@ impl<'a> ShardView<'a> {
             // Rows of missing keys count, so that a page ends among many of them.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.writes.is_empty();
+            if let Some(claimed) = &mut claimed {
+                claimed.push((key.clone(), guarded.state()));
+            }
             if !row.is_private(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
-                return Ok(Ok((Some(order.position_of(key)), shard_end)));
+                stop = Some(order.position_of(key));
+                break;
             }
             probe!(Ttls, is_deleted, "a scan passes a deleted key that remembers write ids");
             (last, bytes) = (Some(key), bytes + length);
         }
-        Ok(Ok(((!is_over).then(|| shard_end.clone()), shard_end)))
+        claim::report(|| {
+            let mut read = KeyRange { start: range.start.clone(), end: end.clone() };
+            match (&stop, order) {
+                (Some(stop), Order::Ascending) => read.end = stop.to_vec(),
+                (Some(stop), Order::Descending) => read.start = stop.to_vec(),
+                (None, _) => {}
+            }
+            Claim::Read(self.as_of(machine), read, claimed.unwrap_or_default())
+        });
+        Ok(Ok((stop.or_else(|| (!is_over).then(|| shard_end.clone())), shard_end)))
     }
 }
 
@@ -294,6 +320,10 @@ impl Guarded {
             row.content = None;
         }
         Guarded { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.time() }
+    }
+
+    fn state(&self) -> KeyState {
+        KeyState { version: self.row.content.as_ref().map(|content| content.version), is_locked: self.hold().is_some() }
     }
 
     /// The lock on the key.

@@ -19,6 +19,7 @@ use self::{
 };
 use super::{Store, budget::Budget};
 use crate::{
+    claim::{self, Claim},
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
@@ -170,6 +171,7 @@ impl Store {
     /// Drops the parts of remnants whose keys are served.
     pub(super) fn drop_served_keys(&mut self, batch: &mut Batch) {
         for ServedKeys { replica, range } in std::mem::take(&mut self.keys.served) {
+            claim::report(|| Claim::Served(range.clone()));
             self.keys.drop_remnants(&range, Some(replica), batch);
         }
     }

@@ -29,6 +29,7 @@ use super::{
     readers::job::Slice,
 };
 use crate::{
+    claim::{self, AsOf, Claim},
     engine::{EngineError, Flagged, View},
     invariant::invariant,
     planted,
@@ -36,7 +37,7 @@ use crate::{
     raft::{Group, Outcome},
     shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
     threshold::{Threshold, threshold},
-    types::{Instant, ShardId},
+    types::{Instant, KeyRange, ShardId},
     wire::Holder,
 };
 
@@ -159,9 +160,11 @@ impl Expiries {
             if let Some(hold) = row.hold {
                 probe!(Ttls, "a leader finds a hold on its walk");
                 planted!(MissOldHolds, continue);
+                claim::report(|| Claim::Found(key.clone().into()));
                 holds.push((key.into(), hold.holder));
             } else if let Some(due) = row.due() {
                 probe!(Ttls, "a leader finds a key with a lifetime on its walk");
+                claim::report(|| Claim::Found(key.clone().into()));
                 self.known.insert(key.into(), due, self.known_max);
             }
         }
@@ -282,7 +285,13 @@ impl Lifetimes {
             return Ok(());
         }
         let must_pause = budget.is_over() || expiries.is_jammed();
+        let rest = KeyRange { start: from.clone(), end: end.clone() };
         let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
+        claim::report(|| {
+            let (_, applied) = cx.replicas.group(shard).expect("it leads").applied_end();
+            let as_of = AsOf { shard, epoch: machine.shard().epoch, applied };
+            Claim::Walked { as_of, term: expiries.term, rest, is_done: matches!(is_done, Ok(true)) }
+        });
         self.next.insert(shard);
         if !matches!(is_done, Ok(true)) {
             self.walks.insert(shard, from);
