@@ -128,8 +128,11 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
             continue;
         };
         let (range, owner) = match (replica(shard, &row), installing) {
-            // A shard only ever splits, so the old range contains the new one.
-            (Ok(Some(machine)), Some(_)) => (machine.shard().range.clone(), Owner::Installing),
+            (Ok(Some(machine)), Some(installing)) => {
+                // Both ranges begin at the same key. The new one is the longer one if the snapshot skips a merge.
+                let old = &machine.shard().range;
+                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), Owner::Installing)
+            }
             (Ok(Some(machine)), None) => (machine.shard().range.clone(), Owner::Replica(shard, machine.sums())),
             (Ok(None), Some(installing)) => match installing.range() {
                 Some(range) => (range.clone(), Owner::Installing),
