@@ -13,8 +13,9 @@ const SPARE_PART: usize = 8;
 
 pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> Result<(), Refusal> {
     let bytes = waiting.bytes();
-    // The requests that fill the store may wait for just this one.
-    let is_ending = matches!(op, Op::Txn(op) if op.is_ending());
+    // The requests that fill the store may wait for just this one, or for a transaction that needs the frozen shard.
+    let is_ending = matches!(op, Op::Txn(op) if op.is_ending())
+        || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
     // Long writes must not keep short ones out.
     let most = config.requests_bytes_max;
     let most = if op.bytes() <= most / SHORT_PART { most + most / SPARE_PART } else { most };
