@@ -291,6 +291,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
         Bug::RestoreOneReplica => (&[Converged], &[Core("restored_shards_regain_their_replicas_on_full_disks")]),
         Bug::RemoveUnprovenKeys => (ANY, &[Story("a_removed_replica_keeps_the_keys_that_it_never_split_off")]),
+        Bug::IgnoreFollowerBehind => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
         Bug::SweepSkippedHalf => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),
         Bug::AdmitUnproven => (ANY, &[Plan("old-copy-starts-first.toml")]),
         Bug::ListenToGivenUp => (ANY, &[Plan("given-up-nodes-start-first.toml")]),

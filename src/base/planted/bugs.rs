@@ -72,6 +72,8 @@ bugs! {
     RestoreOneReplica = "restore-one-replica",
     /// A removed replica takes all its rows along, also those of a shard that it never split off.
     RemoveUnprovenKeys = "remove-unproven-keys",
+    /// A follower that has missed a split keeps its rows from a recovery, since it knows its leader.
+    IgnoreFollowerBehind = "ignore-follower-behind",
     /// A replica that skips a split by a snapshot sweeps the rows of the other half after a while.
     SweepSkippedHalf = "sweep-skipped-half",
     /// A member of Prophet that lost its data folder gets its old replica id again.

@@ -95,11 +95,12 @@ impl Store {
             self.store_heartbeat_interval().min(self.shard_heartbeat_interval())
         };
         self.due.store_heartbeat = now + interval;
+        self.recoveries.forget_caught_up(&self.replicas);
         self.out.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
         self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
             quarantined: self.replicas.quarantined_reported(),
-            leaderless: self.leaderless(),
+            leaderless: self.for_recoveries(),
             remnants: self.keys.remnants.reports(),
             without: self.recoveries.sought().iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,

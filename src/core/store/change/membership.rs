@@ -62,7 +62,10 @@ impl Store {
             self.note_stale(shard, Stale::Removed);
             return false;
         }
-        if self.replicas.group(shard).is_some_and(|group| group.replica() == message.to.replica) {
+        if let Some(group) = self.replicas.group(shard).filter(|group| group.replica() == message.to.replica) {
+            if group.machine().is_some_and(|own| own.shard().epoch.version < message.epoch.version) {
+                self.recoveries.hear_of_version(message);
+            }
             return true;
         }
         match self.replicas.get(shard) {
@@ -202,6 +205,10 @@ impl Store {
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
+        // The replicas from before a restore take the space that their successors need.
+        if asks.iter().any(|ask| self.is_fenced(ask.replica)) {
+            self.ask_membership_soon();
+        }
         planted!(LingeringLearner, return);
         if !asks.is_empty() {
             self.out.send_before_commit.push(Send::AskMembership(asks));

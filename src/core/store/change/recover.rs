@@ -18,7 +18,11 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{KvMachine, erase_sessions},
-    store::{Store, StoreConfig, keyspace::remnants::Remnant, lifecycle::replica::State},
+    store::{
+        Store, StoreConfig,
+        keyspace::remnants::Remnant,
+        lifecycle::replica::{Replicas, State},
+    },
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Leaderless, RaftMessage, Recovery, decode},
 };
@@ -39,6 +43,8 @@ pub struct Recoveries {
     sought: Vec<ShardId>,
     /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
     living: BTreeMap<ShardId, (KeyRange, Instant)>,
+    /// The replicas here that have missed a split or a merge, each with the version that a peer has.
+    behind: BTreeMap<ShardId, u64>,
 }
 
 impl Recoveries {
@@ -69,6 +75,18 @@ impl Recoveries {
         self.sought = shards;
     }
 
+    /// A peer of a replica here has a later version of the shard's range.
+    pub fn hear_of_version(&mut self, message: &RaftMessage) {
+        let version = self.behind.entry(message.shard).or_default();
+        *version = message.epoch.version.max(*version);
+    }
+
+    /// Forgets the replicas that have caught up, or have gone.
+    pub fn forget_caught_up(&mut self, replicas: &Replicas) {
+        self.behind
+            .retain(|shard, version| replicas.descriptor(*shard).is_some_and(|own| own.epoch.version < *version));
+    }
+
     /// A leader sends a message for a replica that this store lacks.
     pub fn hear_of_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
@@ -95,9 +113,21 @@ impl Store {
 
     /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
+        self.leaderless_or(|_| false)
+    }
+
+    /// The replicas that a recovery has to know of. Beside the leaderless ones these are the followers that have missed a
+    /// split, since they may have the last rows of the other half.
+    pub(in crate::store) fn for_recoveries(&self) -> Vec<Leaderless> {
+        let is_seeking = !self.recoveries.sought().is_empty();
+        planted!(IgnoreFollowerBehind, let is_seeking = false);
+        self.leaderless_or(|shard| is_seeking && self.recoveries.behind.contains_key(&shard))
+    }
+
+    fn leaderless_or(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<Leaderless> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
-        let is_reported =
-            |shard, group| self.is_leaderless(group) || is_learner(group) && self.recoveries.sought().contains(&shard);
+        let is_sought = |shard, group| is_learner(group) && self.recoveries.sought().contains(&shard);
+        let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
             Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
