@@ -11,6 +11,13 @@ use crate::{
     wire::{ShardHeartbeat, StoreInfo, StoreState},
 };
 
+/// A replica that arrives takes about so much disk space for each byte of its rows: they pass the journal, and leave
+/// their pages half empty.
+const DISK_BYTES_PER_BYTE: u64 = 3;
+
+/// A restore leaves this part of a disk free beyond its reserve, so that the store still takes writes.
+const SPARED_PART: u64 = 100;
+
 /// Bytes. The snapshot of a smaller replica does not count for `max-snapshot-count`.
 const SMALL_BYTES: u64 = 1 << 20;
 
@@ -52,9 +59,9 @@ pub struct Cluster<'a> {
     /// The number of places of the stores in use by no location label, by the first, by the first two, and so on. If it
     /// is empty, decisions take longer.
     pub places: &'a [usize],
-    /// Whether shards are regaining their replicas after a restore from snapshots. It has destroyed all but one of
-    /// each, and the disks held them before, so `low-space-ratio` does not keep them from coming back.
-    pub is_restoring: bool,
+    /// The fewest voters of any shard, while shards are regaining their replicas after a restore from snapshots. It has
+    /// destroyed all but one of each, and the disks held them before, so `low-space-ratio` does not keep them away.
+    pub restoring_from: Option<usize>,
     /// The heartbeats.
     pub view: &'a ClusterView,
     /// The time of the decision.
@@ -229,11 +236,16 @@ impl Cluster<'_> {
     /// Whether the store has space for a new replica of `shard`. Two replicas are better than a disk that takes no
     /// writes, so only a restore goes beyond [`Self::is_full`], and only up to the store's reserve.
     pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
-        let regains = self.is_restoring && shard.voters().count() < self.settings.max_replicas;
+        // The space may not last for all, so each shard gets its second replica before any gets its third.
+        let voters = shard.voters().count();
+        let regains = self.restoring_from.is_some_and(|fewest| voters <= fewest) && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let regains = false);
         let fits = || {
             let size = self.view.shards.get(&shard.id).map_or(0, |heartbeat| heartbeat.size);
-            self.view.stores.get(&store).is_some_and(|heard| heard.info.available > heard.incoming_bytes + size)
+            self.view.stores.get(&store).is_some_and(|heard| {
+                let needed = (heard.incoming_bytes + size) * DISK_BYTES_PER_BYTE + heard.info.capacity / SPARED_PART;
+                heard.info.available > needed
+            })
         };
         !self.is_full(store) || regains && fits()
     }

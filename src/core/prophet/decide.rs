@@ -40,7 +40,7 @@ impl Prophet {
             settings,
             stores,
             places,
-            is_restoring: meta.is_restoring(),
+            restoring_from: meta.is_restoring().then(|| self.leader.view().fewest_voters.max(1)),
             view: self.leader.view(),
             now: self.now,
         })

@@ -68,6 +68,8 @@ pub struct ClusterView {
     pub operators: Operators,
     /// Shards that something is wrong with and that cannot be repaired now, with the reason.
     pub blocked: BTreeMap<ShardId, String>,
+    /// The fewest voters of any shard, once all have gone on after a restore.
+    pub fewest_voters: usize,
     /// Decisions about stores with their times, the latest first.
     pub decisions: VecDeque<(Instant, String)>,
     /// The stores that this leader has registered, with the times. They were not silent before.

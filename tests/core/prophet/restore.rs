@@ -121,8 +121,8 @@ fn restore_on_full_disks() {
         orders.dedup();
         orders
     };
-    assert_eq!(orders_for(&shards, 101), [], "it would take the reserve");
-    let learner = put(&orders_for(&shards, 99)[..1]);
+    assert_eq!(orders_for(&shards, 30), [], "with its overhead it would leave no space for writes");
+    let learner = put(&orders_for(&shards, 29)[..1]);
     assert_eq!(learner.store, folders[1].store);
 
     // Once all shards have had their replicas, a missing one is an ordinary repair.

@@ -119,7 +119,7 @@ impl Made {
             settings: &self.settings,
             stores: &self.stores,
             places: &[],
-            is_restoring: false,
+            restoring_from: None,
             view: &self.view,
             now: self.now,
         }

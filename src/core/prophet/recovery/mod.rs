@@ -103,13 +103,14 @@ impl Prophet {
     }
 
     /// Ends the restore once the shards have their replicas again. Until then they may
-    /// [fill the disks](super::cluster::Cluster::is_restoring) as far as those were filled before.
+    /// [fill the disks](super::cluster::Cluster::restoring_from) as far as those were filled before.
     fn finish_restore(&mut self) {
         let Some(meta) = self.meta() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
         let wanted = meta.settings().max_replicas.min(stores.count());
-        let is_replicated = meta.shards().values().all(|shard| shard.voters().count() >= wanted);
-        if is_replicated && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
+        let fewest = meta.shards().values().map(|shard| shard.voters().count()).min().unwrap_or(wanted);
+        self.leader.view_mut().fewest_voters = fewest;
+        if fewest >= wanted && self.propose(Waiting::NoRequest, &Command::FinishRestore) {
             self.decide("the restore from snapshots is finished: every shard has its replicas".into());
         }
     }
