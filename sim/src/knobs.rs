@@ -253,6 +253,9 @@ pub struct Knobs {
     /// The shortest and the longest time that a disk operation takes.
     #[serde(with = "span::pair")]
     pub disk_latency: (Duration, Duration),
+    /// For each node, the percent of its disk that other programs use until `heal-at`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks_used: Vec<u8>,
     /// The size of a journal segment, after which there is a checkpoint (`[limits] journal-bytes-max`).
     #[serde(default = "usual_journal_bytes")]
     pub journal_bytes_max: u64,

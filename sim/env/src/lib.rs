@@ -26,11 +26,22 @@ mod stack;
 mod time;
 mod trace;
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    io,
+    pin::Pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use madsim::runtime::{Handle, NodeHandle, Runtime};
+use madsim::{
+    runtime::{Handle, NodeHandle, Runtime},
+    task::NodeId,
+};
 use matrixkv::{
     buggify::buggify,
+    claim::{self, Claim},
     env::{Env, Names, NetworkEvent, NetworkSetup, Work, stream_network::StreamNetwork},
     types::{Fact, Instant, Rng},
     wire::Body,
@@ -51,11 +62,20 @@ pub use trace::Trace;
 /// The wall clock when a run begins: in the year 2026.
 const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 
-/// Receives every fact that the state machines of one node report.
-pub type FactSink = Arc<dyn Fn(&Fact) + Send + Sync>;
+/// Sees all that one server does.
+pub trait Witness: Send + Sync {
+    /// Its state machines report `fact`.
+    fn fact(&self, fact: &Fact);
+    /// Its store makes `claim`.
+    fn claim(&self, claim: &Claim);
+    /// It hands a message for `address` to its network.
+    fn message(&self, address: &str, body: &Body);
+}
 
-/// Sees every message that one node hands to its network, with the address of its receiver.
-pub type Tap = Arc<dyn Fn(&str, &Body) + Send + Sync>;
+thread_local! {
+    /// The last server on each machine. A claim is made where no Env is at hand.
+    static SERVERS: RefCell<BTreeMap<NodeId, Weak<Inner>>> = const { RefCell::new(BTreeMap::new()) };
+}
 
 /// The parts of a node's world.
 pub struct SimEnvSetup {
@@ -69,8 +89,6 @@ pub struct SimEnvSetup {
     pub net: Net,
     /// The record of the run.
     pub trace: Trace,
-    /// The receiver of its facts.
-    pub facts: FactSink,
 }
 
 /// The world of one incarnation of a node. Made on its madsim node, at the start of that incarnation: the machine is
@@ -85,27 +103,44 @@ struct Inner {
     names: Names<Option<usize>>,
     clock: Clock,
     trace: Trace,
-    facts: FactSink,
     machine: NodeHandle,
     cpu: Cpu,
-    tap: Option<Tap>,
+    witness: Option<Arc<dyn Witness>>,
 }
 
 impl SimEnv {
-    /// The world of an incarnation that starts now.
+    /// The world of a client that starts now.
     pub fn new(setup: SimEnvSetup) -> Self {
-        Self::of_server(setup, Cpu::default(), None)
+        Self::start(setup, Cpu::default(), None)
     }
 
-    /// As [`Self::new`], where work takes the time of `cpu`, and `tap` sees the messages.
-    pub fn of_server(setup: SimEnvSetup, cpu: Cpu, tap: Option<Tap>) -> Self {
-        let SimEnvSetup { node, seed, disk, net, trace, facts } = setup;
+    /// The world of a server that starts now. Its work takes the time of `cpu`.
+    pub fn of_server(setup: SimEnvSetup, cpu: Cpu, witness: Arc<dyn Witness>) -> Self {
+        let env = Self::start(setup, cpu, Some(witness));
+        SERVERS.with_borrow_mut(|servers| servers.insert(madsim::plugin::node(), Arc::downgrade(&env.0)));
+        claim::report_to(|claim| {
+            let machine = Handle::try_current().ok().map(|_| madsim::plugin::node());
+            let server = SERVERS.with_borrow(|servers| servers.get(&machine?)?.upgrade());
+            server.as_deref().and_then(Inner::witness).inspect(|witness| witness.claim(&claim));
+        });
+        env
+    }
+
+    fn start(setup: SimEnvSetup, cpu: Cpu, witness: Option<Arc<dyn Witness>>) -> Self {
+        let SimEnvSetup { node, seed, disk, net, trace } = setup;
         assert_eq!(seed, net.seed(), "one seed decides a world");
         let (disk, clock) = (disk.mount(), net.start_host(node));
         let losing = net.clone();
         disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
-        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, facts, machine, cpu, tap }))
+        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, machine, cpu, witness }))
+    }
+}
+
+impl Inner {
+    /// The run sees nothing of a machine without power.
+    fn witness(&self) -> Option<&dyn Witness> {
+        self.witness.as_deref().filter(|_| self.disk.is_alive())
     }
 }
 
@@ -184,14 +219,13 @@ impl Env for SimEnv {
         let (network, incoming) = StreamNetwork::start(self.clone(), setup).await?;
         let (events, moving) = self.0.net.intercept(self.0.node, identity, incoming);
         self.spawn("faults of envelopes", moving);
-        Ok((TappedNetwork { network, disk: self.0.disk.clone(), tap: self.0.tap.clone() }, events))
+        Ok((TappedNetwork { network, disk: self.0.disk.clone(), witness: self.0.witness.clone() }, events))
     }
 
     fn observe(&self, fact: &Fact) {
-        // The run does not see the facts of a machine without power.
-        if let Some(now) = time::now().filter(|_| self.0.disk.is_alive()) {
+        if let Some((now, witness)) = time::now().zip(self.0.witness()) {
             self.0.trace.fact(now, self.0.node, fact);
-            (self.0.facts)(fact);
+            witness.fact(fact);
         }
     }
 }

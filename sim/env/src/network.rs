@@ -1,26 +1,28 @@
 //! The tap in front of a node's network.
 
+use std::sync::Arc;
+
 use matrixkv::{
     env::{Channel, LinkFailure, Network, PeerVerdict, Via, stream_network::StreamNetwork},
     types::{CallId, ClusterId, NodeToken},
     wire::Body,
 };
 
-use super::{SimDisk, SimEnv, Tap};
+use super::{SimDisk, SimEnv, Witness};
 
 /// The network of a node, whose messages a check sees before they leave.
 #[derive(Clone)]
 pub struct TappedNetwork {
     pub(crate) network: StreamNetwork<SimEnv>,
     pub(crate) disk: SimDisk,
-    pub(crate) tap: Option<Tap>,
+    pub(crate) witness: Option<Arc<dyn Witness>>,
 }
 
 impl Network for TappedNetwork {
     fn send(&self, channel: Channel, address: &str, body: Body) {
         // Nothing leaves a machine without power.
-        if let Some(tap) = self.tap.as_ref().filter(|_| self.disk.is_alive()) {
-            tap(address, &body);
+        if let Some(witness) = self.witness.as_ref().filter(|_| self.disk.is_alive()) {
+            witness.message(address, &body);
         }
         self.network.send(channel, address, body);
     }

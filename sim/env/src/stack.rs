@@ -213,6 +213,15 @@ fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcom
     })
 }
 
+/// Counts the facts.
+impl Witness for AtomicU64 {
+    fn fact(&self, _: &Fact) {
+        self.fetch_add(1, Ordering::Relaxed);
+    }
+    fn claim(&self, _: &matrixkv::claim::Claim) {}
+    fn message(&self, _: &str, _: &Body) {}
+}
+
 fn machine(seed: u64, node: usize, (net, trace, disk): (&Net, &Trace, &SimDisk), facts: Arc<AtomicU64>) -> NodeId {
     let (net, trace, disk) = (net.clone(), trace.clone(), disk.clone());
     let incarnations = Arc::new(AtomicU64::new(0));
@@ -220,10 +229,7 @@ fn machine(seed: u64, node: usize, (net, trace, disk): (&Net, &Trace, &SimDisk),
         let (net, trace, disk, facts) = (net.clone(), trace.clone(), disk.clone(), facts.clone());
         let incarnation = incarnations.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            let facts: FactSink = Arc::new(move |_: &Fact| {
-                facts.fetch_add(1, Ordering::Relaxed);
-            });
-            let env = SimEnv::new(SimEnvSetup { node, seed, disk, net, trace, facts });
+            let env = SimEnv::of_server(SimEnvSetup { node, seed, disk, net, trace }, Cpu::default(), facts);
             live(env, node, 3, incarnation).await.ok();
         }
     };

@@ -36,6 +36,8 @@ struct Inner {
     entries_max: usize,
     recorded: u64,
     recording: Option<Recording>,
+    /// The recording once it takes no more entries.
+    ended: Option<Recording>,
 }
 
 struct Entry {
@@ -63,7 +65,14 @@ impl Trace {
     }
 
     fn keeping(entries_max: usize) -> Self {
-        let inner = Inner { hash: Xxh3::new(), entries: VecDeque::new(), entries_max, recorded: 0, recording: None };
+        let inner = Inner {
+            hash: Xxh3::new(),
+            entries: VecDeque::new(),
+            entries_max,
+            recorded: 0,
+            recording: None,
+            ended: None,
+        };
         Self(Arc::new(Mutex::new(inner)))
     }
 
@@ -82,7 +91,14 @@ impl Trace {
 
     /// Takes out the recording.
     pub fn take_recording(&self) -> Option<Recording> {
-        self.inner().recording.take()
+        self.end_recording();
+        self.inner().ended.take()
+    }
+
+    /// Adds nothing more to the recording. A page shows one cluster.
+    pub fn end_recording(&self) {
+        let mut inner = self.inner();
+        inner.ended = inner.recording.take().or(inner.ended.take());
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {

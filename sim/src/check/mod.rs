@@ -1,8 +1,6 @@
 //! The checks that need knobs, simulated disks or HTTP. All others are those of [`matrixkv_story::check`].
 
-pub mod beginning;
 pub mod converge;
-pub mod folders;
 pub mod gauges;
 pub mod ledger;
 mod prophet_rows;

@@ -8,9 +8,10 @@ use std::{
 };
 
 use clap::Args;
+use matrixkv::planted::Bug;
 use matrixkv_sim::{
     explore::{self, Search},
-    focus::{Gaps, Situation},
+    focus::{Gaps, Situation, Steering},
     interrupt::{is_interrupted, unless_interrupted},
     plan::Profile,
     plan_file::PlanFile,
@@ -31,6 +32,9 @@ pub struct Hunt {
     /// After how many minutes to stop; Ctrl-C does so at any time, and keeps the failures so far
     #[arg(long, default_value_t = 60)]
     minutes: u64,
+    /// After how many seeds of clusters to stop; with --seed and --jobs 1 the hunt is then the same on each machine
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    runs: Option<u64>,
     /// How many runs at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
@@ -41,6 +45,9 @@ pub struct Hunt {
     /// The first seed, to repeat a hunt [default: a fresh one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(..1 << 62))]
     seed: Option<u64>,
+    /// A bug to plant in the seeds of clusters and in the explorer; needs --features planted
+    #[arg(long)]
+    bug: Option<String>,
     /// Where failures are kept
     #[arg(long, default_value = REGRESSIONS)]
     keep: PathBuf,
@@ -59,9 +66,12 @@ enum Source {
 struct Hunter<'a> {
     arguments: &'a Hunt,
     first_seed: u64,
+    bug: Option<Bug>,
     /// The sources take their turns in this order, again and again.
     turns: Vec<Source>,
     explorer: Mutex<Search>,
+    /// Locked after `totals`.
+    steering: Mutex<Steering>,
     totals: Mutex<Totals>,
 }
 
@@ -89,7 +99,7 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     if let Some(file) = arguments.keep.ancestors().find(|path| path.is_file()) {
         return Err(format!("--keep: {} is a file, so no failure could be saved", file.display()));
     }
-    let hunter = Hunter::new(arguments);
+    let hunter = Hunter::new(arguments, arguments.bug.as_deref().map(super::bug).transpose()?);
     println!("seeds from {} for {minutes} min, {jobs} at a time", hunter.first_seed);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
@@ -105,7 +115,7 @@ fn fresh_seed() -> u64 {
 }
 
 impl<'a> Hunter<'a> {
-    fn new(arguments: &'a Hunt) -> Self {
+    fn new(arguments: &'a Hunt, bug: Option<Bug>) -> Self {
         let mut turns: Vec<_> = arguments.profile.iter().cloned().map(Source::Seeds).collect();
         if turns.is_empty() {
             for _ in 0..ROUNDS_PER_MIXED_SEED {
@@ -116,17 +126,24 @@ impl<'a> Hunter<'a> {
             turns.push(Source::Seeds(Profile::all()));
         }
         let first_seed = arguments.seed.unwrap_or_else(fresh_seed);
-        let explorer = Search::new(explore::Options { seed: first_seed, bug: None, jobs: 1, is_steered: true });
-        Hunter { arguments, first_seed, turns, explorer: Mutex::new(explorer), totals: Mutex::default() }
+        let explorer = Search::new(explore::Options { seed: first_seed, bug, jobs: 1, is_steered: true });
+        let steering = Mutex::new(Steering::new(first_seed));
+        Hunter { arguments, first_seed, bug, turns, explorer: Mutex::new(explorer), steering, totals: Mutex::default() }
     }
 
     fn totals(&self) -> MutexGuard<'_, Totals> {
         self.totals.lock().expect("no job panics")
     }
 
+    fn steering(&self) -> MutexGuard<'_, Steering> {
+        self.steering.lock().expect("no job panics")
+    }
+
     fn work(&self, time: Duration) {
         let began = Instant::now();
-        while began.elapsed() < time && !is_interrupted() && self.totals().error.is_none() {
+        let goes_on =
+            |totals: &Totals| totals.error.is_none() && self.arguments.runs.is_none_or(|runs| totals.seeds < runs);
+        while began.elapsed() < time && !is_interrupted() && goes_on(&self.totals()) {
             let saved = match self.next_turn() {
                 (Source::Seeds(profile), seed) => self.run_seed(profile, seed),
                 (Source::Explorer, _) => self.explore(),
@@ -145,23 +162,29 @@ impl<'a> Hunter<'a> {
         }
     }
 
-    /// Each source gets consecutive seeds, which focused runs need for their shares.
+    /// Each source but the focused runs gets consecutive seeds.
     fn next_turn(&self) -> (&Source, u64) {
         let mut totals = self.totals();
         let rounds = totals.turns / self.turns.len();
         let place = totals.turns % self.turns.len();
         totals.turns += 1;
         let source = &self.turns[place];
+        if matches!(source, Source::Seeds(profile) if profile.is_focused()) {
+            return (source, self.steering().next(&totals.counters));
+        }
         let own = |turns: &[Source]| turns.iter().filter(|other| *other == source).count();
         (source, self.first_seed + (rounds * own(&self.turns) + own(&self.turns[..place])) as u64)
     }
 
     fn run_seed(&self, profile: &Profile, seed: u64) -> Result<(), String> {
-        let options = Options::of_profile(seed, LENGTH, profile);
+        let options = Options { bug: self.bug, ..Options::of_profile(seed, LENGTH, profile) };
         let Some(mut report) = unless_interrupted(|| run(options)) else { return Ok(()) };
         let mut totals = self.totals();
         totals.seeds += 1;
         totals.counters.add_all(&report.counters);
+        if profile.is_focused() {
+            self.steering().learn(seed, &report.counters);
+        }
         if report.verdict() == Verdict::Passed {
             let name = if profile.is_focused() { Situation::of(seed).name } else { profile.name() };
             println!("{} ({name})", report.summary());
@@ -194,7 +217,7 @@ impl<'a> Hunter<'a> {
         self.totals().failed_schedules += 1;
         // The tests take each file of the default folder for a plan.
         let path = self.arguments.keep.join(format!("schedules/{}-{}.txt", self.first_seed, failure.number));
-        super::explore::keep(&failure, None, &path)
+        super::explore::keep(&failure, self.bug, &path)
     }
 
     /// Its report has the seed, which is all that repeats it.

@@ -65,7 +65,7 @@ impl Call {
         let began = world.now();
         let called = self.at(world, world.client_address(node), PATIENCE).await;
         // Only a fault can keep a body from its head for so long.
-        if called.status() == Some(408) && world.record().observer.model().is_calm_since(began) {
+        if called.status() == Some(408) && world.model().is_calm_since(began) {
             world.misleads(format!("node{node} answers {self} with {called}, although nothing has delayed it"));
         }
         called

@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use matrixkv::types::{ClusterVersion, ReplicaId, ShardId};
 
 use super::call::{Call, Called, elements};
-use crate::{
-    knobs::Knobs,
-    world::{State, World},
-};
+use crate::world::{State, World};
 
 /// The voters of a group at one moment.
 #[derive(PartialEq)]
@@ -35,7 +32,7 @@ fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
         for peer in shard.voters() {
             let home = observer.model().shards.node_of(shard.id, peer.replica);
             let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
-            match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
+            match home.filter(runs).filter(|node| world.model().progress.has_data(*node, shard.id)) {
                 Some(node) => voters.serving.push(node),
                 None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
             }
@@ -58,7 +55,7 @@ pub fn has_shard_on(world: &World, nodes: &[usize]) -> bool {
 
 /// Asks `node` for the status, and whether `to_stop` may stop. Judges the answer.
 pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
-    let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", Knobs::host(node)));
+    let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", world.name(node)));
     let (call, before, began) = (Call::get(format!("/status{question}")), all_voters(world), world.now());
     let called = call.to(world, node).await;
     let (view, after) = (called.json(), all_voters(world));
@@ -78,7 +75,7 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
              with {called}"
         ));
     }
-    let is_whole = world.record().observer.model().is_calm_since(began) && !world.lost_a_folder();
+    let is_whole = world.model().is_calm_since(began) && !world.lost_a_folder();
     if let Some(problem) = troubles(&called).into_iter().find(|what| is_whole && !what.contains(" shards ")) {
         world.misleads(format!("node{node} reports of a calm cluster that {problem}"));
     }

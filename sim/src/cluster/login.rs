@@ -8,6 +8,12 @@ pub const NAME: &str = "client";
 /// Its token.
 pub const TOKEN: &str = "the-token-of-all-clients";
 
+/// The body of `POST /users` that adds this user.
+pub(crate) fn put_user() -> String {
+    let digits = matrixkv::front::hash_digits(TOKEN.as_bytes());
+    serde_json::json!({ "command": "put", "name": NAME, "role": "admin", "token-sha256": digits }).to_string()
+}
+
 /// `address` with the token.
 pub(crate) fn with_token(address: &str) -> String {
     format!("{TOKEN}@{address}")

@@ -63,6 +63,11 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// Where `node` serves HTTP.
     fn http_address(&self, node: usize) -> String;
 
+    /// The name by which the cluster knows `node`.
+    fn name(&self, node: usize) -> String {
+        Knobs::host(node)
+    }
+
     /// Where `node` speaks the Redis protocol.
     fn redis_address(&self, node: usize) -> String {
         redis_address(&self.http_address(node))
@@ -174,6 +179,10 @@ impl Cluster for World {
         self.http_address(node)
     }
 
+    fn name(&self, node: usize) -> String {
+        self.name(node)
+    }
+
     async fn sleep(&self, duration: Duration) {
         madsim::time::sleep(duration).await;
     }
@@ -206,19 +215,19 @@ impl Cluster for World {
     }
 
     fn is_healed_since(&self, at: Duration) -> bool {
-        self.truth().is_settled_since(at)
+        self.model().is_settled_since(at)
     }
 
     fn has_changed_settings(&self) -> bool {
-        self.truth().settings.were_changed()
+        self.model().intents.settings.were_changed()
     }
 
     fn members(&self) -> BTreeSet<usize> {
-        self.truth().members.clone()
+        self.model().intents.members.clone()
     }
 
     fn procedure(&self) -> Option<String> {
-        self.truth().procedure.clone()
+        self.agenda().procedure.clone()
     }
 }
 

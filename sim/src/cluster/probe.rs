@@ -11,7 +11,7 @@ use crate::{
         converge::{self, Demand},
         settings,
     },
-    knobs::{Knobs, LONG_DOWN_TIME},
+    knobs::LONG_DOWN_TIME,
     show,
 };
 
@@ -122,7 +122,8 @@ async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), Str
 pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
     let (members, body) = (cluster.members(), get(cluster, someone(cluster)?, "/prophet").await?);
     converge::judge_prophet(members.len(), &body)?;
-    let missing = members.into_iter().map(Knobs::host).find(|name| !body.contains(&format!("\"{name}\"")));
+    let missing =
+        members.into_iter().map(|node| cluster.name(node)).find(|name| !body.contains(&format!("\"{name}\"")));
     missing.map_or(Ok(()), |name| Err(format!("{name} is no member of Prophet")))
 }
 

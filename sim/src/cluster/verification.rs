@@ -14,7 +14,6 @@ use super::{
 use crate::{
     check::{Invariant, sums},
     env::{SimDisk, Trace},
-    knobs::Knobs,
     show,
     world::{State, World},
 };
@@ -79,7 +78,7 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
 
 /// Looks at copies of the disks at once, since the next write of a key would hide its damage.
 pub fn damaged_value(world: &World) -> Option<(usize, String)> {
-    if !world.truth().has_rot {
+    if !world.model().intents.damage.has_rot {
         return None;
     }
     world.nodes_in(State::Up).into_iter().filter(|node| world.is_store(*node)).find_map(|node| {
@@ -92,7 +91,7 @@ pub fn damaged_value(world: &World) -> Option<(usize, String)> {
 fn see(world: &World, answer: &Value, has_just_begun: bool) -> Seen {
     let mut seen = Seen::Sound;
     for node in (0..world.knobs().nodes).filter(|node| world.state(*node) != State::Gone && world.is_store(*node)) {
-        let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == Knobs::host(node));
+        let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == world.name(node));
         let why = format!("node{node} is {}", own.unwrap_or(&Value::Null));
         match own.and_then(|own| Some((own["state"].as_str()?, own["damaged"].as_u64()?))) {
             Some(("done", 0)) => {}

@@ -84,10 +84,10 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
 
 /// Asks for a split at `key`. Whether it was done.
 pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
-    let command = world.record().observer.checks().borders.may_split(key, world.now());
+    let command = world.record().observer.intend(|intents| intents.boundaries.begin(key, true, world.now()));
     let is_done = post(world, number, "/split", serde_json::json!({ "key": key }).to_string()).await;
     if is_done {
-        world.record().observer.checks().borders.done(command, world.now());
+        world.record().observer.intend(|intents| intents.boundaries.done(key, command, world.now()));
     }
     is_done
 }
@@ -131,7 +131,7 @@ impl FaultType for SplitAt {
         let begins_there = |shard: &matrixkv::types::Shard| shard.range.start == key.as_bytes();
         let observer = &world.record().observer;
         if injected == Injected::Yes
-            && observer.checks().borders.is_pinned(&key)
+            && !observer.model().intents.boundaries.may_be(key.as_bytes(), false)
             && !observer.model().shards.iter().any(begins_there)
         {
             world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
@@ -202,7 +202,7 @@ impl FaultType for Move {
         let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
         let shard = all[index as usize];
         if self.what == MoveKind::Remove {
-            cluster.record().observer.checks().members.may_shrink(ShardId(shard));
+            cluster.record().observer.intend(|intents| intents.may_shrink.insert(ShardId(shard)));
         }
         let body = format!("{{\"command\":\"{}\",\"shard\":{shard},\"store\":{store}}}", self.name());
         if !post(cluster, group, "/operators", body).await {

@@ -70,14 +70,6 @@ async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) ->
     reached.await.expect("a waiter is only removed by its hit")
 }
 
-/// Waits for so many `hits` of rare probes of these `areas`, and gives the machine of the last one.
-pub(crate) async fn next_rare_probe(areas: &[probe::Area], hits: u64) -> NodeId {
-    probe::report_to(reach);
-    let mut probes = inner_probes();
-    probes.retain(|probe| areas.contains(&probe.area));
-    wait(Duration::ZERO, &probes, hits, true).await.0
-}
-
 /// Waits for the next rare probe of any area, and gives its machine.
 pub(crate) async fn next_inner_probe() -> NodeId {
     probe::report_to(reach);

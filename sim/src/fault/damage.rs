@@ -158,7 +158,7 @@ impl BitFlip {
         if let (VALUES, Some(bytes)) = (file, &aim) {
             world.rot(node, bytes.clone());
             if !world.knobs().all_know(ClusterVersion::REPAIRS) {
-                world.record().observer.checks().quarantine.damage_value(node);
+                world.intend(|intents| intents.damage.unrepairable.insert(node));
             }
             return true;
         }
@@ -185,7 +185,7 @@ impl FaultType for BitFlip {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
-        let injected = !world.is_spoiled(node) && !world.truth().has_rot && self.flip(world, node);
+        let injected = !world.is_spoiled(node) && !world.model().intents.damage.has_rot && self.flip(world, node);
         if injected {
             site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }
@@ -242,10 +242,8 @@ pub(super) async fn wait_for_all_voters(world: &World) -> bool {
 }
 
 async fn has_all(world: &World) -> bool {
-    let seems_so = || {
-        !world.record().observer.checks().quarantine.is_damaged()
-            && world.nodes_in(State::Up).len() == world.knobs().nodes
-    };
+    let seems_so =
+        || world.model().intents.damage.replicas.is_empty() && world.nodes_in(State::Up).len() == world.knobs().nodes;
     // Another fault may begin while nodes are asked.
     seems_so() && probe::is_fully_replicated(world).await.is_ok() && seems_so()
 }
@@ -260,7 +258,7 @@ fn at_rest(world: &World, node: usize, group: u64, what: Broken) -> Result<Optio
     let Some(shard) = group.checked_rem(shards.len() as u64).map(|index| shards[index as usize]) else {
         return Ok(None);
     };
-    if !world.record().observer.checks().quarantine.damage(node, shard) {
+    if !world.intend(|intents| intents.damage.add_replica(node, shard)) {
         return Ok(None);
     }
     let mut batch = Batch::new(view);

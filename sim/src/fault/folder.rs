@@ -143,8 +143,7 @@ fn living_shards(world: &World) -> Vec<Shard> {
 
 /// The nodes with a voter of `shard`, other than the `lost` ones.
 fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> {
-    let nodes =
-        shard.voters().filter_map(|peer| world.record().observer.model().shards.node_of(shard.id, peer.replica));
+    let nodes = shard.voters().filter_map(|peer| world.model().shards.node_of(shard.id, peer.replica));
     nodes.filter(|node| !lost.contains(node)).collect()
 }
 
@@ -153,7 +152,7 @@ fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> 
 async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
     let is_caught_up = |shard: &Shard| {
         let left = surviving_voters(world, shard, lost);
-        left.is_empty() || left.iter().any(|node| world.truth().progress.has_all(*node, shard.id))
+        left.is_empty() || left.iter().any(|node| world.model().progress.has_all(*node, shard.id))
     };
     let until = world.now() + EMPTY_PATIENCE;
     while world.now() < until {
@@ -164,6 +163,11 @@ async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
         world.sleep(GLANCE).await;
     }
     false
+}
+
+/// An administrator begins to give up these `nodes` and their `stores`.
+pub(crate) fn begin_recovery(world: &World, nodes: Vec<usize>, stores: Vec<u64>) {
+    Procedure::begin(world, async move |procedure| give_up(procedure, &nodes, &stores).await);
 }
 
 /// The requests of `matrixkv ctl recover`. They go to the nodes in turn, since one with an empty folder refuses them.
@@ -230,7 +234,7 @@ impl FaultType for EmptyFolder {
             return self.lose_majorities(site).await;
         }
         let store = store_of(world, node).await;
-        let member = world.record().observer.model().shards.prophet_members().remove(&node);
+        let member = world.model().shards.prophet_members().remove(&node);
         let drained = store.filter(|_| self.is_drained);
         let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
         if !world.kill(node, KillKind::Power).await {
@@ -312,7 +316,7 @@ impl OldFolder {
         let (world, node) = (&site.cluster, self.node);
         let mut others: Vec<_> = (0..world.knobs().nodes).filter(|other| *other != node).collect();
         let until = world.now() + SAVED_WITHIN;
-        while !others.iter().all(|other| world.truth().folders.knows_incarnation(*other, node)) {
+        while !others.iter().all(|other| world.model().folders.knows_incarnation(*other, node)) {
             if world.now() > until {
                 return false;
             }
@@ -336,11 +340,11 @@ impl OldFolder {
         world.restart(node);
         world.sleep(self.ahead).await;
         for other in others {
-            world.truth().has_only_copy_and_witness = other == behind;
+            world.intend(|intents| intents.has_only_copy_and_witness = other == behind);
             world.restart(other);
             world.sleep(if other == behind { BESIDE_COPY } else { self.down }).await;
         }
-        world.truth().has_only_copy_and_witness = false;
+        world.intend(|intents| intents.has_only_copy_and_witness = false);
         world.record().count("old copies that started first", 1);
         true
     }
@@ -434,7 +438,7 @@ async fn wait_for_a_loss(world: &World) -> bool {
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     let patience = world.now() + MEMBER_MARGIN;
     while world.now() < patience {
-        let members = world.record().observer.model().shards.prophet_members();
+        let members = world.model().shards.prophet_members();
         match members.get(&node) {
             Some(after) if *after == before => {
                 let message = format!("node{node} came back with an empty folder, and is Prophet's {after} again");

@@ -35,10 +35,10 @@ async fn choose_border(cluster: &impl Cluster, number: u64) -> Option<String> {
 
 /// Asks for a merge of the shard that begins at `key`. Whether it was done.
 pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
-    let command = cluster.record().observer.checks().borders.may_merge(key, cluster.now());
+    let command = cluster.record().observer.intend(|intents| intents.boundaries.begin(key, false, cluster.now()));
     let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
     if is_done {
-        cluster.record().observer.checks().borders.done(command, cluster.now());
+        cluster.record().observer.intend(|intents| intents.boundaries.done(key, command, cluster.now()));
     }
     is_done
 }

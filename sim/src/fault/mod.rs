@@ -38,7 +38,6 @@ use std::{fmt, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::at_probe::{next_inner_probe, next_rare_probe};
 pub(crate) use self::clock::STILL;
 pub use self::{
     admin::{Drain, Drained, Move, MoveKind, SplitAt, post},
@@ -77,6 +76,7 @@ pub(crate) use self::{
     moment::draw_soon,
     network::heal_links,
 };
+pub(crate) use self::{at_probe::next_inner_probe, folder::begin_recovery};
 use crate::{
     cluster::Cluster,
     knobs::{Knobs, pick},
@@ -241,6 +241,11 @@ pub struct Kind {
 }
 
 impl Kind {
+    /// The kind with this name, which must exist.
+    pub(crate) fn named(name: &str) -> Kind {
+        Fault::kinds().into_iter().find(|kind| kind.name == name).expect("the simulator names faults that exist")
+    }
+
     /// Draws a fault of this kind.
     pub fn draw(&self, knobs: &Knobs, rng: &mut Rng) -> Fault {
         (self.draw)(self.name, knobs, rng)

@@ -31,26 +31,26 @@ pub(super) struct Procedure {
 impl Procedure {
     /// Waits until no other one is under way.
     pub async fn wait_for_turn(world: &World) {
-        while world.truth().procedure.is_some() {
+        while world.agenda().procedure.is_some() {
             world.sleep(AGAIN).await;
         }
     }
 
     /// Runs `steps` to their end, in a task of their own.
     pub fn begin<F: Future<Output = ()> + Send + 'static>(world: &World, steps: impl FnOnce(Procedure) -> F) {
-        let before = world.truth().procedure.replace("begins a procedure".into());
+        let before = world.agenda().procedure.replace("begins a procedure".into());
         assert_eq!(before, None, "one procedure at a time");
         let steps = steps(Procedure { world: world.clone(), requests: 0 });
         let world = world.clone();
         drop(spawn(async move {
             steps.await;
-            world.truth().procedure = None;
+            world.agenda().procedure = None;
         }));
     }
 
     /// The next step cannot be taken yet, for this reason.
     pub async fn wait(&self, why: String) {
-        self.world.truth().procedure = Some(why);
+        self.world.agenda().procedure = Some(why);
         self.world.sleep(AGAIN).await;
     }
 

@@ -61,9 +61,9 @@ impl FaultType for RemoveVoter {
         let dead = group % world.knobs().nodes;
         let is_whole = wait_for_all_voters(world).await;
         let Some(store) = store_of(world, dead).await.map(StoreId) else { return Injected::Skipped };
-        let mut shards = world.record().observer.model().shards.descriptors();
+        let mut shards = world.model().shards.descriptors();
         shards.retain(|shard| shard.peers.len() == 3 && shard.voters().count() == 3 && shard.peer_on(store).is_some());
-        if !is_whole || shards.is_empty() || world.truth().procedure.is_some() {
+        if !is_whole || shards.is_empty() || world.agenda().procedure.is_some() {
             return Injected::Skipped;
         }
         let shard = shards.swap_remove(group % shards.len());
@@ -77,12 +77,12 @@ impl FaultType for RemoveVoter {
             world.end(dead, KillKind::Process);
             let incarnation = world.incarnation(dead);
             world.sleep(world.knobs().election_timeout() * MISSED_AFTER).await;
-            world.record().observer.checks().members.may_shrink(shard.id);
+            world.intend(|intents| intents.may_shrink.insert(shard.id));
             let order = json!({ "command": "remove-replica", "shard": shard.id.0, "store": leaving.0 });
             procedure.send(&Call::post("/operators", order)).await;
             world.sleep(ORDER_WATCHED).await;
             let is_still_dead = world.incarnation(dead) == incarnation && world.state(dead) == State::Down;
-            let now = world.record().observer.model().shards.descriptors().into_iter().find(|now| now.id == shard.id);
+            let now = world.model().shards.descriptors().into_iter().find(|now| now.id == shard.id);
             if is_still_dead && now.is_some_and(|now| now.voters().count() == 2 && now.peer_on(store).is_some()) {
                 world.misleads(format!(
                     "{} is left with two voters, and that on node{dead} has long been dead",
@@ -132,16 +132,16 @@ impl FaultType for RemoveMember {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         Procedure::wait_for_turn(world).await;
-        let node = world.resolve(self.node).filter(|node| world.truth().members.contains(node));
+        let node = world.resolve(self.node).filter(|node| world.model().intents.members.contains(node));
         let Some(node) = node else { return Injected::Skipped };
         site.report(Duration::ZERO, &format!("an administrator removes node{node} from Prophet"));
         let is_rash = self.is_rash;
         Procedure::begin(world, async move |mut procedure| {
             let member = procedure.member_on(node).await;
-            let is_last = procedure.world.truth().members.len() == 1;
+            let is_last = procedure.world.model().intents.members.len() == 1;
             let call = command("remove-member", "member", member);
             if (is_rash || is_last) && procedure.remove_rashly(node, &call).await {
-                procedure.world.truth().members.remove(&node);
+                procedure.world.intend(|intents| intents.members.remove(&node));
             } else if !is_last {
                 procedure.remove_member(node, member).await;
             }
@@ -190,7 +190,7 @@ impl FaultType for RemoveStore {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, RemoveStore { node, down, is_rash }) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
-        let is_only_member = world.truth().members.iter().eq([&node]);
+        let is_only_member = world.model().intents.members.iter().eq([&node]);
         if is_only_member || world.knobs().replicas >= world.knobs().nodes {
             return Injected::Skipped;
         }
@@ -207,7 +207,7 @@ fn command(name: &str, field: &str, id: u64) -> Call {
 impl Procedure {
     /// The id of the member on `node`, once all members are voters.
     async fn member_on(&mut self, node: usize) -> u64 {
-        let members = self.world.truth().members.clone();
+        let members = self.world.model().intents.members.clone();
         let id = |view: &Value, node: usize| {
             let is_meant = |member: &&Value| member["name"] == Knobs::host(node) && member["voter"] == true;
             view["members"].as_array()?.iter().find(is_meant)?["id"].as_u64()
@@ -220,7 +220,7 @@ impl Procedure {
     /// may have started a dead member.
     async fn remove_rashly(&mut self, node: usize, removal: &Call) -> bool {
         let world = self.world.clone();
-        let mut dead: Vec<_> = world.truth().members.iter().copied().filter(|other| *other != node).collect();
+        let mut dead: Vec<_> = world.model().intents.members.iter().copied().filter(|other| *other != node).collect();
         dead.truncate(dead.len().div_ceil(2));
         dead.iter().for_each(|other| _ = world.end(*other, KillKind::Process));
         let incarnations = || dead.iter().map(|other| world.incarnation(*other)).collect::<Vec<_>>();
@@ -240,7 +240,7 @@ impl Procedure {
         // An earlier request without an answer may have removed it.
         let call = command("remove-member", "member", member);
         self.insist(&call, |called| called.status() == Some(200) || called.text().contains("has no member")).await;
-        self.world.truth().members.remove(&node);
+        self.world.intend(|intents| intents.members.remove(&node));
         self.world.record().count("members removed", 1);
     }
 
@@ -253,11 +253,11 @@ impl Procedure {
             }
         };
         // The node ends with its store, and a group of two needs it for the removal.
-        let is_member = world.truth().members.contains(&node);
+        let is_member = world.model().intents.members.contains(&node);
         if is_member {
             let member = self.member_on(node).await;
             // If another fault lets the removal pass, the members that are left must still be a majority.
-            if is_rash && world.truth().members.len() >= 3 {
+            if is_rash && world.model().intents.members.len() >= 3 {
                 self.empty(store).await;
                 world.dismiss(node);
                 self.remove_rashly(node, &command("remove-store", "store", store)).await;
@@ -282,7 +282,7 @@ impl Procedure {
 
     async fn empty(&mut self, store: u64) {
         let world = self.world.clone();
-        while world.record().observer.model().shards.iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
+        while world.model().shards.iter().any(|shard| shard.peer_on(StoreId(store)).is_some()) {
             // Another fault may have ended the drain.
             let drained = self.send(&command("drain", "store", store)).await;
             self.wait(format!("gets {drained} for the drain of {}", StoreId(store))).await;
@@ -301,7 +301,7 @@ impl Procedure {
         loop {
             let called = self.send(&command("remove-store", "store", store)).await;
             if let Fate::Done(at) = called.fate(world.now()) {
-                world.truth().removed_stores.push((store, at));
+                world.intend(|intents| intents.removed_stores.push((store, at)));
                 break;
             }
             // Another fault may have ended the drain.
@@ -310,7 +310,7 @@ impl Procedure {
                 .await;
         }
         world.record().count("stores removed", 1);
-        let shards = world.record().observer.model().shards.descriptors();
+        let shards = world.model().shards.descriptors();
         if let Some(shard) = shards.iter().find(|shard| shard.voters().any(|peer| peer.store.0 == store)) {
             world.misleads(format!("{} is removed, and has a voter of {}", StoreId(store), shard.id));
         }

@@ -61,7 +61,7 @@ impl FaultType for BitRot {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         // The first replicas of a cluster have no peers yet.
-        if !world.truth().has_rot && !wait_for_all_voters(world).await {
+        if !world.model().intents.damage.has_rot && !wait_for_all_voters(world).await {
             return Injected::Skipped;
         }
         let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);

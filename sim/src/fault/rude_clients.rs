@@ -109,7 +109,7 @@ struct Visit {
 
 impl Visit {
     fn new(world: World, node: usize) -> Self {
-        let is_calm = world.record().observer.model().is_calm_since(world.now());
+        let is_calm = world.model().is_calm_since(world.now());
         // Behind all clients and the stranger. The calm visit has an address without the connections of earlier ones.
         let env = world.env(FIRST_CLIENT + world.knobs().lanes() + 1 + usize::from(is_calm));
         let address = world.client_address(node);

@@ -72,19 +72,15 @@ impl Configure {
     /// Sends it once, and notes what may have become of it.
     pub(crate) async fn send(&self, world: &World, number: u64) -> Fate {
         let value = self.value.trim_matches('"').to_owned();
-        let write = match world.truth().settings.register(&self.key) {
-            Some(register) if !self.is_invalid => Some(register.begin(value, world.now())),
-            _ => None,
-        };
-        if let Some(replicas) = self.replicas() {
-            world.record().observer.checks().members.want_at_most(replicas);
-        }
+        let write = world.intend(|intents| {
+            // An operator that begins under a lower number may outlast a higher one.
+            intents.voters = intents.voters.min(self.replicas().unwrap_or(usize::MAX));
+            Some(intents.settings.register(&self.key).filter(|_| !self.is_invalid)?.begin(value, world.now()))
+        });
         let call = Call::post("/config", json!({ "key": self.key, "value": self.value }));
         let called = call.to_any(world, number).await;
         let fate = called.fate(world.now());
-        if let Some((write, register)) = write.zip(world.truth().settings.register(&self.key)) {
-            register.end(write, fate);
-        }
+        world.intend(|intents| write.zip(intents.settings.register(&self.key)).map(|(write, to)| to.end(write, fate)));
         if called.is_undecided() {
             return Fate::Open;
         }
@@ -137,7 +133,7 @@ impl FaultType for Configure {
             site.report(Duration::ZERO, &format!("an administrator sets {}", self.words()));
             if let Some(node) = world.nodes_up().last() {
                 let (asked, shown) = (world.now(), Call::get("/config").to(world, *node).await);
-                let judged = world.truth().settings.judge_shown(&shown.text(), asked);
+                let judged = world.model().intents.settings.judge_shown(&shown.text(), asked);
                 if let (Some(200), Err(why)) = (shown.status(), judged) {
                     world.misleads(format!("{why}: node{node} answers GET /config with {shown}"));
                 }

@@ -195,6 +195,7 @@ impl Knobs {
                 &mut disk,
                 &[(micros(20), micros(100)), (micros(50), millis(2)), (millis(1), millis(8))],
             ),
+            disks_used: Vec::new(),
             // From every few commits to hardly ever.
             journal_bytes_max: pick(
                 &mut seeded_rng(seed, "checkpoint"),

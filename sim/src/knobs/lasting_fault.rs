@@ -136,17 +136,21 @@ impl LastingFault {
 
     /// One of those that concern a disk's size or damage.
     pub(crate) fn draw_of_disk(seed: u64) -> Self {
+        Self::of_disk(seed, seeded_rng(seed, "lasting disk kind").id())
+    }
+
+    /// The `nth` of them. Every second one is a last copy.
+    pub(crate) fn of_disk(seed: u64, nth: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting disk fault");
-        match rng.below(12) {
+        let keepers = [Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside, Keeper::Behind];
+        match nth / 2 % 9 {
+            _ if nth % 2 == 1 => LastingFault::LastCopy { keeper: keepers[(nth / 2 % 5) as usize] },
             0 => LastingFault::WrongBlock {},
-            1 | 2 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
-            3 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
-            4 | 5 => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
-            6 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
-            8 => LastingFault::ColdDamage {},
-            _ => LastingFault::LastCopy {
-                keeper: pick(rng, &[Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside, Keeper::Behind]),
-            },
+            1 | 5 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
+            2 | 6 => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
+            3 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
+            4 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            _ => LastingFault::ColdDamage {},
         }
     }
 

@@ -46,6 +46,8 @@ pub struct Record {
     earlier: Arc<Mutex<Vec<Event>>>,
     /// Values with a lifetime: when each was acknowledged, and for how long it lives.
     lifetimes: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
+    /// The keys whose operations are left out of the history.
+    excused: Arc<Mutex<BTreeSet<String>>>,
     look: Arc<Mutex<Option<Look>>>,
     asked: Arc<Mutex<Vec<Asked>>>,
     /// Prints a line, in a record that is aloud.
@@ -60,6 +62,16 @@ impl Record {
     /// A record that prints each fault as it happens.
     pub fn aloud(print: fn(&str)) -> Self {
         Record { print: Some(print), ..Record::default() }
+    }
+
+    /// The record of the same clients, whose cluster `observer` hears.
+    pub fn with_observer(&self, observer: Observer) -> Self {
+        Record { observer, ..self.clone() }
+    }
+
+    /// The record of a cluster with clients of its own. Only the counters and the violations are those of the whole run.
+    pub fn of_other_clients(&self, observer: Observer) -> Self {
+        Record { observer, counters: self.counters.clone(), ..Record::default() }
     }
 
     /// Prints a line if the record is aloud.
@@ -192,6 +204,11 @@ impl Record {
         lock(&self.counters).clone()
     }
 
+    /// A restore may lose the writes of `key`, so the history is to have no operation on it.
+    pub fn excuse(&self, key: String) {
+        lock(&self.excused).insert(key);
+    }
+
     /// Takes out the history.
     pub fn take_history(&self) -> Vec<Event> {
         let earlier = std::mem::take(&mut *lock(&self.earlier));
@@ -201,6 +218,7 @@ impl Record {
         let mut history = asked;
         history.append(&mut lock(&self.history));
         history.extend(answered);
+        history.retain(|event| !lock(&self.excused).contains(&event.key));
         history.sort_by_key(|event| event.time);
         history
     }

@@ -4,7 +4,7 @@ use std::{fs::File, io::Write, path::Path};
 
 use tracing::dispatcher::DefaultGuard;
 
-use crate::{knobs::Knobs, listener::Listener, world::World};
+use crate::{listener::Listener, world::World};
 
 /// Writes what the server's code logs to `path`, while the guard lives. No line is buffered, so the file is complete
 /// also where the run gets stuck.
@@ -12,10 +12,9 @@ pub(super) fn write(world: &World, path: &Path) -> Option<DefaultGuard> {
     let file = File::create(path).inspect_err(|error| eprintln!("cannot write {}: {error}", path.display())).ok()?;
     let world = world.clone();
     let hear = move |text: &str| {
-        // Clients and the nodes of other clusters, such as that of a restore, have only the number of their machine.
+        // Clients have only the number of their machine.
         let machine = madsim::plugin::node();
-        let node = world.node_on(machine).or_else(|| world.truth().side_nodes.get(&machine).copied());
-        let name = node.map_or_else(|| format!("machine{machine}"), Knobs::host);
+        let name = world.host_on(machine).unwrap_or_else(|| format!("machine{machine}"));
         let line = format!("{:10.6} {name} {text}\n", world.now().as_secs_f64());
         // The verdict is about the seed, so a full disk only shortens the log.
         let _ = (&file).write_all(line.as_bytes());

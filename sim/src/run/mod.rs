@@ -159,9 +159,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     });
     let end = match outcome {
         Ok((end, contained)) => {
-            for message in
-                contained.into_iter().filter(|message| !record.observer.checks().quarantine.explains(message))
-            {
+            for message in contained.into_iter().filter(|message| !record.observer.explains(message)) {
                 record.violation(Invariant::Panic, end.simulated, message);
             }
             end
@@ -190,6 +188,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
         Recorded { recording, faults: record.observer.reporter().faults(), history, ..Recorded::default() }
     });
     record.observer.release();
+    record.observer.reporter().release();
     Report {
         knobs: options.knobs,
         plan: options.plan,
@@ -246,7 +245,7 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
 
 /// The judge of safety: the operations of the history, and those that workloads have noted, against the committed
 /// changes.
-fn compare_with_model(record: &Record, history: &[Event]) {
+pub(crate) fn compare_with_model(record: &Record, history: &[Event]) {
     for operation in operations(history).expect("a recorded history is well-formed") {
         let (key, asked) = (operation.key.as_bytes(), Duration::from_nanos(operation.invoke_time));
         let ended = operation.return_time.map_or(asked, Duration::from_nanos);

@@ -81,7 +81,7 @@ async fn serve(world: &World) -> Result<Served, String> {
     start_nodes(world);
     probe::wait_until_fully_replicated(world, FORMS_WITHIN).await?;
     world.sleep(SPREADS_WITHIN).await;
-    let mut shards = world.record().observer.model().shards.descriptors();
+    let mut shards = world.model().shards.descriptors();
     shards.retain(|shard| shard.id != ShardId::METADATA);
     let stores = shards.iter().map(|shard| shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>());
     let replica_sets = stores.collect::<BTreeSet<_>>().len();

@@ -38,9 +38,7 @@ impl World {
         self.0.record.count("splits applied", tally.splits);
         self.0.record.count("shards merged", self.0.record.observer.model().shards.merged() as u64);
         self.0.record.count("range deletions applied", tally.ranges_deleted);
-        self.0
-            .record
-            .count("replicas where one was destroyed", self.0.record.observer.checks().ranges.successors() as u64);
+        self.0.record.count("replicas where one was destroyed", self.0.record.observer.successors() as u64);
         for (what, times) in tally.stale {
             self.0.record.count(words_of(what), times);
         }

@@ -54,7 +54,7 @@ pub(super) struct Machines {
 
 impl World {
     fn machines(&self) -> MutexGuard<'_, Machines> {
-        self.0.machines.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        super::lock(&self.0.machines)
     }
 
     /// Starts a machine, and gives its number. Each incarnation runs `program` with that number and its own Env.

@@ -6,21 +6,19 @@
 //!   destructor of a dead process writes anything;
 //! - a process that was killed reports nothing more. A process that ended by itself must have had a reason that the
 //!   world knows (it was asked to, its disk failed, its folder was lost). Otherwise that is a violation;
-//! - a fault on a node that is away has no effect.
+//! - a fault on a node that is away has no effect;
+//! - every node of a run is started by a world and heard by its judges, also those of [other clusters](others).
 
-pub(crate) mod annex;
 mod counters;
-mod given_up;
 mod machines;
+mod others;
 mod places;
 mod processes;
-mod tap;
-mod truth;
+mod witness;
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, PoisonError, RwLockReadGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -33,20 +31,21 @@ use madsim::{
 };
 use matrixkv::{
     env::{Raise, Signal},
-    types::{ClusterVersion, Fact, ShardId},
+    node::NodeOptions,
+    types::{ClusterVersion, ShardId},
 };
 use tokio::sync::Notify;
 
-use self::machines::Machines;
+use self::{machines::Machines, witness::Tapped};
 use crate::{
-    check::Invariant,
+    check::{ClusterModel, Intents, Invariant, settings::Settings},
     env::{Clock, Cpu, Net, SimDisk, SimEnv, SimEnvSetup, Trace},
-    knobs::{HTTP_PORT, Knobs, Links, READERS, Transport},
+    knobs::{HTTP_PORT, Knobs, LastingFault, Links, Place, READERS, Transport},
     record::Record,
     target::Target,
 };
 
-pub use self::{machines::ClientLinks, places::Advertised, truth::Truth};
+pub use self::{machines::ClientLinks, places::Advertised};
 
 /// Client `n` is the node `FIRST_CLIENT + n` of the network and of the trace.
 pub const FIRST_CLIENT: usize = 100;
@@ -71,11 +70,13 @@ pub enum State {
     Gone,
 }
 
+type Edit = Arc<dyn Fn(&mut NodeOptions) + Send + Sync>;
+
 struct Node {
     machine: Option<NodeId>,
     disk: SimDisk,
-    /// The folder of a store that was given up, while the machine runs on that instead.
-    given_up_disk: Option<SimDisk>,
+    /// The changes that an administrator has made to its configuration.
+    edits: Vec<Edit>,
     cpu: Cpu,
     /// Where it serves HTTP; its other ports follow.
     port: u16,
@@ -97,6 +98,8 @@ struct Node {
     lost_folder: bool,
     /// Its folder is an old copy.
     is_old_copy: bool,
+    /// Others may know better than its folder, and make it exit. Unlike an old copy it outlasts the healing.
+    may_be_refused: bool,
     /// Something of its files changed at rest: it may be lost for good.
     spoiled: bool,
     /// Its last incarnation ended by itself because its disk stood still.
@@ -116,6 +119,10 @@ struct Inner {
     trace: Trace,
     record: Record,
     began: time::Instant,
+    /// The number of its node 0 in the network.
+    first: usize,
+    /// The worlds that were made from this one.
+    others: Mutex<Vec<World>>,
     nodes: Mutex<Vec<Node>>,
     /// The machine from which the run looks at the cluster.
     watcher: NodeHandle,
@@ -123,10 +130,28 @@ struct Inner {
     rush: Notify,
     /// Until when clients do not think at all.
     flooded_until: Mutex<Duration>,
-    truth: Mutex<Truth>,
+    agenda: Mutex<Agenda>,
+    tapped: Mutex<Tapped>,
     machines: Mutex<Machines>,
     /// How many pauses clients leave out.
     burst_left: AtomicU64,
+}
+
+/// What the faults of a run have under way.
+#[derive(Default)]
+pub struct Agenda {
+    /// The step at which an administrator's procedure stands. It goes on after the healing, and the cluster has not
+    /// converged before its end.
+    pub procedure: Option<String>,
+    /// Whether the loss of a majority has been prepared.
+    pub has_disaster: bool,
+    /// Until when clients begin no request.
+    pub clients_wait_until: Duration,
+}
+
+/// Ignores poison, since a panic of a node must not hide what led to it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl World {
@@ -135,10 +160,19 @@ impl World {
     pub(crate) fn release(&self) {
         self.nodes().clear();
         self.0.net.release();
+        for other in std::mem::take(&mut *lock(&self.0.others)) {
+            other.release();
+            other.record().observer.release();
+        }
     }
 
     /// A world in which nothing was started yet. To be called inside the runtime.
     pub fn new(knobs: Knobs, trace: Trace, record: Record) -> Self {
+        Self::founded(knobs, trace, record, time::Instant::now())
+    }
+
+    /// A new cluster on a network of its own, in a run that `began` then.
+    fn founded(knobs: Knobs, trace: Trace, record: Record, began: time::Instant) -> Self {
         let net = Net::new(knobs.seed, trace.clone());
         net.set_default_policy(knobs.links.policy());
         if knobs.transport == Transport::Datagrams {
@@ -147,37 +181,62 @@ impl World {
         for (a, b) in knobs.distant_pairs() {
             net.set_distance(a, b, knobs.zone_distance);
         }
+        record.observer.intend(|intents| *intents = first_intents(&knobs));
+        let world = Self::on(net, 0, knobs, trace, record, began);
+        world.nodes().iter().zip(&world.knobs().disks_used).for_each(|(node, used)| node.disk.set_foreign_share(*used));
+        world
+    }
+
+    fn on(net: Net, first: usize, knobs: Knobs, trace: Trace, record: Record, began: time::Instant) -> Self {
         let removals = knobs.thresholds.get("remembered-removals").map(|count| *count as usize);
         record.observer.set_retention(knobs.sure_history_bytes(), removals);
-        let nodes = (0..knobs.nodes).map(|node| Node::new(&knobs, node, &trace)).collect();
-        let watcher = client_machine(knobs.clients + READERS);
-        record.observer.checks().members.want(knobs.replicas.min(knobs.nodes));
-        record.observer.checks().pauses.lasts_max = Some(knobs.longest_pause());
-        for key in knobs.split_keys() {
-            let command = record.observer.checks().borders.may_split(&key, Duration::ZERO);
-            record.observer.checks().borders.done(command, Duration::ZERO);
-        }
-        let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
-        let (rush, flooded_until) = (Notify::new(), Mutex::default());
-        let truth = Mutex::new(Truth::new(&knobs));
         World(Arc::new(Inner {
+            nodes: Mutex::new((0..knobs.nodes).map(|node| Node::new(&knobs, first + node, &trace)).collect()),
+            watcher: client_machine(knobs.clients + READERS),
+            tapped: Mutex::new(Tapped::new(knobs.seed)),
             knobs,
             net,
             trace,
             record,
             began,
-            nodes,
-            watcher,
-            rush,
-            flooded_until,
-            truth,
+            first,
+            others: Mutex::default(),
+            rush: Notify::new(),
+            flooded_until: Mutex::default(),
+            agenda: Mutex::default(),
             machines: Mutex::default(),
             burst_left: AtomicU64::new(0),
         }))
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Node>> {
-        self.0.nodes.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.0.nodes)
+    }
+
+    /// What the faults have under way.
+    pub fn agenda(&self) -> MutexGuard<'_, Agenda> {
+        lock(&self.0.agenda)
+    }
+
+    /// The state of the cluster.
+    pub fn model(&self) -> RwLockReadGuard<'_, ClusterModel> {
+        self.0.record.observer.model()
+    }
+
+    /// Tells the model what a fault or an administrator does on purpose.
+    pub fn intend<T>(&self, change: impl FnOnce(&mut Intents) -> T) -> T {
+        self.0.record.observer.intend(change)
+    }
+
+    /// The lowest `max-replicas` that the cluster may have now.
+    pub fn fewest_replicas(&self) -> usize {
+        let fewest = self.model().intents.settings.numbers("max-replicas", self.now()).min();
+        fewest.map_or(self.knobs().replicas, |fewest| fewest as usize)
+    }
+
+    /// An answer to an administrator, or the effect of a command, is wrong.
+    pub fn misleads(&self, message: String) {
+        self.record().violation(Invariant::Administration, self.now(), message);
     }
 
     /// The knobs of the run.
@@ -214,7 +273,7 @@ impl World {
             // Whichever comes first; that it was the time is no error here.
             let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
-        while self.now() < self.truth().clients_wait_until {
+        while self.now() < self.agenda().clients_wait_until {
             time::sleep(WAITING_GLANCE).await;
         }
     }
@@ -224,7 +283,7 @@ impl World {
     }
 
     fn flooded(&self) -> MutexGuard<'_, Duration> {
-        self.0.flooded_until.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.0.flooded_until)
     }
 
     /// No client thinks for so long.
@@ -309,12 +368,6 @@ impl World {
         self.lost_a_folder() && self.0.record.observer.model().shards.has_stuck_merge()
     }
 
-    /// A replica that is behind another one of its shard, in words.
-    pub fn laggard(&self) -> Option<String> {
-        let observer = &self.0.record.observer;
-        observer.checks().log.laggard(&observer.model().shards)
-    }
-
     /// Whether one more folder may be lost, once everything has all its voters: what was on the last one is rebuilt
     /// elsewhere only where a silent store is eventually declared down.
     pub fn may_lose_a_folder(&self) -> bool {
@@ -323,7 +376,7 @@ impl World {
 
     /// The clock of the incarnation that `node` has now.
     pub fn clock(&self, node: usize) -> Option<Clock> {
-        self.0.net.clock(node).filter(|_| self.state(node) == State::Up)
+        self.0.net.clock(self.0.first + node).filter(|_| self.state(node) == State::Up)
     }
 
     /// How `node`'s clock runs from now on, in millionths too fast, in this incarnation.
@@ -359,12 +412,6 @@ impl World {
         FIRST_CLIENT + self.0.knobs.clients + READERS
     }
 
-    /// An empty disk, and the trace of the run, for a machine that is no node of the cluster.
-    pub fn spare_disk(&self, node: usize) -> (SimDisk, Trace) {
-        assert!(node >= self.0.knobs.nodes, "node{node} has a disk");
-        (new_disk(&self.0.knobs, node, &self.0.trace), self.0.trace.clone())
-    }
-
     /// The number of the incarnation that `node` has, or had last.
     pub fn incarnation(&self, node: usize) -> u64 {
         self.nodes()[node].incarnation
@@ -375,46 +422,39 @@ impl World {
         &self.0.trace
     }
 
-    /// The Env of a node or client, made on its own machine.
-    pub fn env(&self, node: usize) -> SimEnv {
-        let disk = if node < FIRST_CLIENT { self.disk(node) } else { new_disk(&self.0.knobs, node, &self.0.trace) };
-        let world = self.clone();
-        let setup = SimEnvSetup {
-            node,
-            seed: self.0.knobs.seed,
-            disk,
-            net: self.0.net.clone(),
-            trace: self.0.trace.clone(),
-            facts: Arc::new(move |fact: &Fact| world.hear(node, fact)),
-        };
-        if node >= FIRST_CLIENT {
-            return SimEnv::new(setup);
-        }
-        let world = self.clone();
-        SimEnv::of_server(setup, self.cpu(node), Some(Arc::new(move |_, body| world.tap(node, body))))
+    /// The Env of the client with this `number` in the network, made on its own machine.
+    pub fn env(&self, number: usize) -> SimEnv {
+        self.env_with(number, new_disk(&self.0.knobs, number, &self.0.trace))
     }
 
-    fn hear(&self, node: usize, fact: &Fact) {
-        self.0.record.observer.fact(node, self.now(), fact);
-        match fact {
-            Fact::Opened { shard, .. } if *shard != ShardId::METADATA => self.nodes()[node].is_store = true,
-            Fact::Uses { version } => self.check_version(node, *version),
-            _ => {}
-        }
-        self.learn(node, fact);
+    /// The same with this `disk`.
+    pub(crate) fn env_with(&self, number: usize, disk: SimDisk) -> SimEnv {
+        SimEnv::new(self.setup(number, disk))
     }
 
-    /// `node` got a request that only builds with `version` know. Its command may reach any other store.
-    fn check_version(&self, node: usize, version: ClusterVersion) {
-        let nodes = self.nodes();
-        let is_behind =
-            |other: &&Node| other.is_store && other.state != State::Gone && other.build(&self.0.knobs) < version;
-        if let Some(behind) = nodes.iter().position(|other| is_behind(&other)) {
-            drop(nodes);
-            let message = format!("node{node} got a request of {version}, which node{behind} does not know");
-            self.0.record.violation(Invariant::Versions, self.now(), message);
-        }
+    fn setup(&self, node: usize, disk: SimDisk) -> SimEnvSetup {
+        SimEnvSetup { node, seed: self.0.knobs.seed, disk, net: self.0.net.clone(), trace: self.0.trace.clone() }
     }
+}
+
+/// The intents of those who found a cluster with these knobs.
+fn first_intents(knobs: &Knobs) -> Intents {
+    let mut intents = Intents {
+        voters: knobs.replicas.min(knobs.nodes),
+        members: (0..knobs.prophet_nodes).collect(),
+        settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
+        peers: knobs.uses_peers().then_some(knobs.prophet_nodes),
+        may_lack_remnants: !knobs.all_know(ClusterVersion::REMNANTS),
+        holds_upgrade: knobs.is_upgrade_held(),
+        pause_max: Some(knobs.longest_pause()),
+        ..Intents::default()
+    };
+    intents.damage.destroys_values = matches!(knobs.lasting_fault, Some(LastingFault::LostValues { .. }));
+    for key in knobs.split_keys() {
+        let command = intents.boundaries.begin(&key, true, Duration::ZERO);
+        intents.boundaries.done(&key, command, Duration::ZERO);
+    }
+    intents
 }
 
 impl Node {
@@ -425,7 +465,7 @@ impl Node {
             cpu,
             machine: None,
             disk: new_disk(knobs, node, trace),
-            given_up_disk: None,
+            edits: Vec::new(),
             port: HTTP_PORT,
             wrong_address: None,
             may_found: true,
@@ -437,6 +477,7 @@ impl Node {
             stop: Raise::new(),
             lost_folder: false,
             is_old_copy: false,
+            may_be_refused: false,
             spoiled: false,
             gave_up: false,
             starts: 0,
@@ -482,9 +523,4 @@ fn new_disk(knobs: &Knobs, node: usize, trace: &Trace) -> SimDisk {
         disk.interleave();
     }
     disk
-}
-
-/// Nodes are 10.0.0.x.
-fn address(node: usize) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1 + node as u8))
 }

@@ -1,10 +1,10 @@
 //! Where the nodes are, and what an administrator writes into their configuration files.
 
-use matrixkv::config::Config;
+use matrixkv::{config::Config, node::NodeOptions};
 use serde::{Deserialize, Serialize};
 
 use super::World;
-use crate::knobs::Place;
+use crate::knobs::{Knobs, Place};
 
 /// How far the next ports of a node are from its last ones. It has fewer.
 const NEXT_PORTS: u16 = 10;
@@ -41,7 +41,7 @@ impl Advertised {
 
 impl World {
     fn place(&self, node: usize) -> Place {
-        Place { port: self.nodes()[node].port, ..Place::simulated(node) }
+        Place { port: self.nodes()[node].port, ..Place::simulated(self.0.first + node) }
     }
 
     /// Where `node` serves HTTP.
@@ -54,9 +54,27 @@ impl World {
         self.address(node, CLIENT_PORT)
     }
 
-    /// An address of `node` for an HTTP port that nobody asks.
-    pub(super) fn hidden_address(&self, node: usize) -> String {
-        self.address(node, HIDDEN_PORT)
+    /// No client finds the ports of `node` from its next start on. The other nodes do.
+    pub(crate) fn hide(&self, node: usize) {
+        let address = self.address(node, HIDDEN_PORT);
+        self.configure(node, move |NodeOptions { config, http_address, .. }| {
+            (config.redis_addr, config.etcd_addr, config.monitor_addr) = (None, None, None);
+            http_address.clone_from(&address);
+        });
+    }
+
+    /// The name by which the cluster knows `node`.
+    pub fn name(&self, node: usize) -> String {
+        if self.nodes()[node].edits.is_empty() { Knobs::host(node) } else { self.options(node).config.prophet.name }
+    }
+
+    /// The options with which `node` would start now.
+    pub(crate) fn options(&self, node: usize) -> NodeOptions {
+        let (config, http_address) = (self.config(node), self.http_address(node));
+        let slot = &self.nodes()[node];
+        let mut options = NodeOptions { config, http_address, build: slot.build(self.knobs()) };
+        slot.edits.iter().for_each(|edit| edit(&mut options));
+        options
     }
 
     fn address(&self, node: usize, behind_http: u16) -> String {

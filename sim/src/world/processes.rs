@@ -3,12 +3,9 @@
 use std::{ops::Range, time::Duration};
 
 use madsim::{runtime::Handle, task::NodeId, time};
-use matrixkv::{
-    node::{NodeError, NodeOptions},
-    types::ClusterVersion,
-};
+use matrixkv::{node::NodeError, types::ClusterVersion};
 
-use super::{State, World, address, new_disk};
+use super::{State, World, new_disk};
 use crate::{
     check::{
         Invariant, gauges,
@@ -30,6 +27,11 @@ impl World {
     /// The node that runs on this simulated machine.
     pub(crate) fn node_on(&self, machine: NodeId) -> Option<usize> {
         self.nodes().iter().position(|node| node.machine == Some(machine))
+    }
+
+    /// The name of the node of any cluster that runs on this machine.
+    pub(crate) fn host_on(&self, machine: NodeId) -> Option<String> {
+        self.with_others().iter().find_map(|world| Some(Knobs::host(world.0.first + world.node_on(machine)?)))
     }
 
     /// Whether `node`'s files were changed at rest.
@@ -55,7 +57,8 @@ impl World {
 
     /// Changes a bit among these `bytes` of the long values of `node`. The node loses nothing by that, and may run.
     pub fn rot(&self, node: usize, bytes: Range<u64>) {
-        self.truth().has_rot |= self.disk(node).flip_bit(VALUES, Some(bytes));
+        let is_flipped = self.disk(node).flip_bit(VALUES, Some(bytes));
+        self.intend(|intents| intents.damage.has_rot |= is_flipped);
     }
 
     /// Starts `node` for the first time.
@@ -65,7 +68,7 @@ impl World {
         }
         self.nodes()[node].revive();
         let (world, handle) = (self.clone(), Handle::current());
-        let machine = handle.create_node().name(Knobs::host(node)).ip(address(node));
+        let machine = handle.create_node().name(Knobs::host(self.0.first + node));
         let machine = machine.init(move || world.clone().live(node)).build();
         self.nodes()[node].machine = Some(machine.id());
     }
@@ -73,20 +76,14 @@ impl World {
     /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
         gauges::collect(node);
-        let given_up_disk = self.nodes()[node].given_up_disk.clone();
-        if let Some(disk) = given_up_disk {
-            return self.live_given_up(node, disk).await;
-        }
         self.notice_files_given_up(node);
         self.0.record.observer.started(node, self.now());
-        self.0.record.observer.reporter().event(self.now(), format!("node{node} starts"));
+        self.0.record.observer.reporter().event(self.now(), format!("node{} starts", self.0.first + node));
         self.recording(node, NodeState::Up);
         let (incarnation, stop) = self.nodes()[node].incarnation();
-        let (config, http_address, build) =
-            (self.config(node), self.http_address(node), self.nodes()[node].build(self.knobs()));
-        self.truth().beginning.started(node, build);
-        let options = NodeOptions { config, http_address, build };
-        let outcome = run_node(self.env(node), options, stop).await;
+        let options = self.options(node);
+        self.intend(|intents| intents.builds.insert(node, options.build));
+        let outcome = run_node(self.server_env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);
         // Its remaining tasks end too, from outside.
         let world = self.clone();
@@ -113,7 +110,6 @@ impl World {
         self.nodes()[node].lost_folder = true;
         self.0.record.count("flipped bits that were noticed", u64::from(was_spoiled));
         self.0.record.observer.lost_folder(node);
-        self.truth().progress.lost_folder(node);
     }
 
     /// Drops what an incarnation that ended by itself left behind.
@@ -137,11 +133,11 @@ impl World {
         let is_unreadable = slot.disk.is_unreadable();
         // The process is over: its disk handles and its sockets go with it, before it can be started again.
         slot.disk.fence();
-        self.0.net.kill_node(node, KillKind::Process);
+        self.0.net.kill_node(self.0.first + node, KillKind::Process);
         let asked = slot.state == State::Stopping;
         let (disk_failed, stall) = (slot.disk.crashed() || slot.disk.failed(), slot.disk.stall());
         slot.state = State::Down;
-        self.truth().rivals.leads_no_more(node, self.now());
+        self.0.record.observer.ended(node, self.now());
         let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
@@ -185,7 +181,7 @@ impl World {
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
-            Err(NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.is_old_copy => {
+            Err(NodeError::Identity(_) | NodeError::Dismissed(_)) if slot.is_old_copy || slot.may_be_refused => {
                 self.0.record.count("old copies that ended their node", 1);
                 return;
             }
@@ -235,9 +231,9 @@ impl World {
         }
         slot.incarnation += 1;
         slot.disk.fence();
-        self.0.net.kill_node(node, kill_kind);
+        self.0.net.kill_node(self.0.first + node, kill_kind);
         drop(nodes);
-        self.truth().rivals.leads_no_more(node, self.now());
+        self.0.record.observer.ended(node, self.now());
         let handle = Handle::current();
         if state == State::Paused {
             // madsim drops the tasks of a paused node inside the kill itself, out of their context.
@@ -247,11 +243,10 @@ impl World {
         true
     }
 
-    /// Ends all nodes, so that nothing of them is left when the runtime goes.
+    /// Ends all nodes, also those of other clusters, so that nothing of them is left when the runtime goes.
     pub async fn abandon(&self) {
-        for node in 0..self.knobs().nodes {
-            self.end(node, KillKind::Process);
-            self.end_given_up(node);
+        for world in self.with_others() {
+            (0..world.knobs().nodes).for_each(|node| _ = world.end(node, KillKind::Process));
         }
         time::sleep(KILL_WAIT).await;
     }
@@ -272,7 +267,6 @@ impl World {
         let machine = slot.machine.expect("a node that is down was up");
         slot.revive();
         drop(nodes);
-        self.truth().folders.started(node);
         Handle::current().restart(machine);
     }
 
@@ -283,7 +277,7 @@ impl World {
 
     fn recording(&self, node: usize, state: NodeState) {
         let now = self.now().as_nanos() as u64;
-        self.0.trace.recording(|recording| recording.states.push((now, node, state)));
+        self.0.trace.recording(|recording| recording.states.push((now, self.0.first + node, state)));
     }
 
     /// Asks `node` to stop in an orderly way. False if it does not run.
@@ -340,13 +334,11 @@ impl World {
     pub fn replace_folder(&self, node: usize) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
-        assert_eq!(slot.state, State::Down, "node{node} still runs");
+        assert!(matches!(slot.state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
-        (slot.joins, slot.is_dismissed, slot.was_refused) = (true, false, false);
+        (slot.joins, slot.is_dismissed, slot.was_refused, slot.may_be_refused) = (true, false, false, false);
         self.0.record.observer.lost_folder(node);
-        let mut truth = self.truth();
-        truth.progress.lost_folder(node);
-        truth.members.extend((node < self.0.knobs.prophet_nodes).then_some(node));
+        self.intend(|intents| intents.members.extend((node < self.0.knobs.prophet_nodes).then_some(node)));
     }
 
     /// `node` is away, and neither a fault nor the healing starts it until [`Self::bring_back`].
@@ -381,7 +373,7 @@ impl World {
     /// Whether `node` may run without something that it had written: its folder is an old copy, or has a flipped bit.
     pub fn may_have_forgotten(&self, node: usize) -> bool {
         let slot = &self.nodes()[node];
-        slot.is_old_copy || slot.spoiled
+        slot.is_old_copy || slot.may_be_refused || slot.spoiled
     }
 
     /// Gives a node that is away an old copy of its folder, for good.
@@ -423,11 +415,13 @@ impl World {
             disk.set_latency(low, high);
             disk.restore_capacity();
         }
+        (0..self.0.knobs.disks_used.len().min(self.0.knobs.nodes))
+            .for_each(|node| self.disk(node).set_foreign_share(0));
     }
 
     /// Ends every fault of processes and disks.
     pub fn heal_nodes(&self) {
-        self.truth().has_only_copy_and_witness = false;
+        self.intend(|intents| intents.has_only_copy_and_witness = false);
         for node in 0..self.0.knobs.nodes {
             let is_old_copy = self.nodes()[node].is_old_copy;
             if is_old_copy {

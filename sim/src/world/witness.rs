@@ -1,19 +1,22 @@
-//! Gives the raft messages of the nodes to [`Wire`], and chooses the promises that are compared with a disk.
+//! Passes all that a node does to the judges: its facts and claims to the observer, and its raft messages to [`Wire`].
+//! It also chooses the promises that are compared with a disk.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
-    types::Rng,
+    claim::Claim,
+    types::{ClusterVersion, Fact, Rng, ShardId},
     wire::{Body, RaftMessage},
 };
 
-use super::World;
+use super::{State, World, lock};
 use crate::{
     check::{
-        Invariant,
+        Invariant, Past,
         wire::{Kept, Wire},
     },
-    knobs::seeded_rng,
+    env::{SimEnv, Witness},
+    knobs::{Knobs, seeded_rng},
 };
 
 /// The mean time between two looks at a disk. A look opens a copy of an engine, which costs as much as 100 messages.
@@ -23,9 +26,8 @@ const AUDIT_EVERY: Duration = Duration::from_secs(4);
 const VOTE_AUDITS: f64 = 0.02;
 
 /// The state of the tap.
-pub struct Tapped {
-    /// The messages so far.
-    pub wire: Wire,
+pub(super) struct Tapped {
+    wire: Wire,
     rng: Rng,
     next_audit: Duration,
 }
@@ -44,28 +46,72 @@ impl Tapped {
     }
 }
 
-impl World {
-    /// `node` sends `body`.
-    pub(super) fn tap(&self, node: usize, body: &Body) {
-        match body {
-            Body::Raft(message) | Body::Member { message, .. } => self.tap_raft(node, message),
-            Body::Rafts(messages) => messages.iter().for_each(|message| self.tap_raft(node, message)),
+/// A node of a world.
+struct Watched(World, usize);
+
+impl Witness for Watched {
+    fn fact(&self, fact: &Fact) {
+        let Watched(ref world, node) = *self;
+        world.record().observer.fact(node, world.now(), fact);
+        match fact {
+            Fact::Opened { shard, .. } if *shard != ShardId::METADATA => world.nodes()[node].is_store = true,
+            Fact::Uses { version } => world.check_version(node, *version),
             _ => {}
         }
     }
 
+    fn claim(&self, claim: &Claim) {
+        self.0.record().observer.claim(self.1, self.0.now(), claim);
+    }
+
+    fn message(&self, address: &str, body: &Body) {
+        let Watched(ref world, node) = *self;
+        let is_original = |other| address.rsplit_once(':').is_some_and(|(host, _)| host == Knobs::host(other));
+        if world.0.first > 0 && (0..world.knobs().nodes).any(is_original) {
+            let message = format!("the copy of node{node} sends a message to the original cluster, at {address}");
+            world.record().violation(Invariant::Ranges, world.now(), message);
+        }
+        match body {
+            Body::Raft(message) | Body::Member { message, .. } => world.tap_raft(node, message),
+            Body::Rafts(messages) => messages.iter().for_each(|message| world.tap_raft(node, message)),
+            _ => {}
+        }
+    }
+}
+
+impl World {
+    /// The Env of the incarnation of `node` that starts on the calling machine.
+    pub(super) fn server_env(&self, node: usize) -> SimEnv {
+        let setup = self.setup(self.0.first + node, self.disk(node));
+        SimEnv::of_server(setup, self.cpu(node), Arc::new(Watched(self.clone(), node)))
+    }
+
+    /// See [`Wire::lost_leaders`].
+    pub(crate) fn lost_leaders(&self) -> BTreeSet<(ShardId, u64, usize)> {
+        lock(&self.0.tapped).wire.lost_leaders()
+    }
+
+    /// `node` got a request that only builds with `version` know. Its command may reach any other store.
+    fn check_version(&self, node: usize, version: ClusterVersion) {
+        let is_behind =
+            |other: &super::Node| other.is_store && other.state != State::Gone && other.build(self.knobs()) < version;
+        let Some(behind) = self.nodes().iter().position(is_behind) else { return };
+        let message = format!("node{node} got a request of {version}, which node{behind} does not know");
+        self.record().violation(Invariant::Versions, self.now(), message);
+    }
+
     fn tap_raft(&self, node: usize, message: &RaftMessage) {
         // A folder that is an old copy, or has a flipped bit, breaks these rules until its node notices.
-        if self.may_have_forgotten(node) {
+        if self.may_have_forgotten(node) || self.model().intents.past == Past::Forked {
             return;
         }
-        let sent = self.truth().tapped.wire.send(node, message);
+        let sent = lock(&self.0.tapped).wire.send(node, message);
         let (invariant, why) = match sent {
             Ok(None) => return,
             Err(why) => (Invariant::Election, why),
             Ok(Some(promise)) => {
-                let is_due = self.truth().tapped.is_audit_due(promise.kept, self.now());
-                if !is_due || self.record().observer.checks().quarantine.is_damaged() {
+                let is_due = lock(&self.0.tapped).is_audit_due(promise.kept, self.now());
+                if !is_due || !self.model().intents.damage.replicas.is_empty() {
                     return;
                 }
                 self.record().count("promises compared with a disk", 1);

@@ -83,6 +83,8 @@ pub(super) struct Machine {
     /// The longest offloaded work that is under way or has just ended.
     pub(super) slowest: Range<u64>,
     pub(super) capacity: u64,
+    /// The bytes beyond that, which other programs use.
+    pub(super) foreign_bytes: u64,
     /// Whether the file system takes back the space of discarded bytes.
     pub(super) has_holes: bool,
     /// Whether offloaded work pauses at its syncs.
@@ -122,6 +124,7 @@ impl Machine {
             stalled_until: 0,
             slowest: 0..0,
             capacity: CAPACITY,
+            foreign_bytes: 0,
             has_holes: true,
             interleaves: false,
             writes: Bandwidth::default(),

@@ -301,6 +301,12 @@ impl SimDisk {
         self.machine().capacity = bytes;
     }
 
+    /// Other programs use so many percent of the disk. The disk is larger by that, so no less is free.
+    pub fn set_foreign_share(&self, percent: u8) {
+        let percent = u64::from(percent.min(99));
+        self.machine().foreign_bytes = CAPACITY / (100 - percent) * percent;
+    }
+
     /// The bytes a second that it writes; `None` is any number.
     pub fn set_bandwidth(&self, rate: Option<NonZeroU64>) {
         self.machine().writes.rate = rate;
@@ -512,7 +518,8 @@ impl Disk for SimDisk {
 
     fn space(&self, _folder: &Path) -> io::Result<Space> {
         let machine = self.admitted()?;
-        Ok(Space { capacity: machine.capacity, available: machine.capacity.saturating_sub(machine.used()) })
+        let available = machine.capacity.saturating_sub(machine.used());
+        Ok(Space { capacity: machine.capacity + machine.foreign_bytes, available })
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {

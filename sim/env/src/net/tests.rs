@@ -53,7 +53,6 @@ impl World {
             disk: SimDisk::new(SEED, node, self.trace.clone()),
             net: self.net.clone(),
             trace: self.trace.clone(),
-            facts: Arc::new(|_| ()),
         })
     }
 

@@ -41,7 +41,7 @@ impl Disaster {
     /// The parts, if the absence can begin at this very moment.
     pub(super) async fn plan_absence(&self, pick: usize) -> Option<Absence> {
         let world = &self.world;
-        let mut away: Vec<_> = world.truth().members.iter().copied().collect();
+        let mut away: Vec<_> = world.model().intents.members.iter().copied().collect();
         let others: Vec<_> = (0..self.stores.len()).filter(|node| !away.contains(node)).collect();
         let other = others[pick.checked_rem(others.len())?];
         // A cluster with older builds takes no census.
@@ -54,12 +54,12 @@ impl Disaster {
             Call::post("/users", user).to(world, other).await;
         }
         let until = world.now() + PATIENCE;
-        world.truth().clients_wait_until = until + AWAY * 2;
+        world.agenda().clients_wait_until = until + AWAY * 2;
         world.sleep(AGAIN).await;
         let are_up = || away.iter().all(|node| world.state(*node) == State::Up);
         let is_moment = || (are_up() && self.is_survivable(&[other], |_| true)).then_some(());
         if self.look_for(until, is_moment).await.is_none() {
-            world.truth().clients_wait_until = Duration::ZERO;
+            world.agenda().clients_wait_until = Duration::ZERO;
             return None;
         }
         Some(Absence { away, lost, other, is_renewed: !(pick / count).is_multiple_of(3) })
@@ -101,7 +101,7 @@ impl Disaster {
             let words = format!("lose-majority: {} lose all that was on their disks", show::nodes(&lost));
             world.record().observer.reporter().fault(world.now(), down, words);
         }
-        world.truth().clients_wait_until = Duration::ZERO;
+        world.agenda().clients_wait_until = Duration::ZERO;
         world.sleep(down).await;
         absence.away.iter().for_each(|node| world.bring_back(*node));
         let renewed = absence.is_renewed.then_some(absence.other);
@@ -157,7 +157,7 @@ impl Disaster {
         let until = world.now() + AWAY;
         while world.now() < until {
             self.find_store(other).await;
-            let mut shards = world.record().observer.model().shards.descriptors();
+            let mut shards = world.model().shards.descriptors();
             shards.retain(|shard| !self.is_kept(shard, &absence.lost));
             for shard in shards.iter().take_while(|_| world.now() < until) {
                 let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[other] });
@@ -165,8 +165,8 @@ impl Disaster {
             }
             let is_moment = || {
                 let are_up = absence.lost.iter().all(|node| world.state(*node) == State::Up);
-                let shards = world.record().observer.model().shards.descriptors();
-                let has_policy = world.truth().progress.has_policy(other);
+                let shards = world.model().shards.descriptors();
+                let has_policy = world.model().progress.has_policy(other);
                 let has_store = !self.lost_stores.contains(&self.stores[other]);
                 let is_safe = shards.iter().all(|shard| self.is_kept(shard, &absence.lost));
                 (are_up && has_policy && has_store && is_safe).then_some(())

@@ -20,17 +20,14 @@ impl Disaster {
     pub(super) async fn bring_old_folders_back(&self, pick: usize) {
         let world = &self.world;
         let nodes = 0..world.knobs().nodes;
-        let has_old_folder = |node: &usize| self.old_folders.iter().any(|(lost, _)| lost == node);
-        let (lost, mut survivors): (Vec<_>, Vec<_>) = nodes.clone().partition(has_old_folder);
+        let Some((lost, copies)) = &self.old_folders else { return };
+        let (lost, mut survivors): (Vec<_>, Vec<_>) = nodes.clone().partition(|node| lost.contains(node));
         let is_moment = || {
             let are_up = world.nodes_in(State::Up).len() == nodes.len();
-            (are_up && survivors.iter().all(|node| world.truth().folders.knows_as_gone(*node, &self.lost_stores)))
+            (are_up && survivors.iter().all(|node| world.model().folders.knows_as_gone(*node, &self.lost_stores)))
                 .then_some(())
         };
-        if lost.is_empty()
-            || survivors.is_empty()
-            || self.look_for(world.now() + SAVED_WITHIN, is_moment).await.is_none()
-        {
+        if survivors.is_empty() || self.look_for(world.now() + SAVED_WITHIN, is_moment).await.is_none() {
             return;
         }
         for node in nodes {
@@ -42,8 +39,10 @@ impl Disaster {
             format!("lose-majority: all nodes lose power, and {} return with their old folders", show::nodes(&lost));
         world.record().observer.reporter().fault(world.now(), ahead + PAUSE * (survivors.len() as u32 + 1), words);
         world.sleep(PAUSE).await;
-        for (node, folder) in &self.old_folders {
-            world.start_given_up(*node, folder);
+        for &node in &lost {
+            // Several of them have a majority of their own, which no rule can keep from serving.
+            copies.hide(node);
+            copies.start(node);
         }
         world.sleep(ahead).await;
         let first = pick % survivors.len();
@@ -52,7 +51,7 @@ impl Disaster {
             world.bring_back(node);
             world.sleep(PAUSE).await;
         }
-        lost.iter().for_each(|node| world.end_given_up(*node));
+        copies.abandon().await;
         world.sleep(super::GLANCE).await;
         lost.into_iter().for_each(|node| world.bring_back(node));
         world.record().count("returns of folders that were given up", 1);

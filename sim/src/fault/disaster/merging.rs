@@ -24,7 +24,7 @@ impl Disaster {
         let step = (world.knobs().latency_max() + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
         let mut merging_since = None;
         while world.now() < until {
-            let merging = world.record().observer.model().shards.merging();
+            let merging = world.model().shards.merging();
             merging_since = merging_since.or(Some(world.now())).filter(|_| !merging.is_empty());
             if merging_since.is_some_and(|since| world.now() >= since + step)
                 && let Some(lost) = merging.iter().find_map(|right| self.choose_for_merge(right, pick))
@@ -44,14 +44,7 @@ impl Disaster {
 
     fn ask_for_merge(&self) {
         let (world, number) = (self.world.clone(), self.world.now().as_millis() as u64);
-        let starts = world
-            .record()
-            .observer
-            .model()
-            .shards
-            .descriptors()
-            .into_iter()
-            .map(|shard| String::from_utf8(shard.range.start));
+        let starts = world.model().shards.descriptors().into_iter().map(|shard| String::from_utf8(shard.range.start));
         let mut borders: Vec<_> =
             starts.flatten().filter(|key| !key.is_empty() && !is_border_of_witness(key)).collect();
         if let Some(place) = number.checked_rem(borders.len() as u64) {
@@ -62,7 +55,7 @@ impl Disaster {
 
     /// Most voters of the witness, if they are also most of `right` or of its left neighbour.
     fn choose_for_merge(&self, right: &Shard, pick: usize) -> Option<Vec<usize>> {
-        let (shards, border) = (self.world.record().observer.model().shards.descriptors(), &right.range.start);
+        let (shards, border) = (self.world.model().shards.descriptors(), &right.range.start);
         let left = shards.iter().filter(|shard| shard.range.start < *border).max_by_key(|shard| &shard.range.start)?;
         let loses_majority = |shard: &Shard, lost: &[usize]| {
             let voters = self.voters(shard);

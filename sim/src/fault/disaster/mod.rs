@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     check::{
-        Invariant,
+        Invariant, Past,
         register::{Fate, Register},
         sums::STORE,
     },
@@ -108,8 +108,8 @@ struct Disaster {
     stores: Vec<u64>,
     /// The stores whose folders are lost.
     lost_stores: Vec<u64>,
-    /// Those folders as they were, with their nodes.
-    old_folders: Vec<(usize, Image)>,
+    /// The nodes of those folders, and the world in which they have not lost them.
+    old_folders: Option<(Vec<usize>, World)>,
     /// The values of [`KEYS`].
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
@@ -153,7 +153,7 @@ impl FaultType for LoseMajority {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         // A run has one witness, and so one disaster.
-        if std::mem::replace(&mut world.truth().has_disaster, true) {
+        if std::mem::replace(&mut world.agenda().has_disaster, true) {
             return Injected::Skipped;
         }
         let mut disaster = Disaster::prepare(world).await;
@@ -179,7 +179,7 @@ impl FaultType for LoseMajority {
         if pick % 4 == 1 && !world.knobs().old_builds {
             set_aside(world, lost[0], &files);
         }
-        world.truth().clients_wait_until = Duration::ZERO;
+        world.agenda().clients_wait_until = Duration::ZERO;
         site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
         Procedure::begin(world, async move |mut procedure| {
             procedure.world.sleep(down).await;
@@ -199,7 +199,7 @@ impl Disaster {
             world: world.clone(),
             stores: Vec::new(),
             lost_stores: Vec::new(),
-            old_folders: Vec::new(),
+            old_folders: None,
             values,
             kept_until: Duration::ZERO,
             may_lose_half: false,
@@ -223,10 +223,9 @@ impl Disaster {
 
     /// Whether a shard begins at `key` afterwards.
     async fn split(&self, key: &str) -> bool {
-        let begins =
-            || self.world.record().observer.model().shards.iter().any(|shard| shard.range.start == key.as_bytes());
+        let begins = || self.world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes());
         if !begins() {
-            self.world.record().observer.checks().borders.may_split(key, self.world.now());
+            self.world.intend(|intents| intents.boundaries.begin(key, true, self.world.now()));
             Call::post("/split", json!({ "key": key })).to_any(&self.world, self.world.now().as_millis() as u64).await;
         }
         begins()
@@ -254,7 +253,7 @@ impl Disaster {
 
     /// The nodes that are to be lost, and the last of the witness's other voters.
     fn choose(&self, pick: usize, loss: Loss) -> Option<(Vec<usize>, usize)> {
-        let shards = self.world.record().observer.model().shards.descriptors();
+        let shards = self.world.model().shards.descriptors();
         let mut voters = self.voters(shards.iter().find(|shard| is_witness(shard))?);
         let count = Some(voters.len()).filter(|count| *count >= 3)?;
         voters.rotate_left(pick % count);
@@ -271,9 +270,9 @@ impl Disaster {
         if lost.iter().any(|node| self.world.state(*node) != State::Up) || self.world.procedure().is_some() {
             return false;
         }
-        let shards = self.world.record().observer.model().shards.descriptors();
-        let members = self.world.truth().members.clone();
-        members.iter().any(|node| !lost.contains(node) && self.world.truth().progress.has_all(*node, ShardId::METADATA))
+        let shards = self.world.model().shards.descriptors();
+        let members = self.world.model().intents.members.clone();
+        members.iter().any(|node| !lost.contains(node) && self.world.model().progress.has_all(*node, ShardId::METADATA))
             && shards.iter().filter(|shard| needed(shard)).all(|shard| self.is_kept(shard, lost))
     }
 
@@ -281,7 +280,7 @@ impl Disaster {
     fn is_kept(&self, shard: &Shard, lost: &[usize]) -> bool {
         self.voters(shard)
             .iter()
-            .any(|node| !lost.contains(node) && self.world.truth().progress.has_all(*node, shard.id))
+            .any(|node| !lost.contains(node) && self.world.model().progress.has_all(*node, shard.id))
     }
 
     /// Waits until `found` gives something, but not beyond `until`.
@@ -315,7 +314,7 @@ impl Disaster {
         let until = world.now() + PATIENCE;
         // The clients' shards get no writes that the replica which is behind would miss.
         if fault.loss == Loss::Behind {
-            world.truth().clients_wait_until = until + PATIENCE;
+            world.agenda().clients_wait_until = until + PATIENCE;
             world.sleep(AGAIN).await;
         }
         if is_all {
@@ -327,11 +326,11 @@ impl Disaster {
         let mut special = chosen.clone().map(|(lost, _)| (lost, None));
         self.kept_until = if is_all { Duration::ZERO } else { world.now() };
         if let Some((lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
-            special = self.leave_behind(&lost, behind).await.then_some((lost, Some(behind)));
+            special = self.leave_behind(&lost, behind, fault.pick).await.then_some((lost, Some(behind)));
         }
         match special {
             Some(_) => world.record().count(&format!("majorities lost: {:?}", fault.loss).to_lowercase(), 1),
-            None => world.truth().clients_wait_until = Duration::ZERO,
+            None => world.agenda().clients_wait_until = Duration::ZERO,
         }
         special
     }
@@ -340,7 +339,7 @@ impl Disaster {
     async fn spare_others(&self, pick: usize) {
         let Some((lost, _)) = self.choose(pick, Loss::All) else { return };
         let Some(left) = (0..self.stores.len()).find(|node| !lost.contains(node)) else { return };
-        let mut shards = self.world.record().observer.model().shards.descriptors();
+        let mut shards = self.world.model().shards.descriptors();
         shards.retain(|shard| !is_witness(shard) && self.voters(shard).iter().all(|node| lost.contains(node)));
         for shard in shards {
             let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[left] });
@@ -350,7 +349,7 @@ impl Disaster {
 
     /// The node `behind` dies, and misses writes and a split of the witness. False, and it runs again, unless the
     /// `lost` nodes may be lost at this very moment.
-    async fn leave_behind(&mut self, lost: &[usize], behind: usize) -> bool {
+    async fn leave_behind(&mut self, lost: &[usize], behind: usize, pick: usize) -> bool {
         let world = self.world.clone();
         let until = world.now() + PATIENCE;
         if !world.kill(behind, KillKind::Process).await {
@@ -365,20 +364,18 @@ impl Disaster {
         let mut is_known = false;
         while is_ready && !is_known && world.now() < until {
             let number = world.now().as_millis() as u64;
-            let half = world
-                .record()
-                .observer
-                .model()
-                .shards
-                .descriptors()
-                .into_iter()
-                .find(|shard| shard.range.contains(KEYS[1].as_bytes()));
+            let half =
+                world.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(KEYS[1].as_bytes()));
             let explain = Call::get(format!("/explain?shard={}", half.map_or(0, |half| half.id.0)));
             is_known = explain.to_any(&world, number).await.status() == Some(200);
             world.sleep(GLANCE * 5).await;
         }
+        // The pick has chosen the lost nodes by its remainders.
+        if is_known && pick >= PICKS / 4 {
+            self.rescue_first_half(lost, behind, pick >= PICKS * 5 / 8).await;
+        }
         let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard)).then_some(());
-        if !is_known || self.look_for(until + GLANCE * 10, is_moment).await.is_none() {
+        if !is_known || self.look_for(until.max(world.now()) + GLANCE * 10, is_moment).await.is_none() {
             world.restart(behind);
             return false;
         }
@@ -394,12 +391,35 @@ impl Disaster {
         true
     }
 
+    /// Moves the first half of the witness to other nodes, if there are enough, so that it keeps its majority. The node
+    /// that is `behind` then has the last rows of the second half in a replica that skips a split, or that `is_removed`.
+    async fn rescue_first_half(&self, lost: &[usize], behind: usize, is_removed: bool) {
+        let (world, until) = (&self.world, self.world.now() + PATIENCE);
+        world.agenda().clients_wait_until = until + PATIENCE;
+        let leaving = if is_removed { [behind, lost[0]] } else { [lost[0], lost[1]] };
+        while world.now() < until {
+            let first = world.model().shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned();
+            let Some((id, voters)) = first.map(|first| (first.id, self.voters(&first))) else { return };
+            let Some(&old) = leaving.iter().find(|node| voters.contains(node)) else { return };
+            let is_spare = |node: &usize| !voters.contains(node) && !lost.contains(node) && *node != behind;
+            let (command, node) = match (0..self.stores.len()).find(is_spare) {
+                _ if voters.len() > world.knobs().replicas => ("remove-replica", old),
+                Some(spare) => ("add-replica", spare),
+                None => return,
+            };
+            world.intend(|intents| intents.may_shrink.insert(id));
+            let order = json!({ "command": command, "shard": id.0, "store": self.stores[node] });
+            Call::post("/operators", order).to(world, lost[0]).await;
+            world.sleep(GLANCE * 5).await;
+        }
+    }
+
     /// The shards of the witness's second half, which may have split again, of which no node that is left has a
     /// replica, if the first half may take the replica of the node that is `behind` before anyone knows of the loss. It
     /// does so with a snapshot if it keeps its majority, or by telling that node of its removal. An older build then
     /// drops the rows too.
     fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
-        let mut shards = self.world.record().observer.model().shards.descriptors();
+        let mut shards = self.world.model().shards.descriptors();
         let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {
             return Vec::new();
         };
@@ -407,7 +427,7 @@ impl Disaster {
         let has_majority = 2 * voters.iter().copied().filter(is_left).count() > voters.len();
         let tells_removal = !voters.contains(&behind) && voters.iter().any(is_left);
         let has_replica = |shard: &Shard| {
-            (0..self.stores.len()).filter(is_left).any(|node| self.world.truth().progress.has_data(node, shard.id))
+            (0..self.stores.len()).filter(is_left).any(|node| self.world.model().progress.has_data(node, shard.id))
         };
         shards.retain(|shard| is_witness(shard) && shard.range.start > first.range.start && !has_replica(shard));
         if has_majority || tells_removal { shards } else { Vec::new() }
@@ -417,13 +437,19 @@ impl Disaster {
     fn destroy(&mut self, lost: &[usize]) {
         self.lost_stores.extend(lost.iter().map(|node| self.stores[*node]));
         let world = &self.world;
+        let (nodes, copies) = self.old_folders.get_or_insert_with(|| (Vec::new(), world.fork(0)));
+        if !nodes.is_empty() {
+            // The folders that were lost before have forgotten what they promised since.
+            copies.intend(|intents| intents.past = Past::Forked);
+        }
+        nodes.extend(lost);
         for node in lost {
             assert!(world.end(*node, KillKind::Power), "node{node} was up");
-            self.old_folders.push((*node, world.disk(*node).image()));
+            copies.give_folder(*node, &world.disk(*node).image(), true);
             world.replace_folder(*node);
             world.keep_away(*node);
         }
-        let mut shards = world.record().observer.model().shards.descriptors();
+        let mut shards = world.model().shards.descriptors();
         shards.retain(|shard| self.voters(shard).iter().all(|node| lost.contains(node)));
         shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
     }
@@ -441,7 +467,7 @@ impl Disaster {
         if may_start_at_once {
             administrator.start_lost(procedure);
         }
-        let members = world.truth().member_replicas.clone();
+        let members = world.model().member_replicas.clone();
         administrator.reach_prophet(procedure).await;
         if let Some(left) = left {
             world.record().count("majorities of Prophet lost", 1);
@@ -469,19 +495,19 @@ impl Disaster {
     /// and so have another replica than `before`.
     fn excuse_dropped(&self, left: &[usize], before: &BTreeMap<usize, ReplicaId>) {
         let survivor = self.world.resolve(Target::ProphetLeader);
-        let mut truth = self.world.truth();
-        for node in left.iter().filter(|node| Some(**node) != survivor) {
-            if before.get(node) == truth.member_replicas.get(node) {
-                truth.members.remove(node);
-                truth.dropped_members.insert(*node);
-            }
+        let after = self.world.model().member_replicas.clone();
+        for node in left.iter().filter(|node| Some(**node) != survivor && before.get(node) == after.get(node)) {
+            self.world.intend(|intents| {
+                intents.members.remove(node);
+                intents.dropped_members.insert(*node);
+            });
         }
     }
 
     /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.
     fn keep_survivor_away(&self, lost: &[usize], renewed: Option<usize>) -> Option<usize> {
-        let (world, members) = (&self.world, self.world.truth().members.clone());
-        let shards = world.record().observer.model().shards.descriptors();
+        let (world, members) = (&self.world, self.world.model().intents.members.clone());
+        let shards = world.model().shards.descriptors();
         let mut voters = shards.iter().filter(|shard| is_witness(shard)).flat_map(|shard| self.voters(shard));
         let node = voters.find(|node| !lost.contains(node) && !members.contains(node) && Some(*node) != renewed)?;
         if self.may_lose_half || !world.end(node, KillKind::Process) {
@@ -495,7 +521,7 @@ impl Disaster {
     /// The preview must be there, and be right about Prophet. Returns the members that are left, if they are too few.
     fn judge_announcement(&self, preview: Option<&Preview>, lost: &[usize]) -> Option<Vec<usize>> {
         let world = &self.world;
-        let members = world.truth().members.clone();
+        let members = world.model().intents.members.clone();
         let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
         let has_majority = 2 * left.len() > members.len();
         match preview {
@@ -567,7 +593,7 @@ fn set_aside(world: &World, node: usize, files: &Image) {
         mount.rename(&folder.join(&name), &folder.join(format!("damaged-1.{name}"))).expect("it has no faults");
     }
     mount.sync_dir(folder).expect("it has no faults");
-    world.truth().has_files_aside = Some(node);
+    world.intend(|intents| intents.damage.files_aside = Some(node));
     disk.fence();
 }
 

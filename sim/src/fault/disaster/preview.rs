@@ -28,7 +28,7 @@ pub(super) struct Before {
 
 impl Before {
     pub fn now(world: &World) -> Before {
-        Before { at: world.now(), shards: world.record().observer.model().shards.descriptors() }
+        Before { at: world.now(), shards: world.model().shards.descriptors() }
     }
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Preview {
 impl Preview {
     /// The `answer` has just come.
     pub fn new(world: &World, Before { at, mut shards }: Before, answer: Value, lost: &[u64]) -> Preview {
-        let after = world.record().observer.model().shards.descriptors();
+        let after = world.model().shards.descriptors();
         shards.retain(|shard| after.contains(shard));
         Preview { answer, asked_at: at, lost: lost.to_vec(), shards }
     }
@@ -97,8 +97,8 @@ impl Preview {
     /// the replica that the shard went on with, or one of its voters.
     fn has_caught_up(&self, world: &World, shard: &Shard, result: Fate) -> bool {
         let source = source_of(world, shard).filter(|_| result == Fate::OneReplica);
-        let truth = world.truth();
-        let mut since = truth.row_sources.iter().filter(|(at, ..)| *at >= self.asked_at);
+        let model = world.model();
+        let mut since = model.copies.sources.iter().filter(|(at, ..)| *at >= self.asked_at);
         since.any(|(at, node, fact)| match (fact, source) {
             (_, Some((used_at, used))) if *node != used || *at > used_at => false,
             (Fact::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
@@ -114,7 +114,7 @@ impl Preview {
         let next = |Shard { id, epoch, .. }: &Shard| {
             let epochs =
                 [Epoch { conf_ver: epoch.conf_ver + 1, ..*epoch }, Epoch { version: epoch.version + 1, ..*epoch }];
-            epochs.into_iter().find_map(|epoch| world.record().observer.model().shards.reported(*id, epoch).cloned())
+            epochs.into_iter().find_map(|epoch| world.model().shards.reported(*id, epoch).cloned())
         };
         self.fate_by_members(shard) == announced
             && std::iter::successors(next(shard), next).any(|later| self.fate_by_members(&later) == result)
@@ -135,5 +135,5 @@ impl Preview {
 /// The time and the node of the last recovery from a replica with rows of the shard.
 fn source_of(world: &World, shard: &Shard) -> Option<(Duration, usize)> {
     let has_rows = |fact: &Fact| matches!(fact, Fact::Recovers { range, .. } if range.overlaps(&shard.range));
-    world.truth().row_sources.iter().rfind(|(.., fact)| has_rows(fact)).map(|(at, node, _)| (*at, *node))
+    world.model().copies.sources.iter().rfind(|(.., fact)| has_rows(fact)).map(|(at, node, _)| (*at, *node))
 }

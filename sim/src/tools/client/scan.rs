@@ -53,7 +53,8 @@ pub async fn read_group(client: &mut Client<impl Cluster>, group: Clients, until
     Ok(())
 }
 
-async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<(), String> {
+/// Reads the keys that begin with `prefix` through `node`, once.
+pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<(), String> {
     let (asked, asked_at) = (client.cluster.record().keys_asked(prefix), client.cluster.now());
     write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
     let rows = scan(client, prefix, node).await.inspect_err(|_| {

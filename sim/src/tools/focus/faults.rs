@@ -110,7 +110,7 @@ pub(super) fn enable_sites(plan: &mut Plan, names: &[&str]) {
 /// A plan with one fault of the kind `name`, and with the short faults that the cluster can bear beside it.
 pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
     let rng = &mut seeded_rng(knobs.seed, name);
-    let mut fault = kind(name).draw(knobs, rng);
+    let mut fault = Kind::named(name).draw(knobs, rng);
     if let Fault::OldFolder(old) = &mut fault
         && rng.chance(0.5)
     {
@@ -122,7 +122,7 @@ pub(super) fn around(name: &str, situation: &Situation, knobs: &Knobs, length: L
 
 /// The same with `lose-majority`, in one of its ways.
 pub(super) fn disaster(loss: Loss, situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
-    let mut fault = kind("lose-majority").draw(knobs, &mut seeded_rng(knobs.seed, "disaster"));
+    let mut fault = Kind::named("lose-majority").draw(knobs, &mut seeded_rng(knobs.seed, "disaster"));
     if let Fault::LoseMajority(drawn) = &mut fault {
         drawn.loss = loss;
     }
@@ -173,11 +173,9 @@ fn kinds(situation: &Situation, knobs: &Knobs) -> Vec<Kind> {
     let further = (0..FURTHER_KINDS)
         .map(|nth| all[(knobs.seed as usize % all.len() + nth * all.len() / FURTHER_KINDS) % all.len()]);
     let own = situation.families().flat_map(|family| family.faults).chain(&ALWAYS);
-    own.map(|name| kind(name)).filter(fits).chain(further).collect()
-}
-
-fn kind(name: &str) -> Kind {
-    Fault::kinds().into_iter().find(|kind| kind.name == name).expect("situations name faults that exist")
+    // A node that has stood still is behind, and gets requests at once.
+    let own = own.chain((knobs.nodes > 4).then_some(&"pause"));
+    own.map(|name| Kind::named(name)).filter(fits).chain(further).collect()
 }
 
 fn aim(fault: &mut Fault, situation: &Situation, knobs: &Knobs, rng: &mut Rng) {

@@ -1,4 +1,4 @@
-//! Focused runs, the profile `focused`. Each promise has a fixed share of them, and each run is a small cluster that
+//! Focused runs, the profile `focused`. Each promise has a fixed share of them, and each run is a cluster that
 //! begins in one [`Situation`] of its promise, with busy clients and one fault after the other.
 //!
 //! Consecutive seeds take the situations in turn, so any [`cycle`] of seeds has them all. In mixed seeds a new family
@@ -7,12 +7,13 @@
 mod faults;
 mod gaps;
 mod situations;
+mod steering;
 
 use std::time::Duration;
 
 use matrixkv::{probe::Area, types::Rng};
 
-pub use self::{gaps::Gaps, situations::SITUATIONS};
+pub use self::{gaps::Gaps, situations::SITUATIONS, steering::Steering};
 use crate::{
     fault::Loss,
     knobs::{Knobs, LastingFault, Links, Mix, PROPHET_NODES, micros, millis, pick, seeded_rng, thresholds},
@@ -26,6 +27,9 @@ const LOAD_FACTOR: u32 = 5;
 /// The share of the runs with faults at inner calls, and of the storms in which the busy shards are reshaped.
 const WITH_INNER_FAULTS: f64 = 0.85;
 const WITH_RESHAPING: f64 = 0.75;
+
+/// The share of the runs with faults of machines that have the shape of a sharded store.
+const WIDE: f64 = 0.55;
 
 /// The start of a focused run.
 pub struct Situation {
@@ -64,8 +68,8 @@ enum Course {
     Trial(&'static [&'static str]),
     /// A minority fails for good.
     Minority,
-    /// A fault that is never healed.
-    Lasting(fn(u64) -> LastingFault),
+    /// A fault that is never healed. The function gets the seed, and the number of this run among those of its situation.
+    Lasting(fn(u64, u64) -> LastingFault),
     /// No fault. The situation begins in an audit.
     Calm,
 }
@@ -111,7 +115,7 @@ impl Situation {
                 return (knobs, plan);
             }
             Course::Lasting(draw) => {
-                let knobs = Knobs::draw_lasting(seed).enduring(draw(seed));
+                let knobs = Knobs::draw_lasting(seed).enduring(draw(seed, self.turn(seed)));
                 return (knobs.with(Damage { delays_repairs: rng.chance(WITH_INNER_FAULTS) }), empty(4));
             }
             Course::Calm => return (Knobs { last_faults: Vec::new(), ..knobs.for_trial() }, empty(3)),
@@ -128,11 +132,15 @@ impl Situation {
 
     /// The runs of a situation take its `kinds` in turn, since chance would leave one out for many cycles.
     fn in_turn<T: Copy>(&self, kinds: &[T], seed: u64) -> T {
+        kinds[(self.turn(seed) % kinds.len() as u64) as usize]
+    }
+
+    /// How many earlier seeds are of this situation.
+    fn turn(&self, seed: u64) -> u64 {
         let cycle = cycle();
         let before = &cycle[..(seed % cycle.len() as u64) as usize];
         let in_cycle = before.iter().filter(|other| other.name == self.name).count() as u64;
-        let runs = seed / cycle.len() as u64 * u64::from(self.share) + in_cycle;
-        kinds[(runs % kinds.len() as u64) as usize]
+        seed / cycle.len() as u64 * u64::from(self.share) + in_cycle
     }
 
     fn draw_knobs(&self, course: Course, seed: u64, rng: &mut Rng) -> Knobs {
@@ -144,6 +152,10 @@ impl Situation {
             knobs.load_factor = LOAD_FACTOR;
             knobs.set(Restarts { rehearses_restarts: true });
             knobs.set(Merges { reshapes: rng.chance(WITH_RESHAPING) });
+        }
+        let may_be_wide = matches!(course, Course::Storm | Course::Drizzle | Course::Around(_) | Course::Disaster(_));
+        if may_be_wide && rng.chance(WIDE) {
+            widen(&mut knobs, course, rng);
         }
         knobs.starts = vec![Duration::ZERO; knobs.nodes];
         let tiny = self.thresholds.iter().flat_map(|prefix| thresholds::tiny_with_prefix(prefix));
@@ -164,6 +176,24 @@ impl Situation {
 
     fn areas(&self) -> Vec<Area> {
         self.families().flat_map(|family| family.areas).copied().collect()
+    }
+}
+
+/// Gives the cluster more nodes than replicas, many shards and short logs. So clients ask nodes without the replica, and
+/// a node that returns installs snapshots, in many steps, while it is asked.
+fn widen(knobs: &mut Knobs, course: Course, rng: &mut Rng) {
+    knobs.nodes = pick(rng, &[5, 5, 5, 6, 7]);
+    knobs.keys = rng.between(10, 16) as usize;
+    knobs.shards = rng.between(4, 7) as usize;
+    (knobs.compact_threshold, knobs.chunk_bytes) = (pick(rng, &[4, 4, 16]), pick(rng, &[64, 256]));
+    // Idle shards would otherwise take most of the run's time.
+    knobs.quiet_after_ticks = pick(rng, &[2, 10]);
+    knobs.zones = pick(rng, &[0, 0, 2, 3]);
+    // A long fault waits until all replicas are in their places.
+    if matches!(course, Course::Storm | Course::Drizzle) && rng.chance(0.3) {
+        // Prophet avoids a disk above 70 %, and refuses one above 80 %. Three nodes are left for the replicas.
+        let used = (0..knobs.nodes).map(|node| pick(rng, if node < 3 { &[0, 0, 75] } else { &[0, 75, 90] }));
+        knobs.disks_used = used.collect();
     }
 }
 

@@ -13,6 +13,22 @@ use crate::{
     workload::{Backups, Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
 };
 
+/// The situation in which folders come back in this way.
+macro_rules! put_back {
+    ($share:literal, $case:ident, $name:literal) => {
+        Situation {
+            name: $name,
+            share: $share,
+            families: &[],
+            thresholds: &[],
+            sites: &[],
+            knobs: |knobs, _| put_back(knobs, PutBack::$case),
+            course: Calm,
+            audits: &[concat!("folders put back: ", $name)],
+        }
+    };
+}
+
 /// All situations. A test demands that each family is in one, and that each audit counts.
 pub const SITUATIONS: &[Situation] = &[
     // Single keys are linearizable, and a retry is applied once.
@@ -27,7 +43,7 @@ pub const SITUATIONS: &[Situation] = &[
         audits: &["counter done"],
     },
     Situation {
-        name: "snapshots",
+        name: "raft snapshots",
         share: 2,
         families: &["snapshots", "retries"],
         thresholds: &["chunks", "slice", "split", "merge", "page-cache"],
@@ -230,12 +246,12 @@ pub const SITUATIONS: &[Situation] = &[
     },
     Situation {
         name: "lasting damage",
-        share: 2,
+        share: 3,
         families: &[],
         thresholds: &[],
         sites: &[],
         knobs: |_, _| {},
-        course: Lasting(LastingFault::draw_of_disk),
+        course: Lasting(LastingFault::of_disk),
         audits: &["fault lasting"],
     },
     // No procedure of an administrator loses data.
@@ -280,6 +296,16 @@ pub const SITUATIONS: &[Situation] = &[
         audits: &["fault lose-majority"],
     },
     Situation {
+        name: "survivor behind",
+        share: 2,
+        families: &["disasters"],
+        thresholds: &[],
+        sites: &[],
+        knobs: two_spare_nodes,
+        course: Disaster(Loss::Behind),
+        audits: &["majorities lost: behind"],
+    },
+    Situation {
         name: "Prophet behind",
         share: 1,
         families: &["disasters"],
@@ -299,16 +325,15 @@ pub const SITUATIONS: &[Situation] = &[
         course: Around(&["new-ports"]),
         audits: &["drills"],
     },
-    Situation {
-        name: "folders put back",
-        share: 1,
-        families: &[],
-        thresholds: &[],
-        sites: &[],
-        knobs: put_back,
-        course: Calm,
-        audits: &["faults of side clusters"],
-    },
+    put_back!(1, DrilledCopy, "drilled-copy"),
+    put_back!(1, RecoveredCopy, "recovered-copy"),
+    put_back!(1, OlderCopies, "older-copies"),
+    put_back!(1, QuietCopy, "quiet-copy"),
+    put_back!(1, GivenUpFolders, "given-up-folders"),
+    put_back!(4, Snapshots, "snapshots"),
+    put_back!(1, SnapshotsWithoutKey, "snapshots-without-key"),
+    put_back!(1, LateMount, "late-mount"),
+    put_back!(1, DroppedMember, "dropped-member"),
     Situation {
         name: "upgrades",
         share: 1,
@@ -347,7 +372,7 @@ pub const SITUATIONS: &[Situation] = &[
         thresholds: &[],
         sites: &[],
         knobs: |_, _| {},
-        course: Lasting(LastingFault::draw_slow),
+        course: Lasting(|seed, _| LastingFault::draw_slow(seed)),
         audits: &["fault lasting"],
     },
 ];
@@ -432,6 +457,15 @@ fn one_node_beside_prophet(knobs: &mut Knobs, _: &mut Rng) {
     knobs.has_users = true;
 }
 
-fn put_back(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.set(Copies { has_drill: false, put_back: PutBack::draw(rng) });
+/// A shard can leave the nodes that will be lost.
+fn two_spare_nodes(knobs: &mut Knobs, _: &mut Rng) {
+    (knobs.nodes, knobs.replicas) = (knobs.nodes.max(5), 3);
+    knobs.starts.resize(knobs.nodes, millis(0));
+}
+
+/// The case has a cluster of its own, so the first one has next to nothing to do.
+fn put_back(knobs: &mut Knobs, put_back: PutBack) {
+    (knobs.nodes, knobs.prophet_nodes, knobs.shards, knobs.clients) = (3, 3, 1, 1);
+    knobs.starts.truncate(3);
+    knobs.set(Copies { has_drill: false, put_back });
 }

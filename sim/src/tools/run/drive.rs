@@ -40,19 +40,23 @@ async fn drive(world: &World, plan: &Plan) -> End {
         world.net().keep_old_envelopes();
     }
     start_nodes(world);
+    follow(world, plan).await;
+    world.report_counters();
+    world.abandon().await;
+    End { simulated: world.now() }
+}
+
+/// Takes the workloads through `plan` and its audits, on a cluster whose nodes are started.
+pub(super) async fn follow(world: &World, plan: &Plan) {
     let mut workloads = workload::start(world, plan);
     let is_whole = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     if is_whole && settle(world, plan, &mut workloads).await {
         end(world, plan, &mut workloads).await;
     }
-    if let Some(message) = world.record().observer.checks().election.needless() {
+    if let Some(message) = world.record().observer.needless_election() {
         world.record().violation(Invariant::Converged, world.now(), message);
     }
     diagnosis::note_if_unrecovered(world).await;
-    world.report_counters();
-    drop(workloads);
-    world.abandon().await;
-    End { simulated: world.now() }
 }
 
 /// Whether the healed cluster comes to be whole. In a trial each request must be done from then on.
@@ -95,7 +99,7 @@ async fn settle(world: &World, plan: &Plan, workloads: &mut Running) -> bool {
 
 /// The faults that meet the settled cluster, and the audits of its disks.
 async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
-    world.truth().settled_since = None;
+    world.intend(|intents| intents.settled_since = None);
     if let Some(fault) = world.knobs().lasting_fault {
         // The fault stays, so the nodes need not stop in time, and their files may be damaged.
         return trial::endure(world, fault).await;

@@ -4,6 +4,7 @@ mod course;
 mod drive;
 mod early;
 mod liveness;
+pub(crate) mod second;
 mod settle;
 
 pub(crate) use course::{demand_full_replication, read_all, under_faults};

@@ -23,7 +23,8 @@ const STOPPING_MAX: Duration = Duration::from_secs(10);
 
 /// Whether the healed cluster comes to be sound and fully replicated. Its links lose nothing from then on.
 pub(super) async fn demand_whole(world: &World) -> bool {
-    let is_damaged = world.truth().has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
+    let is_damaged =
+        world.model().intents.damage.has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
     if is_damaged && !verification::demand_sound(world).await || !demand_full_replication(world).await {
         return false;
     }
@@ -33,27 +34,21 @@ pub(super) async fn demand_whole(world: &World) -> bool {
     world.break_connections();
     // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
     sleep(world.knobs().election_timeout() * ELECTIONS).await;
-    world.truth().settled_since = Some(world.now());
+    world.intend(|intents| intents.settled_since = Some(world.now()));
     true
 }
 
 /// No client writes any more, so every replica gets all that any has. A replica that never catches up serves no
 /// request, and would only show when the others are gone.
 pub(super) async fn demand_equal_replicas(world: &World) -> bool {
-    eventually(world, async || world.laggard().map_or(Ok(()), Err)).await
+    eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
 }
 
 /// No node has a request, a reservation or half a snapshot left that it will never finish, and no key is locked.
 pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
     let observer = &world.record().observer;
-    if world.has_stuck_merge() {
-        observer.checks().idle.excuse_merges();
-    }
-    observer.checks().idle.ask(&world.nodes_in(State::Up));
-    eventually(world, async || {
-        observer.checks().idle.leak().or_else(|| observer.model().rows.held()).map_or(Ok(()), Err)
-    })
-    .await
+    observer.ask_for_leaks(&world.nodes_in(State::Up));
+    eventually(world, async || observer.leak().map_or(Ok(()), Err)).await
 }
 
 /// The clients have left, so all memory, places and waiters that the nodes count come back.

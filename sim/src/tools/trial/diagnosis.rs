@@ -111,7 +111,7 @@ pub(crate) async fn shorten_down_time(world: &World) {
     if world.knobs().store_heartbeat < RARE_HEARTBEAT || world.is_incomplete() {
         return;
     }
-    let held_down = || world.record().observer.model().tally.stores_down;
+    let held_down = || world.model().tally.stores_down;
     let before = held_down();
     let change = Configure { key: "max-container-down-time".into(), value: "2s".into(), is_invalid: false };
     change.send(world, world.knobs().seed).await;

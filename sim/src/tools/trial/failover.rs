@@ -85,7 +85,7 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
 /// no leader to miss, and they wait for their time-out.
 async fn wait_for_settled_leaders(world: &World) {
     let changes = || {
-        let tally = world.record().observer.model().tally.clone();
+        let tally = world.model().tally.clone();
         tally.elections + tally.transfers + tally.splits + tally.merge_steps
     };
     for _ in 0..SETTLING_TRIES {
@@ -214,7 +214,7 @@ impl Trial {
         terms.remove(&ShardId::METADATA);
         loop {
             sleep(GLANCE).await;
-            for (shard, leader) in self.world.record().observer.model().leaders() {
+            for (shard, leader) in self.world.model().leaders() {
                 if let Some(term) = terms.get_mut(&shard).filter(|term| **term < leader.term) {
                     *term = leader.term;
                     elections.push(self.world.now() - GLANCE);
@@ -230,8 +230,8 @@ impl Trial {
             // A leader that is seen at the next glance was not there now.
             let waited = self.world.now() - began;
             sleep(GLANCE).await;
-            led.retain(|shard, _| !self.world.record().observer.model().shards.is_absorbed(*shard));
-            for (shard, Leadership { node, term }) in self.world.record().observer.model().leaders() {
+            led.retain(|shard, _| !self.world.model().shards.is_absorbed(*shard));
+            for (shard, Leadership { node, term }) in self.world.model().leaders() {
                 let Some(before) = led.get(&shard) else { continue };
                 let has_successor = node != self.node;
                 let terms = if has_successor { (term - before).min(bounds::TERMS_MAX) } else { bounds::TERMS_MAX };

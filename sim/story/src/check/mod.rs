@@ -1,6 +1,6 @@
 //! The checks that seeds and stories share. The [`Observer`] passes each fact of a node to four parts:
 //!
-//! - [`cluster`] builds a model of the cluster, which all others only query;
+//! - [`cluster`] builds a model of the cluster, which all others only query. Faults add their [`Intents`] to it;
 //! - [`online`] has the checks that judge each fact at once;
 //! - [`Triggers`] wakes the faults that wait for a moment;
 //! - the [`Reporter`] collects violations, and the events that explain them.
@@ -22,11 +22,9 @@ pub mod model;
 mod moment;
 mod observer;
 pub(crate) mod online;
-pub mod progress;
 pub mod reads;
 pub mod register;
 mod report;
-pub mod rivals;
 pub mod serving;
 pub mod settings;
 pub mod watch;
@@ -36,11 +34,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use matrixkv::types::{ReplicaId, ShardId};
 
 pub use self::{
-    cluster::{ClusterModel, Leadership, Tally},
+    cluster::{ClusterModel, Intents, Leadership, Past, Tally},
     coverage::{Feature, Reached},
     moment::{Moment, Triggers},
     observer::Observer,
-    online::borders::BorderCommand,
     report::{Finding, Line, Reporter, Story, Violation},
 };
 pub use crate::invariant::Invariant;

@@ -5,15 +5,18 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::{
+    claim::Claim,
+    types::{Fact, ShardId},
+};
 
 use super::{
-    ClusterModel, Reporter, Story, Triggers, Violation, lock,
+    ClusterModel, Intents, Past, Reporter, Story, Triggers, Violation, lock,
     online::{Checks, Found, Seen},
     reads::Requests,
 };
 
-/// Hears every fact of a run. Cheap to clone; all clones are one.
+/// Hears every fact of one history of a cluster. Cheap to clone; all clones are one.
 ///
 /// The next fact needs the model and the checks. So drop their guards before an `await`, and before a node starts or
 /// stops.
@@ -27,7 +30,12 @@ struct Parts {
     checks: Mutex<Checks>,
     requests: Mutex<Requests>,
     triggers: Triggers,
-    reporter: Reporter,
+    /// The time of the last fact.
+    last_seen: Mutex<Duration>,
+    /// All histories of a run share it.
+    reporter: Arc<Reporter>,
+    /// Whether the history is that of a copy, which runs beside its original. A report has no room for its events.
+    is_copy: bool,
 }
 
 impl Observer {
@@ -36,8 +44,27 @@ impl Observer {
         self.0.model.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The checks of facts.
-    pub fn checks(&self) -> MutexGuard<'_, Checks> {
+    /// An observer for another cluster of the same run, which knows nothing yet.
+    pub fn another(&self) -> Observer {
+        Observer(Arc::new(Parts { reporter: self.0.reporter.clone(), ..Parts::default() }))
+    }
+
+    /// An observer for copies of the folders as they are now. From here on the two histories go their own ways.
+    pub fn fork(&self) -> Observer {
+        let (checks, model) = (Mutex::new(self.checks().clone()), RwLock::new(self.model().clone()));
+        let fork = Parts { model, checks, reporter: self.0.reporter.clone(), is_copy: true, ..Parts::default() };
+        let fork = Observer(Arc::new(fork));
+        fork.set_calm(None);
+        fork.intend(|intents| intents.settled_since = None);
+        fork
+    }
+
+    /// A fault or an administrator says what it does on purpose. No guard of the model may be held.
+    pub fn intend<T>(&self, change: impl FnOnce(&mut Intents) -> T) -> T {
+        change(&mut self.model_mut().intents)
+    }
+
+    fn checks(&self) -> MutexGuard<'_, Checks> {
         lock(&self.0.checks)
     }
 
@@ -60,14 +87,69 @@ impl Observer {
     pub fn fact(&self, node: usize, at: Duration, fact: &Fact) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
-        let before = self.reporter().fact(node, at, fact);
+        if !self.0.is_copy {
+            self.reporter().fact(node, at, fact);
+        }
+        let (before, past) = (std::mem::replace(&mut *lock(&self.0.last_seen), at), model.intents.past);
         if at > before {
-            checks.each(|check| self.report(before, check.time_passes()));
+            checks.judging(past, |check| self.report(before, check.time_passes()));
         }
         self.triggers().fact(node, fact, &model);
-        checks.each(|check| self.report(at, check.fact(Seen { node, at, fact, model: &model })));
+        checks.judging(past, |check| self.report(at, check.fact(Seen { node, at, fact, model: &model })));
         model.fact(node, at, fact);
-        checks.each(|check| self.report(at, check.after_fact(Seen { node, at, fact, model: &model })));
+        checks.judging(past, |check| self.report(at, check.after_fact(Seen { node, at, fact, model: &model })));
+    }
+
+    /// `node` makes `claim` at `at`.
+    pub fn claim(&self, node: usize, at: Duration, claim: &Claim) {
+        let mut checks = self.checks();
+        let mut model = self.model_mut();
+        checks.judging(model.intents.past, |check| self.report(at, check.claim(node, claim, &model)));
+        if let Claim::Served(range) = claim {
+            model.drop_remnants(node, range);
+        }
+    }
+
+    /// The process of `node` has ended.
+    pub fn ended(&self, node: usize, at: Duration) {
+        self.model_mut().ended(node, at);
+    }
+
+    /// The cluster that began with [`Past::Skewed`] is fully replicated, so it has one history from here on.
+    pub fn end_skew(&self) {
+        if self.model().intents.past == Past::Skewed {
+            self.model_mut().end_skew();
+        }
+    }
+
+    /// A replica that is behind another one of its shard, in words.
+    pub fn laggard(&self) -> Option<String> {
+        self.checks().log.laggard(&self.model().shards)
+    }
+
+    /// From now on each of `nodes` has to report once that it has no unfinished work.
+    pub fn ask_for_leaks(&self, nodes: &[usize]) {
+        self.checks().idle.ask(nodes);
+    }
+
+    /// The first of these that has not, or else a key that is still locked, in words.
+    pub fn leak(&self) -> Option<String> {
+        self.checks().idle.leak().or_else(|| self.model().rows.held())
+    }
+
+    /// At the end of a run: an election that no leader asked for.
+    pub fn needless_election(&self) -> Option<String> {
+        self.checks().election.needless()
+    }
+
+    /// Whether a replica that was damaged on purpose has gone out of service for this panic.
+    pub fn explains(&self, panic: &str) -> bool {
+        self.checks().quarantine.explains(panic)
+    }
+
+    /// How many replicas were opened where an earlier one of their shard had been destroyed.
+    pub fn successors(&self) -> usize {
+        self.checks().ranges.successors()
     }
 
     /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it reports which
@@ -115,7 +197,6 @@ impl Observer {
         *self.model_mut() = ClusterModel::default();
         *self.requests() = Requests::default();
         self.triggers().release();
-        self.reporter().release();
     }
 
     fn model_mut(&self) -> RwLockWriteGuard<'_, ClusterModel> {
@@ -124,7 +205,8 @@ impl Observer {
 
     fn report(&self, at: Duration, found: Found) {
         if let Some((invariant, message)) = found {
-            self.reporter().violation(invariant, at, message);
+            let place = if self.0.is_copy { "in a copy of the cluster, " } else { "" };
+            self.reporter().violation(invariant, at, format!("{place}{message}"));
         }
     }
 }

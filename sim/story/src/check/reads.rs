@@ -12,7 +12,7 @@ use matrixkv::types::KeyRange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    ClusterModel, Invariant, Violation,
+    ClusterModel, Invariant, Past, Violation,
     cluster::changes::{Applied, Change, Changes, Content},
 };
 use crate::{history::Outcome, show};
@@ -89,6 +89,7 @@ type Spans = Vec<RangeInclusive<Duration>>;
 
 /// The model, with the changes of each key put into their order once.
 struct Model<'a> {
+    cluster: &'a ClusterModel,
     changes: &'a Changes,
     /// Keys whose changes are lost on purpose.
     unknown: &'a KeyRange,
@@ -115,8 +116,8 @@ impl Requests {
     }
 
     /// The requests that the model cannot explain, by time. The keys of `unknown` are not judged.
-    pub fn judge(&self, ClusterModel { changes, .. }: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
-        let mut model = Model { changes, unknown, ordered: BTreeMap::new() };
+    pub fn judge(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
+        let mut model = Model { cluster, changes: &cluster.changes, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
         for read in &self.reads {
             if let Err(why) = model.judge_read(read) {
@@ -135,7 +136,12 @@ impl Requests {
 
 impl Model<'_> {
     fn of_key(&mut self, key: &Bytes) -> Option<&[Applied]> {
-        if self.unknown.contains(key) || self.changes.was_recovered(key) {
+        let is_known = match self.cluster.intents.past {
+            Past::Known => true,
+            Past::Unknown => self.changes.keys(&KeyRange::of_key(key)).next().is_some(),
+            Past::Skewed | Past::Forked => false,
+        };
+        if !is_known || self.unknown.contains(key) || self.changes.was_recovered(key) {
             return None;
         }
         Some(self.ordered.entry(key.clone()).or_insert_with(|| self.changes.of_key(key)))

@@ -9,7 +9,10 @@ use matrixkv::{
 };
 use serde::Deserialize;
 
-use super::{down, register::Register};
+use super::{
+    down,
+    register::{Fate, Register},
+};
 use crate::show;
 
 /// The kinds of operators that balance the cluster, with the setting that limits each.
@@ -21,6 +24,7 @@ pub const LIMITS: [(&str, &str); 4] = [
 ];
 
 /// The values that each setting may have, without their quotes.
+#[derive(Clone, Default)]
 pub struct Settings(BTreeMap<String, Register<String>>);
 
 /// The settings in the body of `GET /config`, without their quotes.
@@ -55,6 +59,21 @@ impl Settings {
         self.0.get_mut(key.rsplit('.').next()?)
     }
 
+    /// The values that the setting `key` may have had since `at`.
+    pub fn values(&self, key: &str, at: Duration) -> impl Iterator<Item = &String> {
+        self.0.get(key).into_iter().flat_map(move |register| register.since(at))
+    }
+
+    /// A restore or a migration has given the cluster the settings that it has `shown` just `now`.
+    pub fn adopt(&mut self, shown: BTreeMap<String, String>, now: Duration) {
+        for (key, value) in shown {
+            if let Some(register) = self.0.get_mut(&key) {
+                let write = register.begin(value, now);
+                register.end(write, Fate::Done(now));
+            }
+        }
+    }
+
     /// Whether an administrator has tried to change any.
     pub fn were_changed(&self) -> bool {
         self.0.values().any(|register| register.written().count() > 1)
@@ -62,7 +81,7 @@ impl Settings {
 
     /// The numbers that the setting `key` may have had since `at`.
     pub fn numbers(&self, key: &str, at: Duration) -> impl Iterator<Item = u64> {
-        self.0[key].since(at).filter_map(|value| value.parse().ok())
+        self.values(key, at).filter_map(|value| value.parse().ok())
     }
 
     /// Judges the body of `GET /config`, which has every change that was acknowledged by `at`.
@@ -78,10 +97,10 @@ impl Settings {
     pub fn judge_decision(&self, fact: &Fact, at: Duration) -> Option<String> {
         if let Fact::Decision(decision) = fact {
             let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;
-            let is_off = self.numbers(limit, at).all(|limit| limit == 0);
+            let is_off = self.numbers(limit, at).max() == Some(0);
             return is_off.then(|| format!("{limit} is 0, and Prophet decides: {decision}"));
         }
-        let down_times = self.0["max-container-down-time"].since(at).filter_map(|value| parse_duration(value));
+        let down_times = self.values("max-container-down-time", at).filter_map(|value| parse_duration(value));
         down::judge(down_times.min()?, fact)
     }
 }

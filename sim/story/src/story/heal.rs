@@ -31,7 +31,7 @@ impl Cluster {
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
-        observer.checks().idle.ask(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
+        observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
         // Stores that are turned by hand make no calls.
         self.stores().iter().for_each(|id| self.observe(*id, &Fact::Unfinished { part: Part::Calls, counts: vec![] }));
         self.demand(|cluster| cluster.unfinished(&observer));
@@ -95,9 +95,9 @@ impl Cluster {
         let own = self.go_on_with_transactions().or(self.go_on_with_merges()).or(self.go_on_with_watches());
         let open = (1..).zip(&self.requests.all).find(|(_, request)| request.is_open);
         let open = open.map(|(ticket, request)| format!("store {} has not answered request {ticket}", request.store));
-        let open = open.or(own).or_else(|| observer.model().rows.held());
-        open.or_else(|| observer.checks().idle.leak())
-            .or_else(|| observer.checks().log.laggard(&observer.model().shards))
+        open.or(own)
+            .or_else(|| observer.leak())
+            .or_else(|| observer.laggard())
             .or_else(|| observer.model().shards.lingering())
     }
 

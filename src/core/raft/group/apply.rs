@@ -96,20 +96,24 @@ impl<M: Machine> Group<M> {
                     entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
                 );
             }
-            let reply = match format6::wrote(bytes) {
+            let is_format6 = format6::wrote(bytes);
+            let reply = match is_format6 {
                 false => machine.apply(decode(bytes)?, batch)?,
                 true => machine.apply_format6(bytes, batch)?,
             };
             if let Some(range) = machine.take_deleted_range() {
                 out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
             }
-            out.facts.extend(machine.take_changes().filter(|_| self.has_observer).map(|change| Fact::Wrote {
-                shard,
-                replica,
-                index,
-                command,
-                change,
-            }));
+            // The values of format 6 all have one version, so no model could follow their changes.
+            out.facts.extend(
+                machine.take_changes().filter(|_| self.has_observer && !is_format6).map(|change| Fact::Wrote {
+                    shard,
+                    replica,
+                    index,
+                    command,
+                    change,
+                }),
+            );
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);

@@ -43,7 +43,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
         load.insist(load.put(number, VALUE_BYTES)).await?;
     }
     let shard = load.shard_of(first);
-    world.record().observer.checks().members.may_shrink(shard);
+    world.intend(|intents| intents.may_shrink.insert(shard));
     load.insist(Call::post("/operators", json!({ "command": "remove-replica", "shard": shard.0, "store": store })))
         .await?;
     sleep(GRACE).await;
@@ -55,6 +55,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
         sleep(GLANCE).await;
     }
     sleep(FLUSH_TIME).await;
+    world.intend(|intents| intents.damage.arriving = Some(node));
     world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);
     // That look reads only the rows of replicas.
     let is_arriving = verification::damaged_value(world).is_none();

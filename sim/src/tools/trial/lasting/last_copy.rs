@@ -58,7 +58,7 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
         }
         Keeper::Removed => {
             let shard = load.shard_of(number);
-            world.record().observer.checks().members.may_shrink(shard);
+            world.intend(|intents| intents.may_shrink.insert(shard));
             let order = json!({ "command": "remove-replica", "shard": shard.0, "store": store });
             load.insist(Call::post("/operators", order)).await?;
             sleep(GRACE).await;
@@ -166,14 +166,12 @@ async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(),
     let world = &load.world;
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);
     world.kill(node, KillKind::Process).await;
-    assert!(
-        world.record().observer.checks().quarantine.damage(node, load.shard_of(number)),
-        "no other replica is damaged"
-    );
+    let shard = load.shard_of(number);
+    assert!(world.intend(|intents| intents.damage.add_replica(node, shard)), "no other replica is damaged");
     delete_at_rest(world, node, load.key(number)).expect("the disk was sound");
     world.restart(node);
     let is_rebuilt = probe::eventually(world, async || {
-        if !world.record().observer.checks().quarantine.is_damaged() {
+        if world.model().intents.damage.replicas.is_empty() {
             return probe::is_fully_replicated(world).await;
         }
         if let Some(trigger) = &trigger {

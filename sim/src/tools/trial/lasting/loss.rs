@@ -60,9 +60,7 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
 
     let may_be_appended = stalls && append(load, needed).await?;
     // Until here each replica has to find the row that its last change has left.
-    [unread, needed]
-        .iter()
-        .for_each(|number| world.record().observer.checks().keys.lost_value(load.key(*number).as_bytes()));
+    world.intend(|intents| intents.damage.lost_keys.extend([unread, needed].map(|number| load.key(number).into())));
     let is_appended = may_be_appended && has_stopped(load, needed).await?;
     if is_appended {
         resume_stopped_shard(load, needed).await?;

@@ -36,13 +36,13 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
         return world.record().skip("lasting");
     }
-    let leaders = world.record().observer.model().leaders();
+    let leaders = world.model().leaders();
     let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
         return world.record().violation(Invariant::Converged, world.now(), "no shard has a leader".into());
     };
     let (node, load) = (leader.node, Load::new(world, leader.node));
     world.record().fault("lasting", world.now(), Duration::ZERO, &format!("node{node}: {fault}"));
-    let lost_before = world.truth().tapped.wire.lost_leaders();
+    let lost_before = world.lost_leaders();
     let judged = match fault {
         LastingFault::DistantNode { round_trip } => {
             let others = (0..world.knobs().nodes).filter(|other| *other != node);
@@ -81,7 +81,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
     let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. } | LastingFault::LastCopy { .. });
     let is_sound = |other| other != node && !harms_others;
-    let lost = world.truth().tapped.wire.lost_leaders();
+    let lost = world.lost_leaders();
     world.record().count("leaders lost beside a lasting fault", lost.difference(&lost_before).count() as u64);
     let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {
         Some((shard, term, leader)) => Err((

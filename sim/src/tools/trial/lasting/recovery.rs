@@ -85,7 +85,7 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
     }
     let later = format!("{} after all its values were deleted", show::time(HEALS_WITHIN));
     // The administrator has done what the status advises, so no other remedy is tried.
-    if let Some(lag) = wait_for(world, HEALS_WITHIN, || world.laggard()).await {
+    if let Some(lag) = wait_for(world, HEALS_WITHIN, || world.record().observer.laggard()).await {
         return Err((Invariant::Recovery, format!("{later} {lag}")));
     }
     // Below its reserve a store refuses writes.
@@ -98,7 +98,7 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
 
 /// The replica that lags after `limit`, unless the remedy of the status for `node` ends that.
 async fn lag_despite_remedy(load: &Load, node: usize, limit: Duration) -> Option<String> {
-    let laggard = || load.world.laggard();
+    let laggard = || load.world.record().observer.laggard();
     let lag = wait_for(&load.world, limit, laggard).await?;
     let advice = match follow_status(load, node).await {
         Ok(advice) => wait_for(&load.world, HEALS_WITHIN, laggard).await.map(|_| advice)?,

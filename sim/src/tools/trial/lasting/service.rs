@@ -101,8 +101,7 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
     write_keys(load).await?;
     // Prophet may still be evening the leaders out.
     requests_for(load, CALM).await;
-    let leaders =
-        || Vec::from_iter(world.record().observer.model().leaders().into_iter().map(|(shard, by)| (shard, by.node)));
+    let leaders = || Vec::from_iter(world.model().leaders().into_iter().map(|(shard, by)| (shard, by.node)));
     let before = leaders();
     for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
         world.net().set_distance(one, other, round_trip / 2);

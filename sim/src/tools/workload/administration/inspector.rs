@@ -35,7 +35,7 @@ pub async fn inspect(world: World, until: Duration) {
         let up = world.nodes_up();
         if !up.is_empty() {
             let node = pick(&mut rng, &up);
-            let is_calm = world.record().observer.model().is_calm_since(world.now());
+            let is_calm = world.model().is_calm_since(world.now());
             let judged = match rng.below(12) {
                 0 if node < world.knobs().prophet_nodes => views::look_at_member(&world, node, is_calm).await,
                 0..5 => mistakes::make(&world, node, rng.id()).await,
@@ -87,7 +87,7 @@ fn bytes(size: &str) -> Option<u64> {
 /// The first shard whose first page of rows alone is over the capacity.
 async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
     // A page is about a megabyte.
-    let shards = if capacity < 1 << 20 { world.record().observer.model().shards.descriptors() } else { Vec::new() };
+    let shards = if capacity < 1 << 20 { world.model().shards.descriptors() } else { Vec::new() };
     for shard in shards {
         let [Ok(start), Ok(end)] = [&shard.range.start, &shard.range.end].map(|key| str::from_utf8(key)) else {
             continue;
@@ -106,7 +106,7 @@ async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
 
 /// A store that lives and holds replicas is neither given up nor removed, and a shard keeps its last voter.
 async fn refuse_to_lose_data(world: &World, node: usize) {
-    let shards = world.record().observer.model().shards.descriptors();
+    let shards = world.model().shards.descriptors();
     let (shard, store) = (&shards[0], shards[0].peers[0].store.0);
     let mut bodies = vec![
         json!({ "command": "give-up", "store": store }),
@@ -121,7 +121,7 @@ async fn refuse_to_lose_data(world: &World, node: usize) {
     }
     for call in bodies.into_iter().map(|body| Call::post("/operators", body)) {
         let called = call.to(world, node).await;
-        let has_moved = !world.record().observer.model().shards.descriptors().contains(shard);
+        let has_moved = !world.model().shards.descriptors().contains(shard);
         if called.status() != Some(400) && !called.is_undecided() && !has_moved {
             world.misleads(format!("{call} is answered with {called}, beside {}", show::shard(shard)));
         }
@@ -151,7 +151,7 @@ async fn command(world: &World, node: usize, rng: &mut Rng) {
             *id == shard.id && observer.model().terms.winner(*id, leader.term) == Some(peer.replica)
         }),
     };
-    observer.checks().members.may_shrink(shard.id);
+    observer.intend(|intents| intents.may_shrink.insert(shard.id));
     let call = Call::post("/operators", json!({ "command": name, "shard": shard.id.0, "store": store.0 }));
     let called = call.to(world, node).await;
     let until = world.now() + World::SETTLES_WITHIN;

@@ -16,7 +16,7 @@ pub async fn make(world: &World, node: usize, number: u64) -> Result<(), String>
     let began = world.now();
     let called = call.to(world, node).await;
     let has_reason = status < 400 || called.json()["error"].as_str().is_some_and(|why| !why.is_empty());
-    let may_refuse = called.is_undecided() && !world.record().observer.model().is_calm_since(began);
+    let may_refuse = called.is_undecided() && !world.model().is_calm_since(began);
     if called.status() == Some(status) && has_reason || may_refuse {
         return Ok(());
     }
@@ -127,7 +127,7 @@ fn ranges() -> Vec<Call> {
 
 /// Each command of `/operators`, about something that does not exist.
 fn commands(world: &World) -> Vec<Call> {
-    let shards = world.record().observer.model().shards.descriptors();
+    let shards = world.model().shards.descriptors();
     let (shard, store) = shards.first().map_or((UNKNOWN, UNKNOWN), |shard| (shard.id.0, shard.peers[0].store.0));
     let mut bodies = vec![json!({ "command": "remove-member", "member": UNKNOWN })];
     for command in ["transfer-leader", "add-replica", "remove-replica"] {

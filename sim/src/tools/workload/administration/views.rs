@@ -17,7 +17,7 @@ use crate::{
         call::{Call, Called, elements},
         health,
     },
-    knobs::{Knobs, zone},
+    knobs::zone,
     world::World,
 };
 
@@ -100,11 +100,11 @@ impl Look<'_> {
     /// an administrator keeps leaders off its node.
     fn is_prophet_new(&self) -> bool {
         let elected_by = self.began.saturating_sub(2 * self.world.knobs().shard_heartbeat);
-        !self.world.truth().rivals.is_current_since(elected_by)
+        !self.world.model().rivals.is_current_since(elected_by)
     }
 
     fn explain_path(&self) -> String {
-        let shards = self.world.record().observer.model().shards.descriptors();
+        let shards = self.world.model().shards.descriptors();
         let place = (self.began.as_micros() as usize).checked_rem(shards.len());
         format!("/explain?shard={}", place.map_or(1, |place| shards[place].id.0))
     }
@@ -130,7 +130,7 @@ impl Look<'_> {
             ("/prophet", _) => self.prophet(&view),
             ("/operators", _) => self.operators(&view),
             ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
-            ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
+            ("/config", _) => self.world.model().intents.settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
             ("/keyspaces", _) => demand(view["keyspaces"].is_array(), "it has no list"),
             ("/top", _) => top(&view),
@@ -200,17 +200,20 @@ impl Look<'_> {
         demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
         for store in stores {
             let node =
-                (0..knobs.nodes).find(|node| store["name"] == Knobs::host(*node)).ok_or("there is no such node")?;
+                (0..knobs.nodes).find(|node| store["name"] == self.world.name(*node)).ok_or("there is no such node")?;
             let labels =
                 if knobs.zones > 0 { json!([["zone", format!("z{}", zone(node, knobs.zones))]]) } else { json!([]) };
             demand(store["labels"] == labels, &format!("node{node} has the labels {labels}"))?;
-            let is_own = |field: &str| store[field].as_str().is_some_and(|at| at.starts_with(&Knobs::host(node)));
+            let config = self.world.options(node).config;
+            // A node that has just got other ports may not have started with them yet.
+            let host = config.addr_advertise_raft.split(':').next().unwrap_or_default();
+            let is_own = |field: &str| store[field].as_str().is_some_and(|at| at.starts_with(host));
             demand(is_own("raft-address") && is_own("client-address"), &format!("node{node} is elsewhere"))?;
             demand(number(&store["leader-count"])? <= number(&store["shard-count"])?, "a leader is a replica")?;
         }
-        let truth = self.world.truth();
-        let known_by = if view["fresh"] == true { truth.known_by(self.began) } else { Duration::ZERO };
-        truth.removed_stores.iter().filter(|(_, at)| *at <= known_by).try_for_each(|(id, _)| {
+        let model = self.world.model();
+        let known_by = if view["fresh"] == true { model.known_by(self.began) } else { Duration::ZERO };
+        model.intents.removed_stores.iter().filter(|(_, at)| *at <= known_by).try_for_each(|(id, _)| {
             let is_removed = stores.iter().any(|store| store["store-id"] == *id && store["state"] == "removed");
             demand(is_removed, &format!("{} was removed", StoreId(*id)))
         })
@@ -219,7 +222,7 @@ impl Look<'_> {
     fn prophet(&self, view: &Value) -> Judged {
         demand(view["fresh"] == true || !self.is_calm, "Prophet answers in a calm cluster")?;
         let members = self.members(view)?;
-        demand(!self.is_calm || members == self.world.truth().members, "Prophet has other members")?;
+        demand(!self.is_calm || members == self.world.model().intents.members, "Prophet has other members")?;
         let leads = elements(&view["members"]).iter().any(|member| member["id"] == view["leader"]);
         demand(leads || !self.is_calm, "the leader is no member")
     }
@@ -228,14 +231,14 @@ impl Look<'_> {
     fn members(&self, view: &Value) -> Result<BTreeSet<usize>, String> {
         let members = elements(&view["members"]);
         let node =
-            |member: &Value| (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == Knobs::host(*node));
+            |member: &Value| (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == self.world.name(*node));
         let nodes: BTreeSet<_> = members.iter().filter_map(node).collect();
         demand(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
     }
 
     /// A removed member knows no leader, and names the others as it knew them last.
     fn judge_member(&self, path: &str, called: &Called) -> Judged {
-        let (view, members) = (called.json(), self.world.truth().members.clone());
+        let (view, members) = (called.json(), self.world.model().intents.members.clone());
         let is_member = members.contains(&self.node);
         match (path, called.status()) {
             (_, None) => demand(!self.is_calm, "a calm cluster answers"),
@@ -260,13 +263,13 @@ impl Look<'_> {
         let is_running =
             |operator: &OperatorInfo| operator.outcome.is_empty() && (operator.done as usize) < operator.steps.len();
         demand(running.iter().all(is_running) && !recent.iter().any(is_running), "an operator is in the wrong list")?;
-        let truth = self.world.truth();
+        let model = self.world.model();
         LIMITS.iter().try_for_each(|(kind, limit)| {
             let ages: Vec<_> = running.iter().filter(|one| one.kind == *kind).map(|one| one.age_ms).collect();
             let Some(youngest) = ages.iter().min() else { return Ok(()) };
             // Prophet's clock may be slow, or have stood still.
             let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + PATIENCE * 3);
-            let most = truth.settings.numbers(limit, truth.known_by(decided)).max().unwrap_or(u64::MAX);
+            let most = model.intents.settings.numbers(limit, model.known_by(decided)).max().unwrap_or(u64::MAX);
             demand(ages.len() as u64 <= most, &format!("{limit} is {most}"))
         })
     }

@@ -187,8 +187,8 @@ async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) 
 
 /// Whether a try that `began` then may not fail: in a trial, or long after the healing.
 fn must_succeed(world: &World, began: Duration) -> bool {
-    let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.truth().is_settled_since(at));
-    is_overdue || world.record().observer.model().is_calm_since(began)
+    let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.model().is_settled_since(at));
+    is_overdue || world.model().is_calm_since(began)
 }
 
 /// Each key of all workloads is in the chain as it was at some point since the backup `began`.
@@ -312,13 +312,13 @@ fn judge(
     if (0..world.knobs().nodes).any(|node| world.may_have_forgotten(node)) && content.metadata["fresh"] != true {
         return Ok(());
     }
-    let truth = world.truth();
-    let known_by = if content.metadata["fresh"] == true { truth.known_by(began) } else { Duration::ZERO };
+    let model = world.model();
+    let known_by = if content.metadata["fresh"] == true { model.known_by(began) } else { Duration::ZERO };
     if has_user && known_by == began && content.users().is_empty() {
         return Err("has no users".into());
     }
     let settings = content.metadata["settings"].as_object().into_iter().flatten();
     let settings: Vec<Value> = settings.map(|(key, value)| json!({ "key": key, "value": value })).collect();
-    let judged = truth.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
+    let judged = model.intents.settings.judge_shown(&json!({ "settings": settings }).to_string(), known_by);
     judged.map_err(|why| format!("has a wrong setting: {why}"))
 }

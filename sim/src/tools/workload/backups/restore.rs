@@ -1,18 +1,14 @@
-//! The backup of a run is restored into a new cluster with the product's code. That cluster has a network of its own
-//! and no faults, and it lives for some seconds after the first one has stopped.
+//! The backup of a run is restored into a [second cluster](second) with the product's code, without faults.
 
 use std::{path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
-use madsim::{runtime::Handle, time::sleep};
 use matrixkv::{
     backup::{self, Backup, Moments, RestoreOptions, Selection, Tries, back_up, back_up_since, restore},
     client::Client as Program,
-    env::{Disk, Env, Raise},
+    env::{Disk, Env},
     etcd_layer::rows::RESERVED,
     front::hash_digits,
-    node::NodeOptions,
-    types::ClusterVersion,
 };
 use serde_json::{Value, json};
 
@@ -23,10 +19,11 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::login::with_token,
-    env::{KillKind, SimDisk, SimEnv, run_node},
-    knobs::{HTTP_PORT, Knobs, Place, seeded_rng},
-    world::{FIRST_CLIENT, World, annex::Annex, client_machine},
+    cluster::login::{self, with_token},
+    env::SimEnv,
+    knobs::{HTTP_PORT, KeyShape, Knobs, seeded_rng},
+    run::second,
+    world::{FIRST_CLIENT, World, client_machine},
 };
 
 /// The time for the new cluster to start, and to take a key.
@@ -41,116 +38,107 @@ const OWNER: &str = "owner";
 /// The same of one that is added after the restore.
 const KEEPER: &str = "keeper";
 
-/// The network of the new cluster, and its knobs.
-#[derive(Clone)]
-struct Site {
-    knobs: Knobs,
-    annex: Annex,
-}
-
 /// Restores the backup, and reports how the new cluster differs from it.
-pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, mut content }: BackedUp, increments: usize) {
-    let mut rng = seeded_rng(world.knobs().seed, "restore");
-    // With the same seed the new cluster would get the same id.
-    let seed = !world.knobs().seed;
+pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content }: BackedUp, increments: usize) {
+    let mut rng = seeded_rng(first.knobs().seed, "restore");
     // A second node hears of the users later than the first.
-    let nodes = if content.users().is_empty() { 1 } else { 2 };
-    let knobs = Knobs { seed, nodes, prophet_nodes: 1, replicas: 1, shards: 1, ..Knobs::draw_plain(seed) };
+    let nodes = if rng.chance(0.3) { 3 } else { 1 + usize::from(!content.users().is_empty()) };
     let knobs = Knobs {
-        shard_capacity: 64 << 20,
-        requests_max: 64,
+        prophet_nodes: if nodes == 3 { 3 } else { 1 },
+        // The ordinary workloads expect their keys to be missing at first.
+        key_shape: if first.knobs().key_shape == KeyShape::Short { KeyShape::Alike } else { KeyShape::Short },
+        has_users: true,
         short_queues: false,
         request_deadline: PATIENCE / 6,
-        ..knobs
+        links: Knobs::usual().links,
+        ..second::knobs(first.knobs(), nodes)
     };
-    let site = Site { knobs, annex: Annex::new(seed) };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
     content.rows.retain(|key, _| !key.starts_with(RESERVED));
-    let stop = Raise::new();
-    let machines: Vec<_> = (0..nodes).map(|node| site.start(node, longest, &stop)).collect();
-
-    let (client, has_owner) = (site.clone(), rng.chance(0.3));
-    let judging =
-        async move { client.restore(&client.annex.env(FIRST_CLIENT, disk), &content, has_owner, increments).await };
-    match client_machine(0).spawn(judging).await.expect("clients do not die") {
-        Ok(()) => world.record().count("backups restored", 1),
-        Err(why) => world.record().violation(Invariant::Backup, world.now(), why),
-    }
-    for (node, (machine, disk)) in machines.into_iter().enumerate() {
-        site.annex.end(node, machine, &disk, KillKind::Process);
-    }
-    // The destructors of the nodes run meanwhile.
-    sleep(GLANCE).await;
+    let story = async |world: World| {
+        let all = second::all(&world);
+        for &node in &all {
+            // As if the backup had a value at the limit.
+            world.configure(node, move |options| {
+                let limits = &mut options.config.limits;
+                limits.body_bytes_max -= limits.value_bytes_max - longest;
+                limits.value_bytes_max = longest;
+            });
+            world.start(node);
+        }
+        // The backup brings its own settings.
+        world.intend(|intents| intents.voters = 0);
+        let (client, has_owner) = (world.clone(), rng.chance(0.3));
+        let judging =
+            async move { judge(&client.env_with(FIRST_CLIENT, disk), nodes, &content, has_owner, increments).await };
+        if let Err(why) = client_machine(0).spawn(judging).await.expect("clients do not die") {
+            return second::fail(&world, Invariant::Backup, why);
+        }
+        world.record().count("backups restored", 1);
+        if nodes < 3 {
+            return Some(());
+        }
+        second::stop(&world, &all).await?;
+        let unlimited = world.moved(0);
+        all.iter().for_each(|node| unlimited.give_folder(*node, &world.disk(*node).image(), false));
+        second::start(&unlimited, &all);
+        second::exercise(&unlimited, second::ORDINARY, &mut rng).await
+    };
+    second::run(first, "the cluster that is restored from a backup", knobs, story).await;
 }
 
 fn address(node: usize) -> String {
     format!("{}:{HTTP_PORT}", Knobs::host(node))
 }
 
-impl Site {
-    /// Starts a node that takes values of `longest` bytes and no longer ones, as if the backup had one at the limit.
-    fn start(&self, node: usize, longest: usize, stop: &Raise) -> (madsim::task::NodeId, SimDisk) {
-        let mut config = self.knobs.config(node, &Place::simulated);
-        config.limits.body_bytes_max -= config.limits.value_bytes_max - longest;
-        config.limits.value_bytes_max = longest;
-        let options = NodeOptions { config, http_address: address(node), build: ClusterVersion::BUILD };
-        let disk = self.annex.disk(node);
-        let (annex, own, stop) = (self.annex.clone(), disk.clone(), stop.signal());
-        let machine = Handle::current().create_node().name(format!("restored{node}")).build();
-        machine
-            .spawn(async move { run_node(annex.env(node, own), options, stop).await.expect("its disk has no faults") });
-        (machine.id(), disk)
+async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
+    let (first, last) = (address(0), address(nodes - 1));
+    let deadline = env.now() + PATIENCE;
+    for node in [&first, &last] {
+        while ask(env, node, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
+            env.sleep(GLANCE).await;
+        }
+    }
+    let owner = [format!("{OWNER}@{first}")];
+    if has_owner {
+        ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
     }
 
-    async fn restore(&self, env: &SimEnv, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
-        let (first, last) = (address(0), address(self.knobs.nodes - 1));
-        let deadline = env.now() + PATIENCE;
-        for node in [&first, &last] {
-            while ask(env, node, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
-                env.sleep(GLANCE).await;
-            }
+    let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
+    backup.verify()?;
+    let tries = Tries { in_flight: 8, give_up: PATIENCE };
+    if !has_owner && !saved.users().is_empty() {
+        let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, tries, || {}).await;
+        if !refusal.is_err_and(|why| why.contains("open to every client")) {
+            return Err("keys of a protected cluster are restored into an open one".into());
         }
-        let owner = [format!("{OWNER}@{first}")];
-        if has_owner {
-            ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
-        }
+    }
+    let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
+    let restoring = pin!(restore(env, &owner, &backup, options, || {}));
+    let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
+        Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
+        Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
+    };
+    if let Some(why) = restored.refused.iter().chain(&restored.sums.refused).next() {
+        return Err(format!("the restore fails: {why}"));
+    }
 
-        let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
-        backup.verify()?;
-        let tries = Tries { in_flight: 8, give_up: PATIENCE };
-        if !has_owner && !saved.users().is_empty() {
-            let refusal = Selection::prefix(BACKUP_PREFIX).restore(env, &owner, &backup, false, tries, || {}).await;
-            if !refusal.is_err_and(|why| why.contains("open to every client")) {
-                return Err("keys of a protected cluster are restored into an open one".into());
-            }
-        }
-        let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
-        let restoring = pin!(restore(env, &owner, &backup, options, || {}));
-        let restored = match select(restoring, pin!(stranger_reads(env, &last, saved))).await {
-            Either::Left((restored, _)) => restored.map_err(|why| format!("the restore fails: {why}"))?,
-            Either::Right(_) => return Err("a stranger reads keys of a protected cluster during the restore".into()),
-        };
-        if let Some(why) = restored.refused.iter().chain(&restored.sums.refused).next() {
-            return Err(format!("the restore fails: {why}"));
-        }
-
-        // The clients of the first cluster go on with their token.
-        let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
-        let mut found =
-            read(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
-        let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
-        if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
-            return Err("the restore has removed a user of the new cluster".into());
-        }
-        saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
-        undo::demand_undo(env, &reader, &backup, saved, began).await?;
-        let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
-        demand_refusal(env, &reader, &backup).await?;
-        match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
-            Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
-            _ => Ok(()),
-        }
+    // The clients of the first cluster go on with their token.
+    let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
+    let mut found = read(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
+    let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
+    if users.extract_if(.., |user| user["name"] == OWNER).count() != usize::from(has_owner) {
+        return Err("the restore has removed a user of the new cluster".into());
+    }
+    saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
+    undo::demand_undo(env, &reader, &backup, saved, began).await?;
+    let reader = restore_in_use(env, &reader, &backup, saved, tries).await?;
+    demand_refusal(env, &reader, &backup).await?;
+    ask(env, &reader, "POST", "/users", &login::put_user()).await?;
+    match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
+        Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
+        _ => Ok(()),
     }
 }
 

@@ -91,8 +91,7 @@ async fn run(world: World, plan: Plan) {
         }
         let wrong = join_all(tasks.iter_mut().map(|task| task.calls(&world, &client, plan.end_at))).await;
         // A recovery may undo writes, and a clock that jumps ends the time for which a shard remembers a session.
-        if world.record().observer.model().shards.recovered() > 0 || !clocks.gain(Duration::ZERO, world.now()).is_zero()
-        {
+        if world.model().shards.recovered() > 0 || !clocks.gain(Duration::ZERO, world.now()).is_zero() {
             return;
         }
         for why in wrong.into_iter().filter_map(Result::err) {

@@ -3,48 +3,58 @@
 
 use std::time::Duration;
 
-use madsim::time::sleep;
 use matrixkv::types::Rng;
 
-use super::side::{Judged, MEMORY_SAVED, SideCluster, Trust, administrator, audit, client, nemesis, shuffled};
-use crate::knobs::{millis, pick};
+use super::{
+    folders::{self, MEMORY_SAVED, shuffled},
+    marks::Marks,
+};
+use crate::{
+    cluster::Cluster,
+    env::KillKind,
+    knobs::millis,
+    run::second::{self, all, eventually, has_running_members},
+    world::{State, World},
+};
 
 /// A member starts before its volume is mounted, and is then restarted with it.
-pub async fn late_mount(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let members = cluster.members();
-    let node = pick(rng, &members);
-    cluster.stop(&[node]).await?;
-    let own = cluster.snapshot(node);
-    cluster.start_empty(&[node]).await;
+pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let node = rng.below(world.knobs().prophet_nodes as u64) as usize;
+    second::stop(world, &[node]).await?;
+    let own = world.disk(node).image();
+    folders::start_empty(world, &[node]).await;
     if rng.chance(0.6) {
-        cluster.eventually(async || audit::are_the_voters(cluster, &members).await).await?;
+        eventually(world, async || has_running_members(world).await).await?;
     } else {
-        sleep(rng.duration(Duration::ZERO, millis(5000))).await;
+        world.sleep(rng.duration(Duration::ZERO, millis(5000))).await;
     }
-    cluster.stop(&[node]).await?;
+    second::stop(world, &[node]).await?;
+    world.record().observer.lost_folder(node);
     // Prophet removes the old store once the new one has taken all its replicas.
-    cluster.put_back(node, &own, Trust::Stale);
-    cluster.start(&[node]);
-    nemesis::harm(cluster, &[node], 2, rng.fork()).await;
-    client::during(cluster, rng.fork(), sleep(MEMORY_SAVED)).await;
-    if cluster.runs(node) {
-        cluster.set_trust(node, Trust::Sound);
-        cluster.count("members that returned after a late mount");
+    world.give_folder(node, &own, true);
+    world.restart(node);
+    folders::harm(world, 2, rng.fork()).await;
+    marks.during(world, &all(world), rng.fork(), world.sleep(MEMORY_SAVED)).await;
+    if world.state(node) == State::Up {
+        world.expect_refusal(node, false);
+        world.record().count("members that returned after a late mount", 1);
     } else {
-        cluster.start_empty(&[node]).await;
+        folders::start_empty(world, &[node]).await;
     }
-    audit::demand_one_history(cluster, rng).await
+    Some(())
 }
 
 /// Three of five members are lost. One of the other two goes on alone, and the second must join it.
-pub async fn dropped(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let nodes = shuffled(cluster.nodes(), rng);
+pub async fn dropped(world: &World, rng: &mut Rng) -> Option<()> {
+    let nodes = shuffled(all(world), rng);
     let (survivors, lost) = nodes.split_at(2);
-    let stores = administrator::stores_of(cluster, lost).await?;
-    cluster.lose_power(lost).await;
-    administrator::recover(cluster, survivors[0], lost, &stores).await?;
-    nemesis::harm(cluster, survivors, 2, rng.fork()).await;
-    cluster.eventually(async || audit::are_the_voters(cluster, survivors).await).await?;
-    cluster.start_empty(lost).await;
-    audit::demand_one_history(cluster, rng).await
+    let stores = folders::stores_of(world, lost).await?;
+    second::kill(world, lost, KillKind::Power).await;
+    lost.iter().for_each(|node| world.keep_away(*node));
+    world.intend(|intents| intents.members = survivors.iter().copied().collect());
+    folders::recover(world, lost, stores).await?;
+    folders::harm(world, 2, rng.fork()).await;
+    eventually(world, async || has_running_members(world).await).await?;
+    folders::start_empty(world, lost).await;
+    Some(())
 }

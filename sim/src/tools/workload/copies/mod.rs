@@ -1,12 +1,12 @@
 //! Copies of data folders. In a [drill] they run beside the cluster of the run, and never call it.
 //!
-//! A copy that is put back makes history go back or fork, which the checks of the run cannot follow. So that happens to
-//! a [side cluster](side) with a judge of its own, after the first cluster has stopped.
+//! Copies are put back in a [second cluster](second), since a plan can neither let history go back nor demand an exit.
 
 mod drill;
+mod folders;
+mod marks;
 mod members;
 mod old_copies;
-mod side;
 mod snapshots;
 
 use std::time::Duration;
@@ -17,19 +17,21 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use self::side::{Judged, SideCluster};
+use self::marks::Marks;
 use super::{
     family::{Family, Workload},
     phases::{Phase, Phases},
 };
 use crate::{
-    knobs::{KeyShape, Knobs, LONG_DOWN_TIME, PROPHET_NODES, pick, seeded_rng},
+    knobs::{Clients, Knobs, LONG_DOWN_TIME, PROPHET_NODES, millis, pick, seeded_rng},
     plan::Plan,
+    run::second,
+    workload::Transactions,
     world::World,
 };
 
-/// The share of the seeds that have a side cluster.
-const WITH_SIDE_CLUSTER: f64 = 0.2;
+/// The share of the seeds that put folders back.
+const PUTTING_BACK: f64 = 0.2;
 
 /// The knobs of copies.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -38,16 +40,16 @@ pub struct Copies {
     /// Whether copies of all disks are started at new addresses, beside the cluster. There is no drill after a
     /// fault that takes a voter away.
     pub has_drill: bool,
-    /// Which data folders come back in a side cluster, at the end of a run without a lasting fault.
+    /// Which data folders come back in a second cluster, at the end of a run without a lasting fault.
     pub put_back: PutBack,
 }
 
-/// What happens to the side cluster.
+/// What happens to the second cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum PutBack {
-    /// The run has no side cluster.
+    /// The run has no second cluster.
     #[default]
     Nothing,
     /// A copy that has run in a drill replaces its node.
@@ -83,7 +85,7 @@ impl Workload for Copies {
     }];
 
     fn draw(rng: &mut Rng) -> Self {
-        let put_back = if rng.chance(WITH_SIDE_CLUSTER) { PutBack::draw(rng) } else { PutBack::Nothing };
+        let put_back = if rng.chance(PUTTING_BACK) { PutBack::draw(rng) } else { PutBack::Nothing };
         Copies { has_drill: false, put_back }
     }
 
@@ -103,19 +105,18 @@ impl Workload for Copies {
             return;
         }
         phases.wait_for(Phase::Stopped).await;
-        if world.record().observer.reporter().is_violated() {
-            return;
+        let mut rng = seeded_rng(world.knobs().seed, "folders put back");
+        let knobs = self.put_back.knobs(world.knobs(), &mut rng);
+        let story = async |world| self.put_back.happen(world, &mut rng).await;
+        if second::run(&world, "the cluster whose folders are put back", knobs, story).await {
+            world.record().count(&format!("folders put back: {}", self.put_back), 1);
         }
-        let mut rng = seeded_rng(world.knobs().seed, "side cluster");
-        let cluster = SideCluster::new(&world, self.put_back.knobs(world.knobs(), &mut rng));
-        cluster.run(self.put_back.happen(&cluster, &mut rng)).await;
-        world.record().count(&format!("folders put back: {}", self.put_back), 1);
     }
 }
 
 impl PutBack {
     /// Snapshots of all nodes get most seeds, since their outcome depends most on timing.
-    pub(crate) fn draw(rng: &mut Rng) -> PutBack {
+    fn draw(rng: &mut Rng) -> PutBack {
         use PutBack::*;
         match rng.below(20) {
             0..8 => Snapshots,
@@ -127,30 +128,21 @@ impl PutBack {
         }
     }
 
-    /// The side cluster has the timers, logs and disks of the `first` one, and a size of its own.
     fn knobs(self, first: &Knobs, rng: &mut Rng) -> Knobs {
         let nodes = match self {
             PutBack::QuietCopy | PutBack::GivenUpFolders => 3,
             PutBack::DroppedMember => 5,
             _ => rng.between(3, 5) as usize,
         };
-        let usual = Knobs::usual();
         let mut knobs = Knobs {
-            nodes,
             prophet_nodes: pick(rng, &[PROPHET_NODES, PROPHET_NODES, nodes]),
-            replicas: 3,
-            joiners_replicas: None,
-            shards: rng.between(1, 4) as usize,
-            keys: 8,
-            key_shape: KeyShape::Short,
-            shard_capacity: usual.shard_capacity,
-            split_load: 0,
-            disk_stall_max: usual.disk_stall_max,
-            workloads: usual.workloads,
             etcd_clients: usize::from(self == PutBack::Snapshots && rng.chance(0.3)),
-            old_builds: false,
-            ..first.clone()
+            ..second::knobs(first, nodes)
         };
+        knobs.workloads.insert(pick(rng, &[Clients::Counter, Clients::Leases, Clients::Set]));
+        if rng.chance(0.3) {
+            Transactions::add_to(&mut knobs, millis(500));
+        }
         if self == PutBack::DroppedMember {
             // Each survivor has every write, so the recovery may lose none.
             knobs.replicas = nodes;
@@ -161,22 +153,27 @@ impl PutBack {
             knobs.peer_down_time = LONG_DOWN_TIME;
             knobs.store_down_time = LONG_DOWN_TIME;
         }
-        knobs
+        knobs.with_enough_time()
     }
 
-    async fn happen(self, cluster: &SideCluster, rng: &mut Rng) -> Judged {
-        cluster.found(rng).await?;
+    async fn happen(self, mut world: World, rng: &mut Rng) -> Option<()> {
+        let marks = &Marks::default();
+        folders::found(&world, marks, rng).await?;
         match self {
-            PutBack::Nothing => Ok(()),
-            PutBack::DrilledCopy => old_copies::drilled(cluster, rng).await,
-            PutBack::RecoveredCopy => old_copies::recovered(cluster, rng).await,
-            PutBack::OlderCopies => old_copies::from_before_restarts(cluster, rng).await,
-            PutBack::QuietCopy => old_copies::in_quiet_cluster(cluster, rng).await,
-            PutBack::GivenUpFolders => old_copies::given_up(cluster, rng).await,
-            PutBack::Snapshots => snapshots::with_key(cluster, rng).await,
-            PutBack::SnapshotsWithoutKey => snapshots::without_key(cluster, rng).await,
-            PutBack::LateMount => members::late_mount(cluster, rng).await,
-            PutBack::DroppedMember => members::dropped(cluster, rng).await,
+            PutBack::Nothing => {}
+            PutBack::DrilledCopy => old_copies::drilled(&world, marks, rng).await?,
+            PutBack::RecoveredCopy => old_copies::recovered(&world, marks, rng).await?,
+            PutBack::OlderCopies => old_copies::from_before_restarts(&world, marks, rng).await?,
+            PutBack::QuietCopy => old_copies::in_quiet_cluster(&world, marks, rng).await?,
+            PutBack::GivenUpFolders => old_copies::given_up(&world, marks, rng).await?,
+            PutBack::Snapshots => world = snapshots::with_key(world, marks, rng).await?,
+            // Nodes may have exited for good, so no ordinary run follows.
+            PutBack::SnapshotsWithoutKey => return snapshots::without_key(&world, marks, rng).await,
+            PutBack::LateMount => members::late_mount(&world, marks, rng).await?,
+            PutBack::DroppedMember => members::dropped(&world, rng).await?,
         }
+        second::demand_whole(&world).await?;
+        marks.read_all(&world).await?;
+        second::exercise(&world, second::ORDINARY, rng).await
     }
 }

@@ -4,142 +4,170 @@
 //! Admission promises that only where each sound node has heard the original since the copy was made, and has saved it.
 //! So each case waits for that.
 
-use madsim::time::sleep;
 use matrixkv::types::Rng;
 
-use super::side::{
-    Judged, MEMORY_SAVED, SideCluster, Trust, administrator, audit, client, in_drill, nemesis, shuffled,
+use super::{
+    drill::FIRST_COPY,
+    folders::{self, MEMORY_SAVED, others, shuffled},
+    marks::Marks,
 };
-use crate::knobs::{millis, pick};
+use crate::{
+    cluster::Cluster,
+    env::{Image, KillKind},
+    knobs::{millis, pick},
+    run::second::{self, all, demand_exit, start, stop},
+    world::World,
+};
 
 const KNOWN_AS_OLD: &str = "a node beside it knows that its folder is an old copy";
 
 /// Copies of all folders run in a drill, and one of them then replaces its node.
-pub async fn drilled(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let nodes = cluster.nodes();
-    let copies = Vec::from_iter(nodes.iter().copied().map(in_drill));
-    copy_for_drill(cluster, &nodes).await?;
+pub async fn drilled(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let nodes = all(world);
+    let drill = copy_for_drill(world, &nodes).await?;
     // After a second start the copies have higher incarnations than their originals.
-    for _ in 0..rng.between(1, 2) {
-        cluster.start(&copies);
-        sleep(MEMORY_SAVED).await;
-        cluster.stop(&copies).await?;
+    if rng.chance(0.5) {
+        start(&drill, &nodes);
+        world.sleep(MEMORY_SAVED).await;
+        stop(&drill, &nodes).await?;
     }
-    replace_from_drill(cluster, pick(rng, &nodes), Trust::Stale, rng).await
+    start(&drill, &nodes);
+    // A fault of links would cut the originals.
+    second::exercise(&drill, &["kill-leader", "pause", "power-loss"], rng).await?;
+    replace_from_drill(world, &drill, pick(rng, &nodes), &nodes, marks, rng).await
 }
 
 /// The copy of one folder gives all other nodes up in a drill, and then replaces its node.
-pub async fn recovered(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let node = pick(rng, &cluster.members());
-    let others = cluster.others(&[node]);
-    let stores = administrator::stores_of(cluster, &others).await?;
-    copy_for_drill(cluster, &[node]).await?;
-    cluster.start(&[in_drill(node)]);
-    administrator::recover(cluster, in_drill(node), &others, &stores).await?;
-    sleep(MEMORY_SAVED).await;
-    cluster.stop(&[in_drill(node)]).await?;
-    replace_from_drill(cluster, node, Trust::Rival, rng).await
+pub async fn recovered(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let node = rng.below(world.knobs().prophet_nodes as u64) as usize;
+    let others = others(world, &[node]);
+    let stores = folders::stores_of(world, &others).await?;
+    let drill = copy_for_drill(world, &[node]).await?;
+    drill.start(node);
+    folders::recover(&drill, &others, stores).await?;
+    world.sleep(MEMORY_SAVED).await;
+    stop(&drill, &[node]).await?;
+    // The copy has a majority of its own, which no rule can keep from serving. So no client asks it.
+    replace_from_drill(world, &drill, node, &others, marks, rng).await
 }
 
-async fn copy_for_drill(cluster: &SideCluster, nodes: &[usize]) -> Judged {
-    cluster.stop(&cluster.nodes()).await?;
-    for &node in nodes {
-        cluster.put_back(in_drill(node), &cluster.snapshot(node), Trust::Sound);
-    }
-    cluster.start(&cluster.nodes());
-    audit::demand_whole(cluster).await
+async fn copy_for_drill(world: &World, nodes: &[usize]) -> Option<World> {
+    stop(world, &all(world)).await?;
+    let drill = world.fork(FIRST_COPY);
+    nodes.iter().for_each(|node| drill.give_folder(*node, &world.disk(*node).image(), false));
+    start(world, &all(world));
+    second::demand_whole(world).await?;
+    Some(drill)
 }
 
-async fn replace_from_drill(cluster: &SideCluster, node: usize, trust: Trust, rng: &mut Rng) -> Judged {
-    client::write(cluster, 5, rng).await?;
-    cluster.lose_power(&[node]).await;
-    cluster.put_back(node, &cluster.snapshot(in_drill(node)), trust);
-    cluster.start(&[node]);
+async fn replace_from_drill(
+    world: &World,
+    drill: &World,
+    node: usize,
+    asked: &[usize],
+    marks: &Marks,
+    rng: &mut Rng,
+) -> Option<()> {
+    marks.write(world, 5, rng).await?;
+    second::kill(world, &[node], KillKind::Power).await;
+    world.keep_away(node);
+    let copy = drill.moved(0);
+    copy.give_folder(node, &drill.disk(node).image(), true);
+    copy.start(node);
     let clients = rng.fork();
     let beside_copy = async {
         // A sound node that starts beside the copy has only its saved memory against it.
-        nemesis::harm(cluster, &cluster.nodes(), 3, rng.fork()).await;
-        sleep(MEMORY_SAVED).await;
-        client::write(cluster, 3, rng).await
+        folders::harm(world, 3, rng.fork()).await;
+        second::kill(&copy, &[node], KillKind::Power).await;
+        copy.restart(node);
+        world.sleep(MEMORY_SAVED).await;
+        marks.write(world, 3, rng).await
     };
-    client::during(cluster, clients, beside_copy).await?;
-    cluster.start_empty(&[node]).await;
-    audit::demand_one_history(cluster, rng).await
+    marks.during(world, asked, clients, beside_copy).await?;
+    copy.abandon().await;
+    folders::start_empty(world, &[node]).await;
+    Some(())
+}
+
+/// Gives `node` another folder than its last one.
+fn put_back(world: &World, node: usize, image: &Image, is_stale: bool) {
+    world.record().observer.lost_folder(node);
+    world.give_folder(node, image, is_stale);
+    world.disk(node).power_loss();
 }
 
 /// Up to all nodes but one return with copies from before their last restarts. They must exit, and their true folders
 /// must be admitted afterwards.
-pub async fn from_before_restarts(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let mut nodes = shuffled(cluster.nodes(), rng);
+pub async fn from_before_restarts(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let mut nodes = shuffled(all(world), rng);
     nodes.truncate(rng.between(1, nodes.len() as u64 - 1) as usize);
-    let copies = Vec::from_iter(nodes.iter().map(|node| cluster.snapshot(*node)));
+    let images = || Vec::from_iter(nodes.iter().map(|node| world.disk(*node).image()));
+    let copies = images();
     for _ in 0..pick(rng, &[1, 2, 2, 3]) {
-        cluster.stop(&nodes).await?;
-        cluster.start(&nodes);
-        audit::demand_whole(cluster).await?;
+        stop(world, &nodes).await?;
+        start(world, &nodes);
+        second::demand_whole(world).await?;
     }
-    client::write(cluster, 5, rng).await?;
-    sleep(MEMORY_SAVED).await;
-    cluster.stop(&nodes).await?;
-    let originals = Vec::from_iter(nodes.iter().map(|node| cluster.snapshot(*node)));
-    for (node, copy) in nodes.iter().zip(&copies) {
-        cluster.put_back(*node, copy, Trust::Stale);
-    }
+    marks.write(world, 5, rng).await?;
+    world.sleep(MEMORY_SAVED).await;
+    stop(world, &nodes).await?;
+    let originals = images();
+    nodes.iter().zip(&copies).for_each(|(node, copy)| put_back(world, *node, copy, true));
     for _ in 0..2 {
-        cluster.start(&nodes);
-        client::during(cluster, rng.fork(), cluster.demand_exit(&nodes, KNOWN_AS_OLD)).await?;
+        start(world, &nodes);
+        marks.during(world, &all(world), rng.fork(), demand_exit(world, &nodes, KNOWN_AS_OLD)).await?;
     }
-    for (node, original) in nodes.iter().zip(&originals) {
-        cluster.put_back(*node, original, Trust::Sound);
-    }
-    cluster.start(&nodes);
-    audit::demand_one_history(cluster, rng).await
+    nodes.iter().zip(&originals).for_each(|(node, original)| put_back(world, *node, original, false));
+    start(world, &nodes);
+    Some(())
 }
 
 /// After a few writes all three nodes stop gracefully. A copy then starts beside the node that has missed the last
 /// writes, so the two would form a majority without these.
-pub async fn in_quiet_cluster(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let [node, witness, last] = shuffled(cluster.nodes(), rng)[..] else { unreachable!("the case has three nodes") };
-    let copy = cluster.snapshot(node);
-    client::write(cluster, rng.between(3, 20), rng).await?;
-    sleep(rng.duration(MEMORY_SAVED, MEMORY_SAVED * 2)).await;
-    cluster.stop(&[witness]).await?;
-    client::write(cluster, 3, rng).await?;
-    cluster.stop(&[node, last]).await?;
-    cluster.put_back(node, &copy, Trust::Stale);
+pub async fn in_quiet_cluster(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let [node, witness, last] = shuffled(all(world), rng)[..] else { unreachable!("the case has three nodes") };
+    let copy = world.disk(node).image();
+    marks.write(world, rng.between(3, 20), rng).await?;
+    world.sleep(rng.duration(MEMORY_SAVED, MEMORY_SAVED * 2)).await;
+    stop(world, &[witness]).await?;
+    marks.write(world, 3, rng).await?;
+    stop(world, &[node, last]).await?;
+    put_back(world, node, &copy, true);
     for next in shuffled(vec![node, witness], rng) {
-        sleep(millis(pick(rng, &[0, 3000]))).await;
-        cluster.start(&[next]);
+        world.sleep(millis(pick(rng, &[0, 3000]))).await;
+        world.restart(next);
     }
-    client::during(cluster, rng.fork(), cluster.demand_exit(&[node], KNOWN_AS_OLD)).await?;
-    cluster.start(&[last]);
-    cluster.start_empty(&[node]).await;
-    audit::demand_one_history(cluster, rng).await
+    marks.during(world, &all(world), rng.fork(), demand_exit(world, &[node], KNOWN_AS_OLD)).await?;
+    world.restart(last);
+    folders::start_empty(world, &[node]).await;
+    Some(())
 }
 
 /// Two nodes are given up although they have writes that the third lacks, and are refused when they return. The
 /// administrator stops the third and overrules the refusal, which must bring these writes back.
-pub async fn given_up(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let survivor = pick(rng, &cluster.nodes());
-    let lost = cluster.others(&[survivor]);
-    let stores = administrator::stores_of(cluster, &lost).await?;
-    cluster.stop(&[survivor]).await?;
-    client::write(cluster, 3, rng).await?;
-    cluster.kill(&lost).await;
-    cluster.start(&[survivor]);
-    administrator::recover(cluster, survivor, &lost, &stores).await?;
-    sleep(MEMORY_SAVED).await;
-    lost.iter().for_each(|node| cluster.set_trust(*node, Trust::Stale));
-    cluster.start(&lost);
-    cluster.demand_exit(&lost, "a node beside it has given it up").await?;
-    cluster.stop(&[survivor]).await?;
+pub async fn given_up(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    let survivor = pick(rng, &all(world));
+    let lost = others(world, &[survivor]);
+    let stores = folders::stores_of(world, &lost).await?;
+    stop(world, &[survivor]).await?;
+    marks.write(world, 3, rng).await?;
+    second::kill(world, &lost, KillKind::Process).await;
+    let hasty = world.fork(0);
+    hasty.give_folder(survivor, &world.disk(survivor).image(), false);
+    hasty.start(survivor);
+    folders::recover(&hasty, &lost, stores).await?;
+    world.sleep(MEMORY_SAVED).await;
+    lost.iter().for_each(|node| world.expect_refusal(*node, true));
+    start(world, &lost);
+    demand_exit(world, &lost, "a node beside it has given it up").await?;
+    stop(&hasty, &[survivor]).await?;
     for &node in &lost {
         // No node has started more often.
-        cluster.configure(node, |config| config.disown_incarnation = 9);
-        cluster.set_trust(node, Trust::Sound);
+        world.configure(node, |options| options.config.disown_incarnation = 9);
+        world.expect_refusal(node, false);
     }
-    cluster.start(&lost);
-    client::demand_all(cluster).await?;
-    cluster.start_empty(&[survivor]).await;
-    audit::demand_one_history(cluster, rng).await
+    start(world, &lost);
+    marks.read_all(world).await?;
+    folders::start_empty(world, &[survivor]).await;
+    Some(())
 }

@@ -84,8 +84,8 @@ impl Workload for Damage {
         let marked = || world.nodes_up().into_iter().find(|node| world.disk(*node).has_file(DAMAGE_MARK));
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
         probe::eventually(&world, async || has_no_mark()).await;
-        let Some(node) = world.truth().has_files_aside else { return };
-        if world.record().observer.model().shards.iter().any(|shard| shard.epoch.losses() > 0) {
+        let Some(node) = world.model().intents.damage.files_aside else { return };
+        if world.model().shards.iter().any(|shard| shard.epoch.losses() > 0) {
             world.sleep(TIME_TO_REMOVE).await;
             if world.disk(node).content("damaged-1.store.redb").is_none() {
                 let why =

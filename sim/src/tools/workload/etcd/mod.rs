@@ -152,7 +152,7 @@ fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
 
 /// A recovery from a lost majority may undo the writes of some shards of a keyspace.
 fn may_be_torn(world: &World) -> bool {
-    world.record().observer.model().shards.recovered() > 0
+    world.model().shards.recovered() > 0
 }
 
 /// Runs all clients to the end of `plan`. To be run on the watcher's machine.

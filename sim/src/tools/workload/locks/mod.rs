@@ -47,7 +47,7 @@ impl Workload for Locks {
         progress::release(&world, || waiter.is_finished()).await;
         waiter.abort();
         phases.wait_for(Phase::Read).await;
-        if world.record().observer.model().is_calm_since(world.now()) {
+        if world.model().is_calm_since(world.now()) {
             world.watcher().spawn(progress::outlast_outage(world.clone())).await.expect("clients do not die");
         }
     }
@@ -55,5 +55,5 @@ impl Workload for Locks {
 
 /// Whether a recovery from a lost majority may have undone writes.
 fn has_lost_writes(world: &World) -> bool {
-    world.record().observer.model().shards.recovered() > 0
+    world.model().shards.recovered() > 0
 }

@@ -42,8 +42,8 @@ pub(super) async fn demand_settled_borders(world: &World) {
 
 /// The longest `merge-after` that the cluster may have, if it surely merges within a run.
 fn merge_after(world: &World) -> Option<Duration> {
-    let mut truth = world.truth();
-    let possible = truth.settings.register("merge-after")?.since(world.now()).map(|value| parse_duration(value));
+    let model = world.model();
+    let possible = model.intents.settings.values("merge-after", world.now()).map(|value| parse_duration(value));
     let soon = possible.map(|time| time.filter(|time| !time.is_zero() && *time <= MERGE_AFTER_MAX));
     soon.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
@@ -51,7 +51,7 @@ fn merge_after(world: &World) -> Option<Duration> {
 /// Whether the keyspaces of etcd's API may stay busy without a client. A sequencer reads the end of its log each second.
 fn may_keyspaces_stay_busy(world: &World) -> bool {
     let is_tiny = |load: &String| load.parse().is_ok_and(|load| (1..=TINY_SPLIT_LOAD).contains(&load));
-    world.truth().settings.register("split-load").is_some_and(|load| load.since(world.now()).any(is_tiny))
+    world.model().intents.settings.values("split-load", world.now()).any(is_tiny)
 }
 
 async fn judge(world: &World, merges: bool) -> Result<(), String> {
@@ -62,7 +62,7 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
     // Only shards that have all their replicas are merged, and no busy ones.
     let may_stay_busy = may_keyspaces_stay_busy(world);
     let is_idle = |shard: &Shard| !(may_stay_busy && is_reserved_key(&shard.range.start));
-    let needless = observer.checks().borders.needless_shard(&observer.model(), is_idle);
+    let needless = observer.model().needless_shard(is_idle);
     if let Some(shard) = needless.filter(|_| merges && !world.is_incomplete()) {
         return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
     }

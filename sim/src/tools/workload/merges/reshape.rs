@@ -7,6 +7,7 @@ use madsim::time::timeout;
 use matrixkv::{
     etcd_layer::rows::is_reserved_key,
     types::{Rng, Shard},
+    wire::WriteId,
 };
 use serde_json::json;
 
@@ -22,8 +23,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(700);
 /// A command may go through a node that stands still.
 const CHANGE_MAX: Duration = Duration::from_millis(1500);
 
-/// With so many shards it only merges, since each shard's heartbeats cost as much as a client.
-const SHARDS_MAX: usize = 5;
+/// With so many more shards than at the start it only merges, since each shard's heartbeats cost as much as a client.
+const NEW_SHARDS_MAX: u64 = 3;
 
 /// A part of the key of each primary lock.
 const PRIMARY_LOCK: &str = "!txn.";
@@ -46,14 +47,14 @@ pub(super) async fn reshape(world: &World, heal_at: Duration) {
 
 /// Whether the change was done, if there was one to ask for.
 async fn change(world: &World, rng: &mut Rng) -> Option<bool> {
-    let key = world.truth().last_written.clone()?;
+    let key = world.model().rows.last_written.clone()?;
     let shard = shard_of(world, &key)?;
     let number = rng.below(64);
-    let shards = world.record().observer.model().shards.descriptors().len();
+    let shards = world.model().shards.descriptors().len();
     match rng.below(8) {
         0 => Some(command(world, number, "transfer-leader", &shard, pick(rng, &shard.peers).store.0).await),
         1 | 2 => move_leader_to_new_replica(world, number, &shard).await,
-        _ if rng.between(1, SHARDS_MAX as u64 - 1) >= shards as u64 => {
+        _ if rng.below(NEW_SHARDS_MAX + 1) + world.knobs().shards as u64 >= shards as u64 => {
             // The key becomes the first of the right shard, or the last of the left one.
             let boundary = format!("{}{}", as_text(&key)?, pick(rng, &["", "", "~"]));
             Some(split(world, number, &boundary).await)
@@ -91,10 +92,11 @@ async fn command(world: &World, number: u64, command: &str, shard: &Shard, store
 }
 
 fn shard_of(world: &World, key: &[u8]) -> Option<Shard> {
-    world.record().observer.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(key))
+    world.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(key))
 }
 
 /// The key, if an administrator may name it as a boundary.
 fn as_text(key: &[u8]) -> Option<&str> {
-    str::from_utf8(key).ok().filter(|text| !text.is_empty() && !text.contains(PRIMARY_LOCK) && !is_reserved_key(key))
+    let is_private = |text: &str| text.contains(PRIMARY_LOCK) || WriteId::is_bucket(key) || is_reserved_key(key);
+    str::from_utf8(key).ok().filter(|text| !text.is_empty() && !is_private(text))
 }

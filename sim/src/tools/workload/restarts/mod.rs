@@ -74,7 +74,7 @@ impl Workload for Restarts {
 
 /// Whether no fault has changed the files of `node`.
 fn is_sound(world: &World, node: usize) -> bool {
-    let is_damaged = world.truth().has_rot || world.record().observer.checks().quarantine.is_damaged();
+    let is_damaged = world.model().intents.damage.has_rot || !world.model().intents.damage.replicas.is_empty();
     !is_damaged && node < world.knobs().nodes && !world.may_have_forgotten(node)
 }
 

@@ -106,7 +106,7 @@ impl<G: Cluster> Teller<G> {
     async fn split(&mut self) {
         let key = pick(&mut self.rng, &Key::all()).to_string() + pick(&mut self.rng, &["", "", "\0"]);
         let body = serde_json::json!({ "key": key }).to_string();
-        self.client.cluster.record().observer.checks().borders.may_split(&key, self.now());
+        self.client.cluster.record().observer.intend(|intents| intents.boundaries.begin(&key, true, self.now()));
         self.client.send(self.node, "POST", "/split", None, body.as_bytes()).await;
     }
 }

@@ -101,7 +101,7 @@ impl Striper {
     /// Merges keep taking the boundaries away.
     async fn split(&mut self) {
         let (world, key) = (&self.client.cluster, pick(&mut self.rng, &BOUNDARIES));
-        let shards = world.record().observer.model().shards.unabsorbed();
+        let shards = world.model().shards.unabsorbed();
         if shards.iter().all(|shard| shard.range.start != key.as_bytes()) {
             split(world, self.rng.below(64), key).await;
         }

@@ -1,29 +1,24 @@
 //! The data folders of a cluster of format 6, which was killed under load, are started with this build. Its nodes lose
-//! power during their migration and soon after it. That cluster has a network of its own, and it lives for some seconds
-//! after the first one has stopped.
+//! power during their migration and soon after it. That is a [second cluster](second).
 
 use std::{collections::BTreeMap, io::Read, path::Path, time::Duration};
 
 use flate2::read::GzDecoder;
 use futures_util::future::join_all;
-use madsim::{
-    runtime::Handle,
-    task::{JoinHandle, NodeId},
-    time::{sleep, timeout},
-};
 use matrixkv::{
     client::Client as Program,
     config::Config,
-    env::{Disk, Env, File, Raise},
-    node::{NodeError, NodeOptions},
-    types::{ClusterVersion, Rng},
+    env::{Disk, Env, File},
+    types::Rng,
 };
 
 use crate::{
-    check::{Invariant, sums},
-    env::{KillKind, SimDisk, SimEnv, run_node},
-    knobs::seeded_rng,
-    world::{FIRST_CLIENT, World, annex::Annex, client_machine},
+    check::{Invariant, Past},
+    cluster::Cluster,
+    env::{KillKind, SimDisk, SimEnv},
+    knobs::{Knobs, seeded_rng},
+    run::second,
+    world::{State, World},
 };
 
 /// The folders, and for each key the values that it may have. `make.py` beside them made both with the old release.
@@ -42,45 +37,25 @@ const UPTIME_MAX: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLANCE: Duration = Duration::from_millis(100);
 
-struct Node {
-    number: usize,
-    config: Config,
-    disk: SimDisk,
-}
-
-type Running = (NodeId, JoinHandle<Result<(), NodeError>>);
-
-/// Migrates the folders, and reports each key that is lost and each replica that differs from the others.
-pub(super) async fn demand_whole_migration(world: &World) {
-    let (annex, stop) = (Annex::new(world.knobs().seed), Raise::new());
-    let mut rng = seeded_rng(world.knobs().seed, "migration");
-    let nodes: Vec<_> = (0..NODES).map(|number| Node::new(&annex, number, &mut rng)).collect();
-    let starts = nodes.iter().map(|node| node.start_despite_cuts(world, &annex, &stop, Rng::new(rng.below(u64::MAX))));
-    let running = join_all(starts).await;
-
-    let client = annex.clone();
-    let judging = async move { judge(&client.env(FIRST_CLIENT, client.disk(FIRST_CLIENT))).await };
-    match client_machine(0).spawn(judging).await.expect("clients do not die") {
-        Ok(()) => world.record().count("clusters migrated", 1),
-        Err(why) => report(world, Invariant::Durable, &why),
-    }
-    stop.raise();
-    for (node, (machine, ended)) in nodes.iter().zip(running) {
-        match timeout(PATIENCE, ended).await {
-            Ok(Ok(Ok(()))) => {}
-            end => report(world, Invariant::Stopped, &format!("node{} does not stop in order: {end:?}", node.number)),
+/// Migrates the folders, and reports each key that is lost.
+pub(super) async fn demand_whole_migration(first: &World) {
+    let mut rng = seeded_rng(first.knobs().seed, "migration");
+    // The journal's two segments are shorter than the old one, or longer.
+    let journal_bytes_max = if rng.chance(0.5) { 64_000 } else { 640_000 };
+    let plain = second::knobs(first.knobs(), NODES);
+    let knobs = Knobs { journal_bytes_max, has_users: false, has_peers: false, zones: 0, shards: 1, ..plain };
+    let story = async |world: World| {
+        world.intend(|intents| (intents.past, intents.may_lack_remnants) = (Past::Skewed, true));
+        join_all((0..NODES).map(|node| start_despite_cuts(&world, node, rng.fork()))).await;
+        let env = world.watcher_env();
+        if let Err(why) = world.watcher().spawn(async move { judge(&env).await }).await.expect("clients do not die") {
+            return second::fail(&world, Invariant::Durable, why);
         }
-        annex.end(node.number, machine, &node.disk, KillKind::Process);
+        second::exercise(&world, second::ORDINARY, &mut rng).await
+    };
+    if second::run(first, "the cluster that is migrated from format 6", knobs, story).await {
+        first.record().count("clusters migrated", 1);
     }
-    // The destructors of the nodes run meanwhile.
-    sleep(GLANCE).await;
-    for (invariant, why) in sums::recount_all(nodes.into_iter().map(|node| (node.number, node.disk))) {
-        report(world, invariant, &why);
-    }
-}
-
-fn report(world: &World, invariant: Invariant, why: &str) {
-    world.record().violation(invariant, world.now(), format!("in the cluster that was migrated from format 6, {why}"));
 }
 
 /// The addresses are in the data.
@@ -88,61 +63,47 @@ fn host(node: usize) -> String {
     format!("127.46.2.{}", node + 1)
 }
 
-fn address(node: usize) -> String {
-    format!("{}:8080", host(node))
+/// The keys of the old configuration that say where `node` is.
+fn old_addresses(node: usize) -> Config {
+    let own = host(node);
+    let membership = if node < NODES - 1 {
+        format!(
+            "prophet-node = true\nembed-etcd = {{ client-urls = \"http://{own}:8084\", peer-urls = \"http://{own}:2380\" }}"
+        )
+    } else {
+        format!("external-etcd = {:?}", Vec::from_iter((0..node).map(|at| format!("http://{}:8084", host(at)))))
+    };
+    let text = format!(
+        "addr-raft = \"{own}:20001\"\naddr-client = \"{own}:20002\"\n\
+         [prophet]\nname = {own:?}\nrpc-addr = \"{own}:10001\"\n{membership}\n"
+    );
+    Config::parse(&text, "migrated.toml").expect("the configuration is valid").0
 }
 
-impl Node {
-    fn new(annex: &Annex, number: usize, rng: &mut Rng) -> Node {
-        let (own, disk) = (host(number), annex.disk(number));
-        unpack(&own, &disk.mount()).expect("the archive is sound, and the disk has no faults yet");
-        let membership = if number < NODES - 1 {
-            format!(
-                "prophet-node = true\nembed-etcd = {{ client-urls = \"http://{own}:2379\", peer-urls = \"http://{own}:2380\" }}"
-            )
-        } else {
-            format!("external-etcd = {:?}", Vec::from_iter((0..number).map(|at| format!("http://{}:2379", host(at)))))
-        };
-        // The journal's two segments are shorter than the old one, or longer.
-        let journal = if rng.chance(0.5) { "64KB" } else { "640KB" };
-        let text = format!(
-            "addr-raft = \"{own}:20001\"\naddr-client = \"{own}:20002\"\ndir-data = {DATA:?}\n\
-             replication.store-heartbeat-duration = \"1s\"\n\
-             limits = {{ journal-bytes-max = {journal:?}, disk-reserve = \"1MB\" }}\n\
-             [prophet]\nname = {own:?}\nrpc-addr = \"{own}:10001\"\n{membership}\n"
-        );
-        let (config, _) = Config::parse(&text, "migrated.toml").expect("the configuration is valid");
-        Node { number, config, disk }
-    }
-
-    fn start(&self, annex: &Annex, stop: &Raise) -> Running {
-        let (config, http_address) = (self.config.clone(), address(self.number));
-        let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
-        let (annex, number, disk, stop) = (annex.clone(), self.number, self.disk.clone(), stop.signal());
-        let machine = Handle::current().create_node().name(format!("migrated{number}")).build();
-        (machine.id(), machine.spawn(async move { run_node(annex.env(number, disk), options, stop).await }))
-    }
-
-    /// Starts the node until a start has no power cut.
-    async fn start_despite_cuts(&self, world: &World, annex: &Annex, stop: &Raise, mut rng: Rng) -> Running {
-        loop {
-            sleep(GLANCE * rng.below(20) as u32).await;
-            if rng.chance(0.4) {
-                return self.start(annex, stop);
-            }
-            self.disk.arm_crash(1 + rng.below(OPERATIONS_MAX));
-            let (machine, ended) = self.start(annex, stop);
-            if let Ok(end) = timeout(UPTIME_MAX, ended).await
-                && !self.disk.crashed()
-            {
-                report(world, Invariant::Stopped, &format!("node{} ends without a fault: {end:?}", self.number));
-            }
-            annex.end(self.number, machine, &self.disk, KillKind::Power);
-            sleep(GLANCE).await;
-            self.disk.power_loss();
-            self.disk.revive();
-            world.record().count("power cuts around a migration", 1);
+/// Starts `node` until a start has no power cut.
+async fn start_despite_cuts(world: &World, node: usize, mut rng: Rng) {
+    let (disk, old) = (world.disk(node), old_addresses(node));
+    unpack(&host(node), &disk.mount()).expect("the archive is sound, and the disk has no faults yet");
+    world.configure(node, move |options| {
+        let (config, old) = (&mut options.config, old.clone());
+        (config.addr_raft, config.addr_advertise_raft) = (old.addr_raft, old.addr_advertise_raft);
+        (config.addr_client, config.addr_advertise_client) = (old.addr_client, old.addr_advertise_client);
+        config.prophet = old.prophet;
+    });
+    loop {
+        world.sleep(GLANCE * rng.below(20) as u32).await;
+        second::start(world, &[node]);
+        if rng.chance(0.4) {
+            return;
         }
+        disk.arm_crash(1 + rng.below(OPERATIONS_MAX));
+        let until = world.now() + UPTIME_MAX;
+        while world.state(node) == State::Up && world.now() < until {
+            world.sleep(GLANCE).await;
+        }
+        world.kill(node, KillKind::Power).await;
+        world.lose_power(node);
+        world.record().count("power cuts around a migration", 1);
     }
 }
 
@@ -170,7 +131,7 @@ async fn judge(env: &SimEnv) -> Result<(), String> {
     let deadline = env.now() + PATIENCE;
     let mut first = None;
     for node in 0..NODES {
-        let program = Program::with_env(env.clone(), [address(node)]);
+        let program = Program::with_env(env.clone(), [format!("{}:8080", host(node))]);
         let found = loop {
             match read(&program).await {
                 Ok(found) => break found,

@@ -15,9 +15,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{front::hash_digits, probe::Area, types::ClusterVersion};
+use matrixkv::{probe::Area, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use self::{
     accounts::{Login, NAMES},
@@ -34,7 +33,7 @@ use crate::{
     check::Invariant,
     cluster::{
         Cluster,
-        login::{NAME, TOKEN, ask_without_token},
+        login::{ask_without_token, put_user},
         probe,
     },
     knobs::pick,
@@ -84,12 +83,10 @@ impl Workload for Rights {
 }
 
 /// Adds the user, from whichever node decides it first.
-async fn add(cluster: impl Cluster) {
-    let digits = hash_digits(TOKEN.as_bytes());
-    let body = json!({ "command": "put", "name": NAME, "role": "admin", "token-sha256": digits }).to_string();
+pub(crate) async fn add(cluster: impl Cluster) {
     loop {
         for node in cluster.nodes_up() {
-            if probe::post(&cluster, node, "/users", body.clone()).await == Ok(200) {
+            if probe::post(&cluster, node, "/users", put_user()).await == Ok(200) {
                 return cluster.record().count("users added", 1);
             }
         }
@@ -135,7 +132,7 @@ impl Tenancy {
     async fn audit(self) {
         let Tenancy(mut tenant) = self;
         let world = tenant.world().clone();
-        let settled_since = world.truth().settled_since.expect("the cluster has converged");
+        let settled_since = world.model().intents.settled_since.expect("the cluster has converged");
         world.sleep_until(settled_since + SPREAD_WITHIN).await;
         let mut http = Http::new(world.watcher_env());
         let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();

@@ -233,7 +233,7 @@ impl Session {
         let was_admin = tenant.users.accounts().users[self.login.user]
             .written()
             .any(|account| self.login.opens(account.as_ref()).is_some_and(|account| account.role == Role::Admin));
-        if was_admin || !tenant.world().truth().is_settled_since(tenant.world().now()) {
+        if was_admin || !tenant.world().model().is_settled_since(tenant.world().now()) {
             return Some(());
         }
         let reply = self.judged(tenant, &asking, &["FLUSHDB"], &Need::WriteSome).await;

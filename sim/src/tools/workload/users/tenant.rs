@@ -78,7 +78,7 @@ impl Tenant {
     /// A request to `node` begins.
     pub fn begin(&self, node: usize, login: Login) -> Asking {
         let began = self.world().now();
-        let spread_by = began.checked_sub(SPREAD_WITHIN).filter(|at| self.world().truth().is_settled_since(*at));
+        let spread_by = began.checked_sub(SPREAD_WITHIN).filter(|at| self.world().model().is_settled_since(*at));
         let least = self.users.accounts().least(node, login.user, spread_by.unwrap_or_default());
         Asking { node, login, began, least }
     }

@@ -180,7 +180,7 @@ impl Watcher {
             Err(Refusal { why, .. }) => Some(why),
         };
         match ended {
-            Some(why) if is_up && world.record().observer.model().is_calm_since(asked) => {
+            Some(why) if is_up && world.model().is_calm_since(asked) => {
                 Err(format!("the cluster is calm, and it ends with {why}"))
             }
             _ => Ok(()),
@@ -267,14 +267,14 @@ impl Watcher {
 
     /// Whether more has changed since the watch began than its queue holds. It may have been away for all that time.
     fn may_overflow(&self, watch: &Watch) -> bool {
-        let changed = self.world.record().observer.model().histories.all_bytes_since(watch.watched.asked);
+        let changed = self.world.model().histories.all_bytes_since(watch.watched.asked);
         changed * EVENT_GROWTH > self.queue_bytes
     }
 
     /// Judges the events so far. True if the run is over, and the watch has all its changes.
     async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
         let (world, due) = (&self.world, self.due.get().copied());
-        let judged = watch.watched.judge(&world.record().observer.model(), due.unwrap_or_default());
+        let judged = watch.watched.judge(&world.model(), due.unwrap_or_default());
         let behind = match judged {
             Err(Wrong::Event(why)) => return Err(why),
             _ if due.is_none() => return Ok(false),

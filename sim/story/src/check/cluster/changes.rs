@@ -43,6 +43,7 @@ pub(crate) struct Content {
 }
 
 /// The reports of one change.
+#[derive(Clone)]
 struct Reports {
     at: Duration,
     losses: u64,
@@ -52,7 +53,7 @@ struct Reports {
 }
 
 /// All changes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Changes {
     of_keys: BTreeMap<Bytes, BTreeMap<Place, (Change, Reports)>>,
     of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
@@ -118,6 +119,16 @@ impl Changes {
     pub fn keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let from = self.of_keys.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.map(|(key, _)| key).take_while(|key| range.contains(key))
+    }
+
+    /// Whether a range with `key` was deleted after one place, and up to another.
+    pub fn is_deleted(&self, key: &[u8], after: Place, until: Place) -> bool {
+        let since = self.of_ranges.range((after, ShardId(u64::MAX))..);
+        since.take_while(|((place, _), _)| *place <= until).any(|(_, (range, _))| range.contains(key))
+    }
+
+    pub fn forget_recoveries(&mut self) {
+        self.recoveries.clear();
     }
 
     /// Whether the shard of `key` has ever gone on without its majority.

@@ -8,7 +8,7 @@ use super::shards::Shards;
 use crate::check::model::FastClocks;
 
 /// The clocks of all shards.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Clocks {
     /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
     /// Prophet's group has none.

@@ -1,62 +1,110 @@
-//! When keys have left a store, by the facts of the nodes: with their replica, in a merge into a shard on other
-//! stores, or because a replica has skipped a split by a raft snapshot. A split that is applied moves nothing.
+//! The keys of which each folder has rows, and when keys have left a folder. A split that is applied moves nothing.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use matrixkv::types::{Fact, KeyRange, Peer, ReplicaId, ShardId};
+use matrixkv::types::{Fact, KeyRange, ReplicaId, Shard, ShardId};
 
-/// The replicas of each shard.
-#[derive(Default)]
-pub struct Placement {
-    peers: BTreeMap<ShardId, Vec<Peer>>,
-    /// The last change of these.
+use super::Shards;
+
+/// The rows in all folders, also in those of nodes that are down.
+#[derive(Clone, Default)]
+pub struct Copies {
+    /// By node, the replicas that have rows.
+    replicas: BTreeMap<(usize, ShardId), (ReplicaId, KeyRange)>,
+    /// The replicas that have installed a snapshot, and are about to report its descriptor.
+    installed: BTreeSet<(usize, ShardId)>,
+    remnants: BTreeMap<usize, Vec<KeyRange>>,
+    /// The last change of a shard's replicas.
     pub moved_at: Duration,
     /// The last merge into a shard on other stores.
     pub merged_away_at: Duration,
-    /// The keys that a merge or a raft snapshot has taken from a store, with the time.
-    pub dropped_keys: Vec<(Duration, KeyRange)>,
-    /// The keys of each replica.
-    ranges: BTreeMap<ReplicaId, KeyRange>,
-    /// The keys that a replica had before the raft snapshot that it installs.
-    before_snapshot: BTreeMap<ReplicaId, KeyRange>,
+    /// The keys that such a merge or a raft snapshot has taken from a store, with the time.
+    pub dropped: Vec<(Duration, KeyRange)>,
+    /// The splits, snapshots, remnants and recoveries that gave replicas their rows, with time and node.
+    pub sources: Vec<(Duration, usize, Fact)>,
 }
 
-impl Placement {
-    pub fn hear(&mut self, fact: &Fact, now: Duration) {
-        self.follow_ranges(fact, now);
+impl Copies {
+    /// The keys whose rows a replica on `node` gives up by `fact`, and its shard.
+    pub(crate) fn given_up(&self, node: usize, fact: &Fact) -> Option<(ShardId, Vec<KeyRange>)> {
+        let (shard, replica, kept) = match fact {
+            Fact::Destroyed { shard, replica } => (*shard, replica, Vec::new()),
+            Fact::Described { shard, replica, .. } if self.installed.contains(&(node, shard.id)) => {
+                (shard.id, replica, vec![shard.range.clone()])
+            }
+            _ => return None,
+        };
+        let (_, range) = self.replicas.get(&(node, shard)).filter(|(own, _)| own == replica)?;
+        Some((shard, range.without(kept)))
+    }
+
+    /// The keys of all replicas but `except`.
+    pub(crate) fn of_replicas(&self, except: Option<(usize, ShardId)>) -> impl Iterator<Item = &KeyRange> {
+        self.replicas.iter().filter(move |(home, _)| Some(**home) != except).map(|(_, (_, range))| range)
+    }
+
+    pub(crate) fn remnants_on(&self, node: usize) -> &[KeyRange] {
+        self.remnants.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    /// `shards` does not have `fact` yet.
+    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact, shards: &Shards) {
+        if matches!(
+            fact,
+            Fact::Split { .. } | Fact::Installed { .. } | Fact::RemnantKept { .. } | Fact::Recovers { .. }
+        ) {
+            self.sources.push((at, node, fact.clone()));
+        }
         match fact {
-            Fact::Split { right, .. } => _ = self.peers.entry(right.id).or_insert_with(|| right.peers.clone()),
-            Fact::Described { shard, .. } if self.peers.get(&shard.id) != Some(&shard.peers) => {
-                self.peers.insert(shard.id, shard.peers.clone());
-                self.moved_at = now;
+            Fact::Described { replica, shard, .. } => {
+                let skipped = self.given_up(node, fact).into_iter().flat_map(|(_, ranges)| ranges);
+                self.dropped.extend(skipped.map(|range| (at, range)));
+                if shards.newest(shard.id).is_none_or(|newest| newest.peers != shard.peers) {
+                    self.moved_at = at;
+                }
+                self.hold(node, *replica, shard);
             }
-            Fact::Merged { left, right, .. } if right.peers.iter().any(|peer| left.peer_on(peer.store).is_none()) => {
-                self.dropped_keys.push((now, right.range.clone()));
-                self.merged_away_at = now;
+            Fact::Split { replica, left, right, .. } => {
+                // The new replica is opened some turns later, and its rows are there already.
+                let store = left.peer(*replica).map(|peer| peer.store);
+                if let Some(new) = store.and_then(|store| right.peer_on(store)) {
+                    self.replicas.entry((node, right.id)).or_insert((new.replica, right.range.clone()));
+                }
+                self.hold(node, *replica, left);
             }
+            Fact::Merged { replica, left, right, .. } => {
+                if right.peers.iter().any(|peer| left.peer_on(peer.store).is_none()) {
+                    self.dropped.push((at, right.range.clone()));
+                    self.merged_away_at = at;
+                }
+                self.hold(node, *replica, left);
+            }
+            Fact::Installed { shard, .. } => _ = self.installed.insert((node, *shard)),
+            Fact::RemnantKept { range } => self.remnants.entry(node).or_default().push(range.clone()),
+            Fact::Destroyed { shard, .. } if self.given_up(node, fact).is_some() => {
+                self.replicas.remove(&(node, *shard));
+            }
+            // Its rows are no copy that a recovery could trust.
+            Fact::Quarantined { shard, .. } => _ = self.replicas.remove(&(node, *shard)),
             _ => {}
         }
     }
 
-    fn follow_ranges(&mut self, fact: &Fact, now: Duration) {
-        match fact {
-            Fact::Installing { replica, .. } => {
-                if let Some(range) = self.ranges.get(replica) {
-                    self.before_snapshot.insert(*replica, range.clone());
-                }
-            }
-            Fact::Described { replica, shard, .. } => {
-                self.ranges.insert(*replica, shard.range.clone());
-                if let Some(before) = self.before_snapshot.remove(replica) {
-                    self.dropped_keys
-                        .extend(before.without(vec![shard.range.clone()]).into_iter().map(|keys| (now, keys)));
-                }
-            }
-            Fact::Split { replica, left, .. } | Fact::Merged { replica, left, .. } => {
-                self.ranges.insert(*replica, left.range.clone());
-                self.before_snapshot.remove(replica);
-            }
-            _ => {}
-        }
+    fn hold(&mut self, node: usize, replica: ReplicaId, shard: &Shard) {
+        self.installed.remove(&(node, shard.id));
+        self.replicas.insert((node, shard.id), (replica, shard.range.clone()));
+    }
+
+    pub(super) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
+        let kept = self.remnants_on(node).iter().flat_map(|remnant| remnant.without(vec![served.clone()])).collect();
+        self.remnants.insert(node, kept);
+    }
+
+    pub(super) fn lost_folder(&mut self, node: usize) {
+        self.replicas.retain(|(home, _), _| *home != node);
+        self.remnants.remove(&node);
     }
 }

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use matrixkv::types::{Fact, Incarnation, StoreId};
 
 /// The last [`Fact::FoldersSaved`] of each node.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Folders(BTreeMap<usize, Saved>);
 
+#[derive(Clone)]
 struct Saved {
     own: Incarnation,
     admitted: Vec<Incarnation>,
@@ -17,14 +18,14 @@ struct Saved {
 
 impl Folders {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
         if let Fact::FoldersSaved { own, admitted, gone } = fact {
             self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
         }
     }
 
-    /// `node` starts, perhaps with another folder.
-    pub fn started(&mut self, node: usize) {
+    /// `node` has ended, and may start again with another folder.
+    pub(super) fn ended(&mut self, node: usize) {
         self.0.remove(&node);
     }
 

@@ -9,7 +9,7 @@ use matrixkv::types::{Fact, KeyRange, ShardId};
 const CHANGE_BYTES: u64 = 256;
 
 /// The losses so far.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Histories {
     /// The bytes of changes that a store keeps.
     pub bytes_max: u64,

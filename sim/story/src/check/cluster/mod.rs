@@ -1,22 +1,31 @@
-//! The model of the cluster, built from the facts of its nodes. Only the observer changes it. Checks, faults and
-//! workloads query it.
+//! The model of the cluster, built from the facts of its nodes. Faults add only their [`Intents`]. Checks, faults
+//! and workloads query it.
 
 pub(super) mod changes;
 mod clocks;
+mod copies;
+mod folders;
 pub(super) mod histories;
+mod intents;
+mod progress;
 mod removals;
+mod rivals;
 mod rows;
 mod shards;
 mod tally;
 mod terms;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::types::{Fact, KeyRange, ShardId};
+use matrixkv::types::{Fact, KeyRange, ReplicaId, Shard, ShardId};
 
-pub(super) use self::rows::Place;
-use self::{changes::Changes, clocks::Clocks, histories::Histories, removals::Removals, rows::Rows};
+pub(super) use self::rows::{Left, Place};
+use self::{
+    changes::Changes, clocks::Clocks, copies::Copies, folders::Folders, histories::Histories, progress::Progress,
+    removals::Removals, rivals::Rivals, rows::Rows,
+};
 pub use self::{
+    intents::{Intents, Past},
     shards::Shards,
     tally::Tally,
     terms::{Leadership, Terms},
@@ -25,14 +34,26 @@ use super::model::{FastClocks, Timing};
 use crate::show;
 
 /// The state of the cluster, according to the facts so far.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ClusterModel {
     /// Descriptors and replicas.
     pub shards: Shards,
     /// The winners of elections.
     pub terms: Terms,
-    /// The last change of each key.
+    /// The changes of each key.
     pub rows: Rows,
+    /// The folders that have rows of each key.
+    pub copies: Copies,
+    /// The progress of all replicas.
+    pub progress: Progress,
+    /// The leaders of Prophet.
+    pub rivals: Rivals,
+    /// The replica of Prophet's group that each node has opened last.
+    pub member_replicas: BTreeMap<usize, ReplicaId>,
+    /// What the nodes have saved about each other's folders.
+    pub folders: Folders,
+    /// What faults and administrators do on purpose.
+    pub intents: Intents,
     /// The changes that stores keep for watches.
     pub histories: Histories,
     /// The clocks of the shards.
@@ -60,6 +81,23 @@ impl ClusterModel {
     /// Whether the cluster has been fully replicated and calm since `at`, so that every request must be done.
     pub fn is_calm_since(&self, at: Duration) -> bool {
         self.calm_since.is_some_and(|since| since <= at)
+    }
+
+    /// Whether the cluster has been fully replicated and without faults since `at`.
+    pub fn is_settled_since(&self, at: Duration) -> bool {
+        self.intents.settled_since.is_some_and(|since| since <= at)
+    }
+
+    /// An answer of Prophet to a request that began at `began` has all decisions that were acknowledged by this time.
+    pub fn known_by(&self, began: Duration) -> Duration {
+        if self.rivals.is_current_since(began) { began } else { Duration::ZERO }
+    }
+
+    /// An idle shard without any row that has a left neighbour, and whose border no administrator has asked for.
+    pub fn needless_shard(&self, is_idle: impl Fn(&Shard) -> bool) -> Option<Shard> {
+        let is_free = |start: &[u8]| !start.is_empty() && !self.intents.boundaries.may_be(start, true);
+        let mut shards = self.shards.iter().filter(|_| self.intents.past == Past::Known);
+        shards.find(|shard| is_idle(shard) && is_free(&shard.range.start) && self.rows.is_empty(&shard.range)).cloned()
     }
 
     /// A key whose TTL was to end within `ttl` of its last change, and that is still there. The keys of `unknown`, and
@@ -97,7 +135,8 @@ impl ClusterModel {
 
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         self.clocks.fact(at, fact, &self.shards);
-        // Only now, since the clocks compare the fact with the shards as they were.
+        self.copies.fact(node, at, fact, &self.shards);
+        // Only now, since those two compare the fact with the shards as they were.
         self.shards.fact(node, fact);
         self.terms.fact(node, fact);
         self.rows.fact(fact);
@@ -105,6 +144,16 @@ impl ClusterModel {
         self.tally.fact(fact);
         self.changes.fact(node, at, fact);
         self.removals.fact(node, at, fact);
+        self.progress.fact(node, fact);
+        self.rivals.fact(node, at, fact);
+        self.folders.fact(node, fact);
+        self.intents.fact(node, fact);
+        if let Fact::Opened { shard: ShardId::METADATA, replica, .. } = *fact
+            && self.member_replicas.insert(node, replica) != Some(replica)
+            && self.intents.dropped_members.remove(&node)
+        {
+            self.intents.members.insert(node);
+        }
     }
 
     pub(super) fn started(&mut self, node: usize, at: Duration) {
@@ -112,8 +161,25 @@ impl ClusterModel {
         self.histories.started(node, at);
     }
 
+    pub(super) fn ended(&mut self, node: usize, at: Duration) {
+        self.rivals.leads_no_more(node, at);
+        self.folders.ended(node);
+    }
+
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.shards.lost_folder(node);
+        self.progress.lost_folder(node);
+        self.copies.lost_folder(node);
+    }
+
+    pub(super) fn drop_remnants(&mut self, node: usize, served: &KeyRange) {
+        self.copies.drop_remnants(node, served);
+    }
+
+    pub(super) fn end_skew(&mut self) {
+        self.intents.past = Past::Unknown;
+        self.shards.forget_dead();
+        self.changes.forget_recoveries();
     }
 
     pub(super) fn lost_shard(&mut self, shard: ShardId) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use matrixkv::types::{Fact, ShardId};
 
 /// How far each group and each replica has applied.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Progress {
     groups: BTreeMap<ShardId, Newest>,
     applied: BTreeMap<(usize, ShardId), u64>,
@@ -17,7 +17,7 @@ pub struct Progress {
 }
 
 /// The last entry that any replica of a group has applied.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Newest {
     index: u64,
     data: u64,
@@ -27,7 +27,7 @@ struct Newest {
 
 impl Progress {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact) {
         match *fact {
             Fact::Opened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
             Fact::Applied { shard, index, data, .. } | Fact::Installed { shard, index, data, .. } => {
@@ -48,7 +48,7 @@ impl Progress {
     }
 
     /// Nothing that `node` had on disk is there.
-    pub fn lost_folder(&mut self, node: usize) {
+    pub(super) fn lost_folder(&mut self, node: usize) {
         self.applied.retain(|(home, _), _| *home != node);
         self.policies.remove(&node);
     }

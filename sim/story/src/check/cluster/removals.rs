@@ -8,6 +8,7 @@ use std::{
 
 use matrixkv::types::{Cause, Fact, RowChange, ShardId};
 
+#[derive(Clone)]
 pub(super) struct Removals {
     /// The number that a replica has to remember.
     pub remembered: usize,

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::{Fact, ShardId};
 
 /// The members of Prophet that may take themselves for its leader.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Rivals {
     /// By node: its term, and whether it has applied an entry of that term.
     leaders: BTreeMap<usize, (u64, bool)>,
@@ -17,7 +17,7 @@ pub struct Rivals {
 
 impl Rivals {
     /// `node` reports `fact`.
-    pub fn fact(&mut self, node: usize, now: Duration, fact: &Fact) {
+    pub(super) fn fact(&mut self, node: usize, now: Duration, fact: &Fact) {
         let own = self.leaders.get(&node).map(|(term, _)| *term);
         let leads = match *fact {
             Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
@@ -31,7 +31,7 @@ impl Rivals {
     }
 
     /// `node` has stepped down, or its process has ended.
-    pub fn leads_no_more(&mut self, node: usize, now: Duration) {
+    pub(super) fn leads_no_more(&mut self, node: usize, now: Duration) {
         if self.may_be_stale() {
             self.stale_until = Some(now);
         }

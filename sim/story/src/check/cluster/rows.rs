@@ -1,9 +1,12 @@
-//! The state in which its last change has left each key.
+//! The states that the changes of each key have left.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use matrixkv::types::{Cause, Epoch, Fact, KeyRange, RowChange, ShardId};
+use matrixkv::{
+    claim::AsOf,
+    types::{Cause, Epoch, Fact, KeyRange, RowChange, ShardId},
+};
 
 use crate::show;
 
@@ -22,58 +25,83 @@ impl Place {
         Place { epoch_version: epoch.version, index, command, is_own: true }
     }
 
+    /// The place behind the last command that a replica has applied.
+    pub fn behind(AsOf { epoch, applied, .. }: AsOf) -> Place {
+        Place::of_command(epoch, applied, u32::MAX)
+    }
+
     pub fn of_change(index: u64, command: u32, change: &RowChange) -> Place {
         let is_own = !matches!(change.cause, Cause::Expiry | Cause::Sweep);
         Place { is_own, ..Place::of_command(change.epoch, index, command) }
     }
 }
 
-/// The last change of a key, doubtful ones included.
-struct Last {
-    place: Place,
+/// The row that a change leaves, also a doubtful change.
+#[derive(Clone)]
+pub(crate) struct Left {
     shard: ShardId,
-    is_held: bool,
+    pub losses: u64,
+    pub version: Option<u64>,
+    pub is_held: bool,
     has_row: bool,
     /// The milliseconds that its TTL had left then.
-    ttl_left: Option<u64>,
+    pub ttl_left: Option<u64>,
 }
 
-/// The last change of each key.
-#[derive(Default)]
+/// The changes of each key.
+#[derive(Clone, Default)]
 pub struct Rows {
-    last: BTreeMap<Bytes, Last>,
+    chains: BTreeMap<Bytes, BTreeMap<Place, Left>>,
+    /// The key whose row a replica has changed last.
+    pub last_written: Option<Bytes>,
 }
 
 impl Rows {
+    /// The keys of `range` that have ever changed, with their changes.
+    pub(crate) fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &BTreeMap<Place, Left>)> {
+        let from = self.chains.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        from.take_while(|(key, _)| range.contains(key))
+    }
+
+    fn last(&self) -> impl Iterator<Item = (&Bytes, &Place, &Left)> {
+        self.chains.iter().filter_map(|(key, chain)| chain.last_key_value().map(|(place, left)| (key, place, left)))
+    }
+
     /// Whether no key of `range` has a row.
     pub fn is_empty(&self, range: &KeyRange) -> bool {
-        !self.last.iter().any(|(key, last)| last.has_row && range.contains(key))
+        !self.last().any(|(key, _, last)| last.has_row && range.contains(key))
     }
 
     /// A key whose last change has left it held, in words.
     pub fn held(&self) -> Option<String> {
-        let (key, Last { place, shard, .. }) = self.last.iter().find(|(_, last)| last.is_held)?;
+        let (key, place, Left { shard, .. }) = self.last().find(|(.., last)| last.is_held)?;
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
     /// The keys of `shard` that a change before `place` has left held.
     pub(crate) fn held_before(&self, shard: ShardId, place: Place) -> impl Iterator<Item = &Bytes> {
-        let held = self.last.iter().filter(move |(_, last)| last.is_held && last.shard == shard && last.place < place);
-        held.map(|(key, _)| key)
+        self.last()
+            .filter(move |(_, at, last)| last.is_held && last.shard == shard && **at < place)
+            .map(|(key, ..)| key)
     }
 
     /// The keys whose last change has left a TTL of at most so many milliseconds.
     pub(super) fn expiring(&self, millis: u64) -> impl Iterator<Item = &Bytes> {
-        self.last.iter().filter(move |(_, last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, _)| key)
+        self.last().filter(move |(.., last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, ..)| key)
     }
 
     pub(super) fn fact(&mut self, fact: &Fact) {
         let Fact::Wrote { shard, index, command, ref change, .. } = *fact else { return };
-        let RowChange { key, is_held, after, time, .. } = change;
-        let place = Place::of_change(index, command, change);
-        if self.last.get(key).is_none_or(|last| last.place <= place) {
-            let ttl_left = after.expiry.map(|expiry| expiry.saturating_sub(*time));
-            self.last.insert(key.clone(), Last { place, shard, is_held: *is_held, has_row: after.hash != 0, ttl_left });
-        }
+        let RowChange { key, epoch, is_held, after, time, .. } = change;
+        let left = Left {
+            shard,
+            losses: epoch.losses(),
+            version: after.version,
+            is_held: *is_held,
+            has_row: after.hash != 0,
+            ttl_left: after.expiry.map(|expiry| expiry.saturating_sub(*time)),
+        };
+        self.chains.entry(key.clone()).or_default().insert(Place::of_change(index, command, change), left);
+        self.last_written = Some(key.clone());
     }
 }

@@ -7,7 +7,7 @@ use matrixkv::types::{Epoch, Fact, Peer, PeerRole, ReplicaId, Shard, ShardId, St
 use crate::{check::ReplicaKey, show};
 
 /// All descriptors that were reported.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Shards {
     newest: BTreeMap<ShardId, Shard>,
     reported: BTreeMap<(ShardId, u64, u64), Shard>,
@@ -63,6 +63,11 @@ impl Shards {
     pub fn is_lost(&self, shard: &Shard, peer: &Peer) -> bool {
         let is_on_its_store = |lost| self.stores.get(lost) == Some(&peer.store);
         self.node_of(shard.id, peer.replica).is_none() && self.lost.iter().any(is_on_its_store)
+    }
+
+    /// Whether any replica has gone with its folder.
+    pub(crate) fn has_lost_replicas(&self) -> bool {
+        !self.lost.is_empty()
     }
 
     /// Whether a merge of `shard` into its neighbour is committed.
@@ -228,6 +233,15 @@ impl Shards {
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
         self.lost.extend(self.epochs.extract_if(.., |(home, _, _), _| *home == node).map(|((.., replica), _)| replica));
+    }
+
+    /// Forgets the shards of which no member runs. They were only in folders of another moment.
+    pub(super) fn forget_dead(&mut self) {
+        let living = &self.living;
+        let is_dead = |id: &ShardId, _: &mut Shard| !living.keys().any(|(_, shard)| shard == id);
+        self.vanished.extend(self.newest.extract_if(.., is_dead).map(|(id, _)| id));
+        self.frozen.retain(|shard| self.newest.contains_key(shard));
+        self.range_changes += 1;
     }
 
     fn absorb(&mut self, left: ShardId, right: &Shard) {

@@ -14,7 +14,7 @@ pub struct Leadership {
 }
 
 /// The replica that has won each term of each group, and its node.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Terms {
     won: BTreeMap<(ShardId, u64), (ReplicaId, usize)>,
 }

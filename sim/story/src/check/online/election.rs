@@ -20,7 +20,7 @@ use super::{Check, Found, Invariant, ReplicaKey, Seen};
 use crate::check::cluster::Terms;
 
 /// The vote of each replica, and the elections of a calm cluster.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Elections {
     votes: BTreeMap<ReplicaKey, Vote>,
     /// The terms that were won while the cluster was calm.
@@ -65,6 +65,14 @@ impl Check for Elections {
                 return Some((Invariant::Converged, message));
             }
             _ => {}
+        }
+        // Prophet may have a single member.
+        if let Fact::BecameLeader { shard, .. } = *fact
+            && model.intents.has_only_copy_and_witness
+            && shard != ShardId::METADATA
+        {
+            let why = format!("node{node} leads {shard}, and only the vote of an old copy can have made a majority");
+            return Some((Invariant::Election, why));
         }
         let needless = self.follow_transfers(fact, is_calm);
         let found = match *fact {

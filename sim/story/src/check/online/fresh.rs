@@ -20,7 +20,7 @@ struct Commit {
 }
 
 /// The reads that wait, with the commit index that each must see.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Reads {
     commits: BTreeMap<ShardId, Commit>,
     /// How often each shard has lost its majority for good.

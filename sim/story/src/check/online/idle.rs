@@ -14,20 +14,21 @@ type Counts = Vec<(&'static str, u64)>;
 const OF_MERGES: &[&str] = &["merges", "frozen replicas", "grown replicas"];
 
 /// The pending work of all nodes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Unfinished {
     /// The last report, by node and part.
     last: BTreeMap<(usize, Part), Option<Counts>>,
-    excused: &'static [&'static str],
 }
 
 impl Check for Unfinished {
     /// A part that had nothing once has no leak.
-    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let Fact::Unfinished { part, counts } = fact else { return None };
         let last = self.last.entry((node, *part)).or_default();
         if last.as_ref().is_none_or(|counts| !counts.is_empty()) {
-            *last = Some(counts.iter().copied().filter(|(what, _)| !self.excused.contains(what)).collect());
+            let shards = &model.shards;
+            let is_excused = |what| OF_MERGES.contains(what) && shards.has_lost_replicas() && shards.has_stuck_merge();
+            *last = Some(counts.iter().filter(|(what, _)| !is_excused(what)).copied().collect());
         }
         None
     }
@@ -38,11 +39,6 @@ impl Unfinished {
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [Part::Store, Part::Calls].map(|part| (*node, part)));
         self.last = parts.map(|key| (key, None)).collect();
-    }
-
-    /// The counts of merges are no leak.
-    pub fn excuse_merges(&mut self) {
-        self.excused = OF_MERGES;
     }
 
     /// The first part that has not, in words.

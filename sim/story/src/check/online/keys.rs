@@ -26,7 +26,7 @@ const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 pub(crate) const ANCHOR: &[u8] = b"!txn.";
 
 /// The commands that concern whole ranges.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct RangeCommands {
     /// The range deletions, each with the losses of its shard.
     deletions: BTreeMap<(Place, ShardId), (KeyRange, u64)>,
@@ -49,6 +49,7 @@ impl RangeCommands {
 }
 
 /// A change as its first reporter has applied it.
+#[derive(Clone)]
 struct Link {
     shard: ShardId,
     losses: u64,
@@ -60,10 +61,11 @@ struct Link {
 }
 
 /// The changes of one key.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Chain {
     links: BTreeMap<Place, Link>,
     highest_version: u64,
+    was_lost: bool,
     /// The change that has written its value, unless a majority was lost since.
     written: Option<Place>,
     /// The shard's time at which each id was applied last.
@@ -71,7 +73,7 @@ struct Chain {
 }
 
 /// The changes of all keys.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Keys {
     chains: BTreeMap<Bytes, Chain>,
     commands: RangeCommands,
@@ -94,6 +96,12 @@ impl Check for Keys {
                     return None;
                 }
                 let chain = self.chains.entry(change.key.clone()).or_default();
+                // No replica can read the row of such a key, so its next change may find none.
+                if model.intents.damage.lost_keys.contains(&change.key[..])
+                    && !std::mem::replace(&mut chain.was_lost, true)
+                {
+                    chain.links.clear();
+                }
                 let is_late = self.closed.contains(&(place.epoch_version, shard)) && !chain.links.contains_key(&place);
                 let (invariant, what) = match is_late {
                     true => (Invariant::Keys, "changes it although its shard is frozen".into()),
@@ -122,11 +130,6 @@ impl Check for Keys {
 }
 
 impl Keys {
-    /// No replica can read the row of `key`, so its next change may find none.
-    pub fn lost_value(&mut self, key: &[u8]) {
-        self.chains.get_mut(key).into_iter().for_each(|chain| chain.links.clear());
-    }
-
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
         self.recovered.iter().any(|(range, losses)| epoch.losses() <= *losses && range.contains(key))
     }

@@ -33,7 +33,7 @@ struct Step {
 }
 
 /// All committed entries of all groups, as far as any replica applied them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Logs {
     /// For each index: all that is known of it, and each report.
     steps: BTreeMap<(ShardId, u64), (Step, Vec<Step>)>,

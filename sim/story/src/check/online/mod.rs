@@ -3,9 +3,12 @@
 
 use std::time::Duration;
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::{
+    claim::Claim,
+    types::{Fact, ShardId},
+};
 
-use super::{ClusterModel, Invariant, ReplicaKey};
+use super::{ClusterModel, Invariant, Past, ReplicaKey};
 
 /// A fact, with all that a check may know beside it.
 #[derive(Clone, Copy)]
@@ -23,7 +26,19 @@ pub(super) type Found = Option<(Invariant, String)>;
 /// A check of facts. It keeps only the state that the model lacks.
 pub(super) trait Check {
     /// Judges a fact against the model as it was before.
-    fn fact(&mut self, seen: Seen) -> Found;
+    fn fact(&mut self, _seen: Seen) -> Found {
+        None
+    }
+
+    /// Judges a claim of `node`.
+    fn claim(&mut self, _node: usize, _claim: &Claim, _model: &ClusterModel) -> Found {
+        None
+    }
+
+    /// The least that the model must know of the cluster's history for this check to hold.
+    fn bears(&self) -> Past {
+        Past::Skewed
+    }
 
     /// Judges the model that the fact has left.
     fn after_fact(&mut self, _seen: Seen) -> Found {
@@ -49,17 +64,25 @@ macro_rules! checks {
     ($($module:ident::$check:ident,)*) => {
         $(pub(crate) mod $module;)*
 
-        /// All checks, each under the name of its file. A fault tells a check here what it does on purpose.
-        #[derive(Default)]
-        #[allow(missing_docs, reason = "the head of each file describes its check")]
-        pub struct Checks {
+        /// All checks, each under the name of its file.
+        #[derive(Clone, Default)]
+        pub(super) struct Checks {
             $(pub $module: $module::$check,)*
         }
 
         impl Checks {
             /// Visits the checks in the order of the list.
-            pub(super) fn each(&mut self, mut visit: impl FnMut(&mut dyn Check)) {
+            pub fn each(&mut self, mut visit: impl FnMut(&mut dyn Check)) {
                 $(visit(&mut self.$module);)*
+            }
+
+            /// Visits those that hold with this `past`.
+            pub fn judging(&mut self, past: Past, mut visit: impl FnMut(&mut dyn Check)) {
+                self.each(|check| {
+                    if past <= check.bears() {
+                        visit(check);
+                    }
+                });
             }
         }
     };
@@ -79,6 +102,10 @@ checks! {
     pauses::Pauses,
     borders::Borders,
     idle::Unfinished,
+    views::Views,
+    removals::Removals,
+    beginning::Beginning,
+    decisions::Decisions,
 }
 
 #[cfg(test)]

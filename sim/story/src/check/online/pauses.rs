@@ -15,10 +15,8 @@ const REST_TIMES: u32 = 9;
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 
 /// The pauses of all stores.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Pauses {
-    /// The longest pause in a calm cluster, if the run has such a bound.
-    pub lasts_max: Option<Duration>,
     /// The end and the length of each node's last pause, by the clock of its present incarnation.
     last: BTreeMap<usize, (Instant, Duration)>,
 }
@@ -29,7 +27,7 @@ impl Check for Pauses {
         let before = self.last.insert(node, (since + lasted, lasted));
         let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
         let was_calm = at.checked_sub(lasted).is_some_and(|began| model.is_calm_since(began));
-        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && was_calm) {
+        if let Some(max) = model.intents.pause_max.filter(|max| lasted > *max && was_calm) {
             return wrong(format!("for {}, and may for {}", show::time(lasted), show::time(max)));
         }
         let (rested, earlier) = before.map(|(end, earlier)| (since.since(end), earlier))?;
@@ -54,7 +52,7 @@ mod tests {
     fn a_pause_is_short_and_followed_by_a_rest() {
         let millis = Duration::from_millis;
         let mut pauses = Rig::<Pauses>::default();
-        pauses.check.lasts_max = Some(millis(50));
+        pauses.model.intents.pause_max = Some(millis(50));
         let mut is_wrong = |since, lasted, is_calm| {
             let fact = Fact::Resumed { since: Instant::default() + millis(since), lasted: millis(lasted) };
             pauses.calm(is_calm).fact(0, &fact).is_some()

@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, StoreId};
 
-use super::{Check, Found, Invariant, ReplicaKey, Seen};
+use super::{Check, Found, Invariant, Past, ReplicaKey, Seen};
 use crate::{check::cluster::Shards, show};
 
 /// The past of replicas and ranges, which the model does not keep.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Ranges {
     homes: BTreeMap<ReplicaId, (ShardId, StoreId)>,
     destroyed: BTreeSet<ReplicaKey>,
@@ -38,6 +38,10 @@ pub struct Ranges {
 }
 
 impl Check for Ranges {
+    fn bears(&self) -> Past {
+        Past::Unknown
+    }
+
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let shards = &model.shards;
         let found = match fact {

@@ -13,7 +13,7 @@ use crate::show;
 
 /// The ends that the logs of all replicas have had on disk. None is forgotten, since a leader may count on an
 /// acknowledgement that is on its way while the follower loses its folder, or gets the entries of the next leader.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
 
 type LastIndexByTerm = BTreeMap<u64, u64>;

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{Fact, User};
 
-use super::{Check, Found, Invariant, Seen};
+use super::{Check, Found, Invariant, Past, Seen};
 
 /// The lists that Prophet has sent, and how far each node has come.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Users {
     /// By the hash of a list: the applied indexes at which it was sent.
     sent: BTreeMap<u64, BTreeSet<u64>>,
@@ -18,9 +18,14 @@ pub struct Users {
 }
 
 impl Check for Users {
-    fn fact(&mut self, Seen { node, fact, .. }: Seen) -> Found {
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
             Fact::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
+            // Its folder has a list that was sent before the first fact.
+            Fact::UsersKnown { hash } if model.intents.past != Past::Known && !self.known.contains_key(&node) => {
+                self.sent.entry(hash).or_default().insert(0);
+                self.known.insert(node, 0);
+            }
             Fact::UsersKnown { hash } => return self.learn(node, hash),
             _ => {}
         }

@@ -64,6 +64,8 @@ struct Inner {
     /// See [`Story::status`].
     status: Option<String>,
     events: Events,
+    /// While a second cluster runs: its name, and the events of the first one.
+    first_cluster: Option<(String, Events)>,
     last_seen: Duration,
 }
 
@@ -94,9 +96,19 @@ impl Reporter {
         inner.events.healed(at);
     }
 
-    /// The report is about another cluster, whose stores may have the same numbers. So it names no node for them.
-    pub fn forget_homes(&self) {
-        lock(&self.0).events.homes.clear();
+    /// A second cluster begins, with the same names for nodes, stores and shards. The story and all
+    /// violations are about that cluster until [`Self::end_cluster`].
+    pub fn begin_cluster(&self, name: &str) {
+        let mut inner = lock(&self.0);
+        inner.first_cluster = Some((name.into(), std::mem::take(&mut inner.events)));
+    }
+
+    /// The second cluster has ended.
+    pub fn end_cluster(&self) {
+        let mut inner = lock(&self.0);
+        if let Some((_, events)) = inner.first_cluster.take().filter(|_| inner.violations.is_empty()) {
+            inner.events = events;
+        }
     }
 
     /// A node reports that this store is its own.
@@ -166,8 +178,11 @@ impl Reporter {
     }
 
     /// Keeps `violation`, unless its invariant has enough of them.
-    pub fn add(&self, violation: Violation) {
+    pub fn add(&self, mut violation: Violation) {
         let mut inner = lock(&self.0);
+        if let Some((name, _)) = &inner.first_cluster {
+            violation.message = format!("in {name}, {}", violation.message);
+        }
         inner.unviolated = None;
         let same = inner.violations.iter().filter(|other| other.invariant == violation.invariant);
         if same.count() < VIOLATIONS_MAX {
@@ -175,11 +190,10 @@ impl Reporter {
         }
     }
 
-    /// Remembers a fact. Returns the time of the fact or event before it.
-    pub(super) fn fact(&self, node: usize, at: Duration, fact: &Fact) -> Duration {
+    pub(super) fn fact(&self, node: usize, at: Duration, fact: &Fact) {
         let mut inner = lock(&self.0);
         inner.events.fact(node, at, fact);
-        std::mem::replace(&mut inner.last_seen, at)
+        inner.last_seen = at;
     }
 
     /// Takes out what was found: the violations, and what led to the first. `explain` may add to each message.
@@ -194,7 +208,8 @@ impl Reporter {
         (violations, Story { status: inner.status.take(), ..story })
     }
 
-    pub(super) fn release(&self) {
+    /// Forgets all events when the run is over.
+    pub fn release(&self) {
         *lock(&self.0) = Inner::default();
     }
 }

@@ -14,49 +14,46 @@ use matrixkv::{
 
 use crate::{
     check::Invariant,
-    cluster::{PATIENCE, login},
+    cluster::{Cluster, PATIENCE, login},
     env::SimEnv,
     knobs::{etcd_address, pick},
-    workload::copies::side::{Failure, Judged, SideCluster, http_address},
+    run::second::{eventually, fail},
+    world::World,
 };
 
-/// Writes one key, always the same, and gives the revision. `None` if the nodes do not serve etcd's API.
-pub async fn write(cluster: &SideCluster, rng: &mut Rng) -> Result<Option<i64>, Failure> {
-    if !cluster.knobs.has_etcd() {
-        return Ok(None);
-    }
-    Ok(Some(put(cluster, rng).await?.header.unwrap_or_default().revision))
+/// Writes one key, always the same, and gives the revision.
+pub async fn write(world: &World, rng: &mut Rng) -> Option<i64> {
+    Some(put(world, rng).await?.header.unwrap_or_default().revision)
 }
 
 /// The key is still there, and its next revision is beyond the `highest` from before the restore.
-pub async fn demand_jump(cluster: &SideCluster, highest: i64, rng: &mut Rng) -> Judged {
-    let response = put(cluster, rng).await?;
+pub async fn demand_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<()> {
+    let response = put(world, rng).await?;
     let revision = response.header.unwrap_or_default().revision;
     if response.prev_kv.is_none() {
-        return Err(Failure(Invariant::Durable, "a key of etcd's API from before the snapshots is lost".into()));
+        return fail(world, Invariant::Durable, "a key of etcd's API from before the snapshots is lost".into());
     }
     if revision <= highest {
         let why = format!("etcd's API gives revision {revision} after the restore, and gave {highest} before");
-        return Err(Failure(Invariant::Keys, why));
+        return fail(world, Invariant::Keys, why);
     }
-    cluster.count("restores of volumes with a keyspace");
-    Ok(())
+    world.record().count("restores of volumes with a keyspace", 1);
+    Some(())
 }
 
-async fn put(cluster: &SideCluster, rng: &mut Rng) -> Result<PutResponse, Failure> {
-    let has_users = cluster.knobs.has_users;
+async fn put(world: &World, rng: &mut Rng) -> Option<PutResponse> {
+    let has_users = world.knobs().has_users;
     let try_any_node = async || {
-        let node = pick(rng, &cluster.serving());
-        let env = cluster.world.watcher_env();
-        let call = async move { within(&env, PATIENCE * 2, put_at(&env, node, has_users)).await };
-        let outcome = cluster.world.watcher().spawn(call).await.ok().flatten().unwrap_or(Err(Status::TIMED_OUT));
+        let node = pick(rng, &world.nodes_up());
+        let (env, address) = (world.watcher_env(), etcd_address(&world.http_address(node)));
+        let call = async move { within(&env, PATIENCE * 2, put_at(&env, address, has_users)).await };
+        let outcome = world.watcher().spawn(call).await.ok().flatten().unwrap_or(Err(Status::TIMED_OUT));
         outcome.map_err(|status| format!("node{node} answers a put of etcd's API with {status:?}"))
     };
-    cluster.eventually(try_any_node).await
+    eventually(world, try_any_node).await
 }
 
-async fn put_at(env: &SimEnv, node: usize, has_users: bool) -> Result<PutResponse, Status> {
-    let address = etcd_address(&http_address(node));
+async fn put_at(env: &SimEnv, address: String, has_users: bool) -> Result<PutResponse, Status> {
     let socket = env.connect(&address).await.map_err(Status::unavailable)?;
     let spawning = env.clone();
     let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));

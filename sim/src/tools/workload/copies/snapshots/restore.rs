@@ -2,101 +2,120 @@
 
 use std::time::Duration;
 
-use futures_util::future::{join, try_join};
+use futures_util::future::join;
 use madsim::time::sleep;
 use matrixkv::types::{KeyRange, Rng};
 use serde_json::{Value, json};
 
-use super::{keyspace, series::Series};
-use crate::{
-    check::Invariant,
-    cluster::call::{Call, elements},
-    knobs::{Knobs, millis, pick},
-    workload::copies::side::{
-        Failure, Judged, MEMORY_SAVED, SideCluster, Trust, administrator, audit, client, nemesis, shuffled,
-    },
+use super::{
+    keyspace,
+    series::{Series, set_drained},
 };
+use crate::{
+    check::{Invariant, Past},
+    cluster::{
+        call::{Call, elements},
+        probe,
+    },
+    env::KillKind,
+    knobs::{Knobs, millis, pick},
+    run::second::{self, all, eventually, fail},
+    workload::copies::{
+        folders::{self, MEMORY_SAVED, others, shuffled},
+        marks::Marks,
+    },
+    world::World,
+};
+
+/// The percent of each disk that is used in some restores. It is above `low-space-ratio`.
+const NEARLY_FULL: u8 = 90;
 
 /// One restore, as its administrator knows it.
 struct Restore<'a> {
-    cluster: &'a SideCluster,
+    world: &'a World,
+    marks: &'a Marks,
     name: &'a str,
     /// The nodes that start.
     present: Vec<usize>,
     /// The node whose store is given up.
     absent: Option<usize>,
     has_moves: bool,
-    dropped_keys: Vec<KeyRange>,
+    dropped_keys: &'a [KeyRange],
     began: Duration,
     has_losses: bool,
 }
 
-/// Restores `series` under this `name`, until the cluster is whole and serves.
-pub async fn run(cluster: &SideCluster, series: &Series, name: &str, rng: &mut Rng) -> Judged {
-    series.put_back(cluster, Trust::Sound).await;
-    let mut has_moves = series.has_moves;
-    let mut dropped_keys = series.dropped_keys.clone();
-    if !has_moves && rng.chance(0.15) {
-        let began = cluster.now();
-        start_without_key(cluster, rng).await;
-        has_moves = cluster.has_moved_since(began);
-        dropped_keys.extend(cluster.dropped_keys_since(began));
+/// Restores `series` under this `name`, until the cluster is whole and serves. Gives that cluster.
+pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng: &mut Rng) -> Option<World> {
+    let tries_without_key = !series.has_moves && rng.chance(0.15);
+    let mut world = series.put_back(before, marks, if tries_without_key { Past::Forked } else { Past::Skewed }).await;
+    if tries_without_key {
+        world = start_without_key(&world, rng).await;
     }
-    let absent = rng.chance(0.25).then(|| pick(rng, &cluster.nodes()));
-    let present = shuffled(cluster.others(absent.as_slice()), rng);
-    for node in cluster.nodes() {
-        cluster.configure(node, |config| config.restored = Some(name.into()));
+    let (world, nodes) = (&world, all(&world));
+    let absent = rng.chance(0.25).then(|| pick(rng, &nodes));
+    let present = shuffled(others(world, absent.as_slice()), rng);
+    // Prophet moves no replica to such a disk for the sake of zones.
+    let is_nearly_full = world.knobs().zones == 0 && rng.chance(0.4);
+    for &node in &nodes {
+        let name = name.to_owned();
+        world.configure(node, move |options| options.config.restored = Some(name.clone()));
+        world.disk(node).set_foreign_share(if is_nearly_full { NEARLY_FULL } else { 0 });
     }
+    let (has_moves, dropped_keys) = (series.has_moves || tries_without_key, &series.dropped_keys);
     let mut restore =
-        Restore { cluster, name, present, absent, has_moves, dropped_keys, began: cluster.now(), has_losses: false };
-    client::during(cluster, rng.fork(), restore.under_faults(rng)).await?;
-    client::demand_all(cluster).await?;
+        Restore { world, marks, name, present, absent, has_moves, dropped_keys, began: world.now(), has_losses: false };
+    marks.during(world, &nodes, rng.fork(), restore.under_faults(rng)).await?;
+    marks.read_all(world).await?;
     if let Some(highest) = series.later_revision.filter(|_| !restore.has_losses) {
-        keyspace::demand_jump(cluster, highest, rng).await?;
+        keyspace::demand_jump(world, highest, rng).await?;
     }
-    restore.count();
+    restore.count(is_nearly_full);
     if let Some(node) = absent {
-        replace_absent(cluster, node, rng).await;
+        replace_absent(world, before, marks, node, rng).await;
     }
     for &store in &series.drained {
-        administrator::set_drained(cluster, store, false).await;
+        set_drained(world, store, false).await;
     }
-    audit::demand_service(cluster, rng).await?;
-    restart_with_key(cluster, rng).await
+    eventually(world, async || probe::is_replicated(world).await).await?;
+    nodes.iter().for_each(|node| world.disk(*node).set_foreign_share(0));
+    second::demand_whole(world).await?;
+    marks.write(world, 8, rng).await?;
+    restart_with_key(world, rng).await?;
+    marks.read_all(world).await?;
+    Some(world.clone())
 }
 
-/// The administrator learns of the key only from the nodes that exit.
-async fn start_without_key(cluster: &SideCluster, rng: &mut Rng) {
-    let nodes = cluster.nodes();
-    nodes.iter().for_each(|node| cluster.set_trust(*node, Trust::Stale));
-    cluster.start(&nodes);
+/// The administrator learns of the key only from the nodes that exit. Gives the world with the folders after that.
+async fn start_without_key(world: &World, rng: &mut Rng) -> World {
+    let nodes = all(world);
+    second::start(world, &nodes);
     sleep(rng.duration(millis(500), MEMORY_SAVED)).await;
-    cluster.kill(&nodes).await;
-    nodes.iter().for_each(|node| cluster.set_trust(*node, Trust::Sound));
-    cluster.count("restores of volumes after a start without the key");
+    second::kill(world, &nodes, KillKind::Process).await;
+    world.record().count("restores of volumes after a start without the key", 1);
+    let rewound = world.rewound(Past::Skewed);
+    nodes.iter().for_each(|node| rewound.give_folder(*node, &world.disk(*node).image(), false));
+    rewound
 }
 
 impl Restore<'_> {
-    async fn under_faults(&mut self, rng: &mut Rng) -> Judged {
-        let cluster = self.cluster;
-        let present = self.present.clone();
-        let mut faults = rng.fork();
+    async fn under_faults(&mut self, rng: &mut Rng) -> Option<()> {
+        let (world, present, mut faults) = (self.world, self.present.clone(), rng.fork());
         let start_and_harm = async {
             let gap_max = millis(pick(&mut faults, &[0, 300, 4000]));
             for &node in &present {
                 sleep(faults.duration(Duration::ZERO, gap_max)).await;
-                cluster.start(&[node]);
+                world.start(node);
             }
-            nemesis::harm(cluster, &present, 6, faults).await;
-            Ok(())
+            folders::harm(world, 6, faults).await;
         };
-        try_join(start_and_harm, cluster.eventually(async || self.attend(rng).await)).await.map(drop)
+        join(start_and_harm, eventually(world, async || self.attend(rng).await)).await.1
     }
 
     /// Looks at each node, and confirms what one of them waits for. Succeeds when all have decided.
     async fn attend(&mut self, rng: &mut Rng) -> Result<(), String> {
         for node in shuffled(self.present.clone(), rng) {
-            let shown = self.cluster.ask_ok(node, &Call::get("/restored")).await?.json();
+            let shown = Call::get("/restored").to(self.world, node).await.json();
             if shown["state"] == "decided" && shown["name"] == self.name {
                 continue;
             }
@@ -111,8 +130,8 @@ impl Restore<'_> {
                 return Err(format!("node{node} shows the restore as {shown}"));
             }
             let call = Call::post("/restored", order);
-            self.cluster.note(format!("node{node} gets {call}"));
-            let called = self.cluster.ask(node, &call).await;
+            self.world.record().observer.reporter().event(self.world.now(), format!("node{node} gets {call}"));
+            let called = call.to(self.world, node).await;
             return Err(format!("node{node} shows the restore as {shown}, and answers {call} with {called}"));
         }
         Ok(())
@@ -120,7 +139,6 @@ impl Restore<'_> {
 
     /// Only the writes in a range that was shown before its confirmation may be lost.
     fn accept(&mut self, node: usize, losses: &Value) {
-        self.cluster.note(format!("node{node} names the losses {losses}"));
         self.has_losses = true;
         for loss in elements(losses) {
             let [start, end] = ["start", "end"].map(|bound| loss["range"][bound].as_str().unwrap_or_default().into());
@@ -128,45 +146,53 @@ impl Restore<'_> {
             if !self.has_moves && !self.dropped_keys.iter().any(|dropped| dropped.overlaps(&range)) {
                 let why =
                     format!("node{node} names the loss {loss}, and these keys have not moved between the snapshots");
-                self.cluster.fail(Failure(Invariant::Administration, why));
+                self.world.misleads(why);
             }
-            client::excuse(self.cluster, |write| write.at < self.began && range.contains(write.key.as_bytes()));
+            self.marks.excuse(self.world, |mark| {
+                mark.acknowledged.is_some_and(|at| at < self.began) && range.contains(mark.key.as_bytes())
+            });
         }
     }
 
-    fn count(&self) {
-        let kinds =
-            [("moves", self.has_moves), ("losses", self.has_losses), ("a store given up", self.absent.is_some())];
-        for (kind, _) in kinds.iter().filter(|(_, applies)| *applies) {
-            self.cluster.count(&format!("restores of volumes with {kind}"));
+    fn count(&self, is_nearly_full: bool) {
+        let kinds = [
+            ("moves", self.has_moves),
+            ("losses", self.has_losses),
+            ("a store given up", self.absent.is_some()),
+            ("nearly full disks", is_nearly_full),
+        ];
+        for (kind, applies) in kinds {
+            self.world.record().count(&format!("restores of volumes with {kind}"), applies.into());
         }
     }
 }
 
 /// The snapshot of the store that was given up may turn up after all, and must do no harm. An empty folder then
 /// replaces it, and ignores the key.
-async fn replace_absent(cluster: &SideCluster, node: usize, rng: &mut Rng) {
+async fn replace_absent(world: &World, before: &World, marks: &Marks, node: usize, rng: &mut Rng) {
     if rng.chance(0.5) {
-        cluster.set_trust(node, Trust::Stale);
-        cluster.start(&[node]);
-        client::during(cluster, rng.fork(), sleep(MEMORY_SAVED)).await;
+        let (late, config) = (before.rewound(Past::Skewed), world.options(node).config);
+        late.configure(node, move |options| options.config.clone_from(&config));
+        late.give_folder(node, &world.disk(node).image(), true);
+        late.start(node);
+        marks.during(world, &all(world), rng.fork(), sleep(MEMORY_SAVED)).await;
+        late.abandon().await;
     }
-    cluster.start_empty(&[node]).await;
+    folders::start_empty(world, &[node]).await;
 }
 
 /// A key that is left in place makes no node wait, and starts no second restore, which would renew Prophet's members.
-async fn restart_with_key(cluster: &SideCluster, rng: &mut Rng) -> Judged {
-    let members = || Vec::from_iter(cluster.members().into_iter().map(|node| cluster.member_on(node)));
+async fn restart_with_key(world: &World, rng: &mut Rng) -> Option<()> {
+    let members = || world.model().member_replicas.clone();
     let before = members();
-    let nodes = if rng.chance(0.5) { cluster.nodes() } else { vec![pick(rng, &cluster.nodes())] };
+    let nodes = if rng.chance(0.5) { all(world) } else { vec![pick(rng, &all(world))] };
     let (killed, stopped) = nodes.split_at(rng.between(0, nodes.len() as u64) as usize);
-    join(cluster.stop(stopped), cluster.lose_power(killed)).await.0?;
-    cluster.start(&nodes);
-    audit::demand_whole(cluster).await?;
-    client::demand_all(cluster).await?;
+    join(second::stop(world, stopped), second::kill(world, killed, KillKind::Power)).await.0?;
+    second::start(world, &nodes);
+    second::demand_whole(world).await?;
     if members() != before {
         let why = format!("a restart with a used key changes Prophet's members from {before:?} to {:?}", members());
-        return Err(Failure(Invariant::Ranges, why));
+        return fail(world, Invariant::Ranges, why);
     }
-    Ok(())
+    Some(())
 }

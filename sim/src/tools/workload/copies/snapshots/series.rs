@@ -4,13 +4,25 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use madsim::time::sleep;
-use matrixkv::types::{KeyRange, Rng};
+use matrixkv::types::{KeyRange, Rng, ShardId};
+use serde_json::json;
 
 use super::keyspace;
 use crate::{
-    env::Image,
+    check::Past,
+    cluster::{
+        Cluster,
+        call::{Call, elements},
+    },
+    env::{Image, KillKind},
+    fault::{merge, split},
     knobs::{millis, pick},
-    workload::copies::side::{Failure, Judged, SideCluster, Trust, administrator, client, shuffled},
+    run::second::{self, all},
+    workload::copies::{
+        folders::{others, shuffled, stores_of},
+        marks::{Marks, draw_boundary},
+    },
+    world::World,
 };
 
 /// Within this time each replica has heard of a move, also the one that was removed.
@@ -48,80 +60,88 @@ pub struct Series {
 impl Series {
     /// Takes the snapshots in a random order. With `has_laggard` the first node has missed writes, splits and merges.
     pub async fn take(
-        cluster: &SideCluster,
+        world: &World,
+        marks: &Marks,
         between: Between,
         has_laggard: bool,
         rng: &mut Rng,
-    ) -> Result<Series, Failure> {
-        keyspace::write(cluster, rng).await?;
-        // These writes are not applied everywhere yet when the first snapshot is taken.
-        client::write(cluster, 4, rng).await?;
-        let mut series = Series::default();
-        let nodes = shuffled(cluster.nodes(), rng);
-        let all_knew = cluster.now() - MOVE_KNOWN;
-        if has_laggard {
-            leave_behind(cluster, nodes[0], rng).await?;
+    ) -> Option<Series> {
+        if world.knobs().has_etcd() {
+            keyspace::write(world, rng).await?;
         }
-        series.began = cluster.now();
-        series.images.push((nodes[0], cluster.snapshot(nodes[0])));
-        cluster.start(&nodes[..1]);
+        // These writes are not applied everywhere yet when the first snapshot is taken.
+        marks.write(world, 4, rng).await?;
+        let mut series = Series::default();
+        let nodes = shuffled(all(world), rng);
+        let all_knew = world.now() - MOVE_KNOWN;
+        if has_laggard {
+            leave_behind(world, marks, nodes[0], rng).await?;
+        }
+        series.began = world.now();
+        series.images.push((nodes[0], world.disk(nodes[0]).image()));
+        world.restart(nodes[0]);
         for &node in &nodes[1..] {
-            client::write(cluster, pick(rng, &[0, 2, 8, 25]), rng).await?;
+            marks.write(world, pick(rng, &[0, 2, 8, 25]), rng).await?;
             if between == Between::Anything {
-                series.disturb(cluster, rng).await?;
+                series.disturb(world, marks, rng).await?;
             }
             let changes = if between == Between::Writes { 0 } else { rng.between(0, 2) };
             for _ in 1..changes {
-                administrator::split_or_merge(cluster, rng).await;
+                split_or_merge(world, rng).await;
             }
             // The snapshot may fall into the middle of the last change.
             let delay_max = millis(if changes == 0 { 0 } else { pick(rng, &[30, 300, 1500]) });
             let delay = rng.duration(Duration::ZERO, delay_max);
             let snapshot = async {
                 sleep(delay).await;
-                cluster.snapshot(node)
+                world.record().observer.reporter().event(world.now(), format!("the folder of node{node} is copied"));
+                world.disk(node).image()
             };
             let image = match changes {
                 0 => snapshot.await,
-                _ => join(snapshot, administrator::split_or_merge(cluster, rng)).await.0,
+                _ => join(snapshot, split_or_merge(world, rng)).await.0,
             };
             series.images.push((node, image));
         }
-        series.later_revision = keyspace::write(cluster, rng).await?;
+        if world.knobs().has_etcd() {
+            series.later_revision = Some(keyspace::write(world, rng).await?);
+        }
         // A log may have a move that is applied only after its snapshot.
-        client::write(cluster, 4, rng).await?;
-        series.has_moves = cluster.has_moved_since(all_knew);
-        series.has_new_owners = series.has_moves || cluster.has_merged_away_since(all_knew);
-        series.dropped_keys = cluster.dropped_keys_since(all_knew);
-        Ok(series)
+        marks.write(world, 4, rng).await?;
+        let copies = &world.model().copies;
+        series.has_moves = copies.moved_at >= all_knew;
+        series.has_new_owners = series.has_moves || copies.merged_away_at >= all_knew;
+        series
+            .dropped_keys
+            .extend(copies.dropped.iter().filter(|(at, _)| *at >= all_knew).map(|(_, keys)| keys.clone()));
+        Some(series)
     }
 
-    async fn disturb(&mut self, cluster: &SideCluster, rng: &mut Rng) -> Judged {
-        let node = pick(rng, &cluster.nodes());
+    async fn disturb(&mut self, world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+        let node = pick(rng, &all(world));
         match rng.below(5) {
             0 => {
-                cluster.kill(&[node]).await;
-                cluster.start(&[node]);
-                cluster.count("restarts between snapshots of volumes");
+                world.kill(node, KillKind::Process).await;
+                world.restart(node);
+                world.record().count("restarts between snapshots of volumes", 1);
             }
-            1 | 2 => administrator::move_from(cluster, node, rng).await,
+            1 | 2 => move_from(world, node, rng).await,
             _ => {
                 // Replicas that leave the later volumes for the earlier ones are in no snapshot.
                 let taken = Vec::from_iter(self.images.iter().map(|(node, _)| *node));
                 for &store in &self.drained {
-                    administrator::set_drained(cluster, store, false).await;
+                    set_drained(world, store, false).await;
                 }
-                let later = shuffled(cluster.others(&taken), rng);
-                let spare = cluster.nodes().len() - 3;
-                for store in administrator::stores_of(cluster, &later[..later.len().min(spare)]).await? {
-                    administrator::set_drained(cluster, store, true).await;
+                let (later, spare) = (shuffled(others(world, &taken), rng), world.knobs().nodes - 3);
+                for store in stores_of(world, &later[..later.len().min(spare)]).await? {
+                    set_drained(world, store, true).await;
                     self.drained.push(store);
                 }
             }
         }
         let lasts = millis(pick(rng, &[50, 1000, 3000, 7000]));
-        client::during(cluster, rng.fork(), sleep(lasts)).await;
-        Ok(())
+        marks.during(world, &all(world), rng.fork(), sleep(lasts)).await;
+        Some(())
     }
 
     /// The node with the newest snapshot.
@@ -129,22 +149,57 @@ impl Series {
         self.images.last().expect("a cluster has nodes").0
     }
 
-    /// Ends all nodes, and gives each its snapshot. The writes since the oldest one may be lost.
-    pub async fn put_back(&self, cluster: &SideCluster, trust: Trust) {
-        cluster.kill(&cluster.nodes()).await;
+    /// Ends all nodes, and gives the world in which each has its snapshot. The writes since the oldest one may be lost.
+    pub async fn put_back(&self, world: &World, marks: &Marks, past: Past) -> World {
+        second::kill(world, &all(world), KillKind::Process).await;
+        marks.excuse(world, |mark| mark.acknowledged.is_none_or(|at| at > self.began));
+        let rewound = world.rewound(past);
         for (node, image) in &self.images {
-            cluster.put_back(*node, image, trust);
+            rewound.give_folder(*node, image, past == Past::Forked);
+            rewound.disk(*node).power_loss();
         }
-        client::excuse(cluster, |write| write.at > self.began);
+        rewound
     }
 }
 
-async fn leave_behind(cluster: &SideCluster, node: usize, rng: &mut Rng) -> Judged {
-    cluster.kill(&[node]).await;
+async fn leave_behind(world: &World, marks: &Marks, node: usize, rng: &mut Rng) -> Option<()> {
+    world.kill(node, KillKind::Process).await;
     for _ in 0..rng.between(0, 2) {
-        client::write(cluster, 2, rng).await?;
-        administrator::split_or_merge(cluster, rng).await;
+        marks.write(world, 2, rng).await?;
+        split_or_merge(world, rng).await;
     }
-    cluster.count("snapshots of volumes that were behind");
-    client::write(cluster, 8, rng).await
+    world.record().count("snapshots of volumes that were behind", 1);
+    marks.write(world, 8, rng).await
+}
+
+/// Orders a split at some key, or a merge if a shard begins there. The order may fail.
+async fn split_or_merge(world: &World, rng: &mut Rng) {
+    let key = draw_boundary(rng);
+    if world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes()) {
+        world.record().count("merges between snapshots of volumes", merge(world, rng.id(), &key).await.into());
+    } else {
+        world.record().count("splits between snapshots of volumes", split(world, rng.id(), &key).await.into());
+    }
+}
+
+/// Orders that some replica leaves `node`, which Prophet then replaces. The order may fail.
+async fn move_from(world: &World, node: usize, rng: &mut Rng) {
+    let own = Call::get("/shards?local=true").to(world, node).await.json();
+    let shards = Vec::from_iter(elements(&own["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()));
+    if !shards.is_empty() {
+        let shard = pick(rng, &shards);
+        world.intend(|intents| intents.may_shrink.insert(ShardId(shard)));
+        let order = json!({ "command": "remove-replica", "shard": shard, "store": own["store-id"] });
+        Call::post("/operators", order).to(world, node).await;
+    }
+}
+
+/// Drains `store`, or uses it again.
+pub async fn set_drained(world: &World, store: u64, is_drained: bool) {
+    let call =
+        Call::post("/operators", json!({ "command": if is_drained { "drain" } else { "undrain" }, "store": store }));
+    // Prophet refuses both for a store that was given up, so any clear answer ends the tries.
+    while call.to_any(world, 0).await.is_undecided() {
+        world.sleep(millis(200)).await;
+    }
 }

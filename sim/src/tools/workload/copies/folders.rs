@@ -1,0 +1,88 @@
+//! The steps that the cases of returning folders share.
+
+use std::time::Duration;
+
+use matrixkv::{probe::Area, types::Rng};
+
+use super::marks::{Marks, draw_boundary};
+use crate::{
+    cluster::{Cluster, probe},
+    env::KillKind,
+    fault::{begin_recovery, split, store_of},
+    run::second::{self, all, eventually},
+    workload::users,
+    world::World,
+};
+
+/// Within this time each node has saved what it has heard of the others.
+pub const MEMORY_SAVED: Duration = Duration::from_secs(7);
+
+/// Starts all nodes with empty folders, and writes some marks into some shards.
+pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
+    second::start(world, &all(world));
+    if world.knobs().has_users {
+        users::add(world.clone()).await;
+    }
+    second::demand_whole(world).await?;
+    for number in 0..rng.between(0, 3) {
+        split(world, number, &draw_boundary(rng)).await;
+    }
+    marks.write(world, 12, rng).await?;
+    world.sleep(MEMORY_SAVED).await;
+    Some(())
+}
+
+/// Harms the nodes that run up to `most` times. The steps of a restore or of a join take milliseconds, so half of the
+/// faults wait for their probes.
+pub async fn harm(world: &World, most: u64, rng: Rng) {
+    let others = ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"];
+    let areas = [Area::Admission, Area::Founding, Area::Recovery];
+    second::harm(world, &[["at-probe"; 5], others].concat(), &areas, most, rng).await;
+}
+
+/// Starts these nodes with empty folders, and with a configuration that founds no cluster.
+pub async fn start_empty(world: &World, nodes: &[usize]) {
+    second::kill(world, nodes, KillKind::Process).await;
+    for &node in nodes {
+        world.replace_folder(node);
+        world.forbid_founding(node);
+    }
+    second::start(world, nodes);
+}
+
+/// The stores of these nodes, which run.
+pub async fn stores_of(world: &World, nodes: &[usize]) -> Option<Vec<u64>> {
+    let mut stores = Vec::new();
+    for &node in nodes {
+        stores.push(
+            eventually(world, async || store_of(world, node).await.ok_or(format!("node{node} has no store"))).await?,
+        );
+    }
+    Some(stores)
+}
+
+/// Does what `ctl recover --yes` does for the `lost` nodes, which do not run, and their `stores`.
+pub async fn recover(world: &World, lost: &[usize], stores: Vec<u64>) -> Option<()> {
+    let (observer, left) = (&world.record().observer, others(world, lost));
+    lost.iter().for_each(|node| observer.lost_folder(*node));
+    let mut shards = world.model().shards.descriptors();
+    shards.retain(|shard| !left.iter().any(|node| world.model().progress.has_data(*node, shard.id)));
+    shards.iter().for_each(|shard| observer.lost_shard(shard.id));
+    begin_recovery(world, lost.to_vec(), stores);
+    eventually(world, async || {
+        world.procedure().map_or(Ok(()), |step| Err(format!("an administrator {step}")))?;
+        probe::get(world, left[0], "/scan?count-only=true").await.map(drop)
+    })
+    .await
+}
+
+/// All nodes but `those`.
+pub fn others(world: &World, those: &[usize]) -> Vec<usize> {
+    all(world).into_iter().filter(|node| !those.contains(node)).collect()
+}
+
+/// `nodes` in a random order.
+pub fn shuffled(mut nodes: Vec<usize>, rng: &mut Rng) -> Vec<usize> {
+    nodes.sort_by_cached_key(|_| rng.id());
+    nodes
+}

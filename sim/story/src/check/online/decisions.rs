@@ -1,0 +1,30 @@
+//! Prophet's decisions follow the settings, and no node gives up a value that another disk has.
+
+use std::time::Duration;
+
+use matrixkv::types::{DiskFact, Fact};
+
+use super::{Check, Found, Invariant, Seen};
+
+/// A decision of Prophet is reported within this time.
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Default)]
+pub struct Decisions;
+
+impl Check for Decisions {
+    fn fact(&mut self, Seen { node, at, fact, model }: Seen) -> Found {
+        match fact {
+            Fact::Disk(DiskFact::ValueLost(key)) if !model.intents.damage.destroys_values => {
+                let why = format!("node{node} takes the value of \"{key}\" for lost, and another disk has it");
+                Some((Invariant::Recovery, why))
+            }
+            Fact::Decision(_) | Fact::HeldDown { .. } => {
+                let known_by = model.known_by(at.saturating_sub(REPORTED_WITHIN));
+                let why = model.intents.settings.judge_decision(fact, known_by)?;
+                Some((Invariant::Converged, format!("node{node}: {why}")))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! No store gives up the last copy of a key. The rows that a replica loses by its removal or by a raft snapshot stay on
+//! its store as a remnant, or a replica in a folder that is not lost has those keys. A remnant goes only beside such a
+//! replica.
+//!
+//! The keys that the replica's own shard still has are excepted, since that shard has decided the removal in its log. So
+//! are those of a merge, whose rows are in the log of the shard that absorbs them.
+
+use matrixkv::{
+    claim::Claim,
+    types::{KeyRange, ShardId},
+};
+
+use super::{Check, ClusterModel, Found, Invariant, Past, Seen};
+use crate::show;
+
+#[derive(Clone, Default)]
+pub struct Removals;
+
+impl Check for Removals {
+    fn bears(&self) -> Past {
+        Past::Unknown
+    }
+
+    fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
+        let (shard, ranges) = model.copies.given_up(node, fact).filter(|_| !model.intents.may_lack_remnants)?;
+        let own = model.shards.newest(shard).or(model.shards.ended(shard)).map(|own| own.range.clone());
+        let kept = Vec::from_iter(model.copies.remnants_on(node).iter().cloned().chain(own));
+        let left = ranges.iter().flat_map(|range| range.without(kept.clone()));
+        judge(model, node, Some(shard), left)
+    }
+
+    fn claim(&mut self, node: usize, claim: &Claim, model: &ClusterModel) -> Found {
+        let Claim::Served(served) = claim else { return None };
+        judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.shared_with(served)))
+    }
+}
+
+/// `node` gives up the rows of `ranges`, which are those of its replica of `shard` or else of a remnant.
+fn judge(
+    model: &ClusterModel,
+    node: usize,
+    shard: Option<ShardId>,
+    mut ranges: impl Iterator<Item = KeyRange>,
+) -> Found {
+    let last = ranges.find_map(|range| {
+        let merging = model.shards.merging().into_iter().map(|right| right.range);
+        let others = model.copies.of_replicas(shard.map(|shard| (node, shard))).cloned();
+        range.without(others.chain(merging).collect()).pop()
+    })?;
+    let rows = shard.map_or("a remnant".into(), |shard| format!("its replica of {shard}"));
+    Some((Invariant::Durable, format!("with {rows} node{node} gives up the last copy of {}", show::range(&last))))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Epoch, Fact, ReplicaId, Shard};
+
+    use super::*;
+    use crate::check::online::tests::Rig;
+
+    #[test]
+    fn a_replica_that_has_missed_a_split_leaves_a_copy_of_the_other_half() {
+        let range = |start: &str, end: &str| KeyRange { start: start.into(), end: end.into() };
+        let described = |id, version, range| {
+            let shard = Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: Vec::new() };
+            Fact::Described { replica: ReplicaId(id), shard, voters: None }
+        };
+        let is_last = |loses_half, keeps_remnant| {
+            let mut removals = Rig::<Removals>::default();
+            removals.fact(0, &described(1, 1, range("", "")));
+            removals.fact(1, &described(1, 2, range("", "m")));
+            removals.fact(2, &described(2, 2, range("m", "")));
+            if loses_half {
+                removals.lost_folder(2);
+            }
+            if keeps_remnant {
+                removals.fact(0, &Fact::RemnantKept { range: range("m", "") });
+            }
+            let by_removal = removals.fact(0, &Fact::Destroyed { shard: ShardId(1), replica: ReplicaId(1) });
+            (by_removal.is_some(), removals.check.claim(0, &Claim::Served(KeyRange::all()), &removals.model).is_some())
+        };
+        assert_eq!([is_last(false, false), is_last(false, true)], [(false, false); 2]);
+        assert_eq!([is_last(true, false), is_last(true, true)], [(true, false), (false, true)]);
+    }
+}

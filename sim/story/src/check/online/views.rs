@@ -1,0 +1,173 @@
+//! A replica's rows are those of the model at its applied index, whenever it uses them.
+//!
+//! - A read finds exactly the values and locks that the changes up to that index have left. Local reads, scans, exports
+//!   and cuts all count.
+//! - A leader's walk finds each key that has a TTL or a lock from the first step of the walk to the last.
+//!
+//! The changes of a key before a lost majority may be lost, so such a key is judged again from its next change on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use matrixkv::{
+    claim::{AsOf, Claim, KeyState},
+    types::{KeyRange, ShardId},
+};
+
+use super::{Check, ClusterModel, Found, Invariant, Past};
+use crate::{
+    check::cluster::{Left, Place},
+    show,
+};
+
+/// The walks under way.
+#[derive(Clone, Default)]
+pub struct Views {
+    walks: BTreeMap<(usize, ShardId), Walk>,
+    /// The keys of the step that is about to be reported.
+    found: Vec<Bytes>,
+}
+
+#[derive(Clone)]
+struct Walk {
+    term: u64,
+    began: Place,
+    /// The first key of its first step, and that of its last one.
+    start: Vec<u8>,
+    reached: Vec<u8>,
+    found: BTreeSet<Bytes>,
+}
+
+impl Check for Views {
+    fn claim(&mut self, node: usize, claim: &Claim, model: &ClusterModel) -> Found {
+        let (as_of, wrong) = match claim {
+            Claim::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
+            Claim::Walked { as_of, term, rest, is_done } => {
+                let walk = self.step(node, *as_of, *term, rest, *is_done)?;
+                (as_of, judge_walk(model, &walk, *as_of, &rest.end)?)
+            }
+            Claim::Found(key) => {
+                self.found.push(key.clone());
+                return None;
+            }
+            Claim::Served(_) => return None,
+        };
+        let (AsOf { shard, applied, .. }, damage) = (as_of, &model.intents.damage);
+        let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
+        (!is_damaged).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
+    }
+
+    fn started(&mut self, node: usize) {
+        self.walks.retain(|(home, _), _| *home != node);
+    }
+}
+
+impl Views {
+    /// Gives the walk if this step is its last one.
+    fn step(&mut self, node: usize, as_of: AsOf, term: u64, rest: &KeyRange, is_done: bool) -> Option<Walk> {
+        let earlier = self.walks.remove(&(node, as_of.shard));
+        let mut walk = earlier.filter(|walk| walk.term == term && walk.reached <= rest.start).unwrap_or_else(|| Walk {
+            term,
+            began: Place::behind(as_of),
+            start: rest.start.clone(),
+            reached: Vec::new(),
+            found: BTreeSet::new(),
+        });
+        walk.reached.clone_from(&rest.start);
+        walk.found.extend(self.found.drain(..));
+        if is_done {
+            return Some(walk);
+        }
+        self.walks.insert((node, as_of.shard), walk);
+        None
+    }
+}
+
+fn judge_read(model: &ClusterModel, as_of: AsOf, range: &KeyRange, rows: &[(Bytes, KeyState)]) -> Option<String> {
+    let mut rows = BTreeMap::from_iter(rows.iter().cloned());
+    let place = Place::behind(as_of);
+    let mut compared = Vec::new();
+    for (key, chain) in model.rows.within(range) {
+        let found = rows.remove(key).unwrap_or_default();
+        let mut changes = chain.range(..=place).rev().peekable();
+        let Some(&(_, last)) = changes.peek() else {
+            rows.insert(key.clone(), found);
+            continue;
+        };
+        if last.losses == as_of.epoch.losses() {
+            let (written, _) = changes.take_while(|(_, left)| left.version == last.version).last()?;
+            let version = last.version.filter(|_| !model.changes.is_deleted(key, *written, place));
+            compared.push((key.clone(), found, KeyState { version, is_locked: last.is_held }));
+        }
+    }
+    // No change has made these rows. A scan also reports the row before which it stops.
+    rows.retain(|key, _| model.intents.past == Past::Known && range.contains(key));
+    compared.extend(rows.into_iter().map(|(key, found)| (key, found, KeyState::default())));
+    let (key, found, left) = compared.into_iter().find(|(_, found, left)| found != left)?;
+    Some(format!("reads {} at key {}, where the log has left {}", words(found), show::bytes(&key), words(left)))
+}
+
+fn words(KeyState { version, is_locked }: KeyState) -> String {
+    let value = version.map_or("no value".into(), |version| format!("version {version}"));
+    if is_locked { value + " with a lock" } else { value }
+}
+
+fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: AsOf, end: &[u8]) -> Option<String> {
+    let is_flagged = |left: &Left| left.losses == as_of.epoch.losses() && (left.is_held || left.ttl_left.is_some());
+    let range = KeyRange { start: walk.start.clone(), end: end.into() };
+    let (missed, _) = model.rows.within(&range).find(|(key, chain)| {
+        let first = chain.range(..=walk.began).next_back();
+        let stays =
+            |(first, _): (&Place, _)| chain.range(*first..=Place::behind(as_of)).all(|(_, left)| is_flagged(left));
+        first.is_some_and(stays) && !walk.found.contains(*key)
+    })?;
+    Some(format!("ends its walk without the TTL or lock of key {}", show::bytes(missed)))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Cause, Epoch, Fact, ReplicaId, RowChange, RowState};
+
+    use super::*;
+    use crate::check::online::tests::Rig;
+
+    const SHARD: ShardId = ShardId(3);
+
+    /// The key `k` gets version 1 with a TTL at index 6, and is deleted with a range at index 8.
+    fn judge(claims: &[Claim]) -> Option<String> {
+        let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
+        let (before, after) = (RowState::default(), RowState { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
+        let cause = Cause::Write { id: None, is_done: true };
+        let change =
+            RowChange { key: "k".into(), epoch, time: 0, cause, before, after, is_held: false, value_hash: None };
+        views.fact(0, &Fact::Wrote { shard: SHARD, replica, index: 6, command: 0, change });
+        views.fact(
+            0,
+            &Fact::RangeDeleted { shard: SHARD, replica, index: 8, command: 0, epoch, range: KeyRange::all() },
+        );
+        claims.iter().find_map(|claim| views.check.claim(1, claim, &views.model)).map(|(_, why)| why)
+    }
+
+    fn at(applied: u64) -> AsOf {
+        AsOf { shard: SHARD, epoch: Epoch::FIRST, applied }
+    }
+
+    #[test]
+    fn a_read_has_the_rows_of_its_applied_index() {
+        let row = vec![("k".into(), KeyState { version: Some(1), is_locked: false })];
+        for (applied, has_row) in [(5, false), (6, true), (7, true), (8, false)] {
+            let read = |has_row| {
+                judge(&[Claim::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
+            };
+            assert!(read(has_row).is_none() && read(!has_row).is_some(), "index {applied}");
+        }
+    }
+
+    #[test]
+    fn a_walk_finds_the_ttls_from_before_its_first_step() {
+        let step = |applied, is_done| Claim::Walked { as_of: at(applied), term: 1, rest: KeyRange::all(), is_done };
+        assert!(judge(&[step(6, false), step(7, true)]).is_some());
+        assert_eq!(judge(&[Claim::Found("k".into()), step(6, false), step(7, true)]), None);
+        assert_eq!(judge(&[step(5, false), step(7, true)]), None);
+    }
+}
