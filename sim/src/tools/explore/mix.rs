@@ -35,6 +35,7 @@ const KNOBS: &[(&str, f64, &[u64])] = &[
     ("answers", 0.05, &[1]),
     ("capacity", 0.1, &[16, 40]),
     ("unsynced", 0.4, &[1]),
+    ("slices", 0.4, &[1]),
     ("history", 0.1, &[1, 400]),
 ];
 
@@ -145,6 +146,7 @@ pub(super) enum Ask {
     Get,
     Read,
     Fetch,
+    Local,
     Scan,
     Export,
     Set,
@@ -163,6 +165,7 @@ const READS: &[(Ask, u64, f64)] = &[
     (Ask::Get, 2, 0.7),
     (Ask::Read, 2, 1.0),
     (Ask::Fetch, 1, 0.4),
+    (Ask::Local, 2, 0.4),
     (Ask::Scan, 1, 0.4),
     (Ask::Export, 2, 0.25),
     (Ask::List, 1, 0.15),
@@ -176,7 +179,7 @@ const WRITES: &[(Ask, u64, f64)] = &[
     (Ask::Once, 4, 0.35),
     (Ask::Expiring, 3, 0.3),
     (Ask::Edit, 3, 0.25),
-    (Ask::Clear, 1, 0.2),
+    (Ask::Clear, 3, 0.25),
     (Ask::Program, 2, 0.15),
 ];
 

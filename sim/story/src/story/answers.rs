@@ -32,6 +32,8 @@ pub(super) struct Request {
     pub answer: Option<(u64, DataReply)>,
     /// Whether the store still owes an answer.
     pub is_open: bool,
+    /// Whether it may be stale. Only the store's claim about it is judged then.
+    pub is_local: bool,
 }
 
 /// The content of a key; `None` where it is missing.
@@ -220,7 +222,7 @@ impl History {
 
     fn calls<'a>(&mut self, requests: impl Iterator<Item = &'a Request>) -> Vec<Call<'a>> {
         let mut calls: Vec<Call> = Vec::new();
-        for (ticket, request) in (1..).zip(requests) {
+        for (ticket, request) in (1..).zip(requests).filter(|(_, request)| !request.is_local) {
             let answer = match &request.answer {
                 Some((_, DataReply::Refused(_))) => continue,
                 Some((_, DataReply::Unknown(_))) | None => None,

@@ -1,11 +1,15 @@
-//! The checks of a story with `check`. They are those of a seed: the observer hears every fact, and the answers go to
+//! The checks of a story with `check`. They are those of a seed: the observer hears every fact and claim, and the answers go to
 //! the linearizability checker.
 
 use std::{cell::RefCell, time::Duration};
 
-use matrixkv::{store::inspect, types::Fact};
+use matrixkv::{
+    claim::{self, Claim},
+    store::inspect,
+    types::Fact,
+};
 
-use super::{Cluster, Verdict, answers};
+use super::{Cluster, Verdict, answers, turns::Node};
 use crate::check::{
     Invariant, Observer, Violation,
     coverage::Coverage,
@@ -20,7 +24,23 @@ pub(super) struct Checks {
     coverage: RefCell<Coverage>,
 }
 
+thread_local! {
+    /// The claims of the store that is being called.
+    static CLAIMS: RefCell<Vec<Claim>> = const { RefCell::new(Vec::new()) };
+}
+
 impl Cluster {
+    /// Calls the store `id`, and judges the claims that it makes meanwhile.
+    pub(super) fn call<T>(&mut self, id: u64, call: impl FnOnce(&mut Node) -> T) -> T {
+        claim::report_to(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
+        CLAIMS.take();
+        let result = call(self.node(id));
+        for claim in CLAIMS.take() {
+            self.checks.iter().for_each(|checks| checks.observer.claim(id as usize, self.now(), &claim));
+        }
+        result
+    }
+
     pub(super) fn observe(&self, id: u64, fact: &Fact) {
         if let Some(Checks { observer, coverage }) = &self.checks {
             observer.fact(id as usize, self.now(), fact);

@@ -39,6 +39,7 @@ impl Cuts {
                     at,
                     answer: Some((until, DataReply::Done(answer))),
                     is_open: false,
+                    is_local: false,
                 }));
             }
             _ => {}

@@ -96,6 +96,7 @@ impl Cluster {
                 if let Input::Request { request, .. } = &mut input {
                     request.is_local = true;
                 }
+                self.requests.all.last_mut().expect("it was just added").is_local = true;
                 self.input(words.number(1), input);
             }
             "late" => {
@@ -214,7 +215,7 @@ impl Cluster {
         let (shard, epoch) = route.map_or((first, Epoch::FIRST), |route| (route.shard.id, route.shard.epoch));
         // Its input takes the next nanosecond, so it comes after all answers so far.
         let at = self.now + 1;
-        self.requests.all.push(Request { store: id, op: op.clone(), at, answer: None, is_open: true });
+        self.requests.all.push(Request { store: id, op: op.clone(), at, answer: None, is_open: true, is_local: false });
         let ticket = Ticket(self.requests.all.len() as u64);
         Input::Request { ticket, arrived: self.clock(id), request: DataRequest::new(shard, epoch, SELDOM, op) }
     }

@@ -6,6 +6,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
     store::StoreConfig,
+    threshold,
 };
 
 /// Longer than any story lasts.
@@ -16,6 +17,16 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 
 /// Bytes that a store keeps free, once it knows what its disk has.
 const RESERVE: u64 = 1600;
+
+/// With the knob `slices` even a few rows take several turns to sweep, walk, split or merge.
+const SLICES: [(&str, u64); 6] = [
+    ("first-sweep-rows", 0),
+    ("sweep-rows", 1),
+    ("slice-rows", 2),
+    ("expiry-slice-bytes", 1),
+    ("split-slice-bytes", 32),
+    ("merge-slice-bytes", 32),
+];
 
 /// The settings for stores that are opened from now on.
 pub(super) struct Settings {
@@ -30,6 +41,8 @@ pub(super) struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
+        // Thresholds belong to the thread, on which another story may have run.
+        threshold::set([].into());
         let group = GroupConfig {
             heartbeat_ticks: 2,
             election_ticks: 10,
@@ -82,6 +95,7 @@ impl Settings {
             "seed" => self.seed = value,
             "skew" => self.skew = value,
             "unsynced" => self.loses_unsynced = value > 0,
+            "slices" if value > 0 => threshold::set(SLICES.map(|(name, value)| (name.into(), value)).into()),
             "quiet" => config.group.quiet_after_ticks = value,
             "election" => config.group.election_ticks = value as usize,
             "appends" => config.group.max_size_per_msg = value,

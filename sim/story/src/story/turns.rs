@@ -140,7 +140,7 @@ impl Cluster {
 
     pub(super) fn step(&mut self, id: u64, input: Input) {
         let now = self.clock(id);
-        self.node(id).store.step(now, input);
+        self.call(id, |node| node.store.step(now, input));
     }
 
     /// The time on the clock of that store.
@@ -177,7 +177,8 @@ impl Cluster {
             return false;
         }
         let mut batch = Batch::new(node.disk.view());
-        let ready = node.store.ready(&mut batch).unwrap();
+        let ready = self.call(id, |node| node.store.ready(&mut batch)).unwrap();
+        let node = self.node(id);
         let has_changes = !batch.is_empty();
         let is_synced = batch.must_sync();
         if has_changes {

@@ -51,6 +51,7 @@ impl Player {
         match self.mix.reads.choose(&mut self.rng) {
             Ask::Get => command!(self, "get {store} {key}"),
             Ask::Fetch => command!(self, "fetch {store} {key}"),
+            Ask::Local => command!(self, "local {store} {key}"),
             Ask::Scan => {
                 let end = pick(&mut self.rng, &["", "", " to t", " to z"]);
                 match pick(&mut self.rng, &[1, 2, 9]) {
