@@ -9,6 +9,7 @@ mod absence;
 mod administrator;
 mod comeback;
 mod merging;
+mod parting;
 mod preview;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
@@ -185,6 +186,7 @@ impl FaultType for LoseMajority {
             procedure.world.sleep(down).await;
             behind.inspect(|node| procedure.world.restart(*node));
             disaster.recover(&mut procedure, &lost, None, pick).await;
+            behind.inspect(|node| procedure.world.net().set_bandwidth(*node, None));
             disaster.finish(&mut procedure, pick).await;
         });
         Injected::Yes
@@ -311,6 +313,9 @@ impl Disaster {
         if fault.loss == Loss::Merging {
             return Some((self.wait_for_merge(fault.pick).await?, None));
         }
+        if fault.loss == Loss::Behind {
+            self.prepare_parting(fault.pick).await;
+        }
         let until = world.now() + PATIENCE;
         // The clients' shards get no writes that the replica which is behind would miss.
         if fault.loss == Loss::Behind {
@@ -325,8 +330,8 @@ impl Disaster {
         let chosen = self.look_for(until, || (fault.pick..).take(self.stores.len()).find_map(choose)).await;
         let mut special = chosen.clone().map(|(lost, _)| (lost, None));
         self.kept_until = if is_all { Duration::ZERO } else { world.now() };
-        if let Some((lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
-            special = self.leave_behind(&lost, behind, fault.pick).await.then_some((lost, Some(behind)));
+        if let Some((mut lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
+            special = self.leave_behind(&mut lost, behind, fault.pick).await.then_some((lost, Some(behind)));
         }
         match special {
             Some(_) => world.record().count(&format!("majorities lost: {:?}", fault.loss).to_lowercase(), 1),
@@ -349,7 +354,7 @@ impl Disaster {
 
     /// The node `behind` dies, and misses writes and a split of the witness. False, and it runs again, unless the
     /// `lost` nodes may be lost at this very moment.
-    async fn leave_behind(&mut self, lost: &[usize], behind: usize, pick: usize) -> bool {
+    async fn leave_behind(&mut self, lost: &mut Vec<usize>, behind: usize, pick: usize) -> bool {
         let world = self.world.clone();
         let until = world.now() + PATIENCE;
         if !world.kill(behind, KillKind::Process).await {
@@ -370,12 +375,13 @@ impl Disaster {
             is_known = explain.to_any(&world, number).await.status() == Some(200);
             world.sleep(GLANCE * 5).await;
         }
-        // The pick has chosen the lost nodes by its remainders.
-        if is_known && pick >= PICKS / 4 {
-            self.rescue_first_half(lost, behind, pick >= PICKS * 5 / 8).await;
+        if is_known {
+            self.part_halves(lost, behind, pick).await;
         }
+        let lost = &*lost;
         let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard)).then_some(());
         if !is_known || self.look_for(until.max(world.now()) + GLANCE * 10, is_moment).await.is_none() {
+            world.net().set_bandwidth(behind, None);
             world.restart(behind);
             return false;
         }
@@ -389,29 +395,6 @@ impl Disaster {
             self.may_lose_half |= !keeps_rows && half.range.contains(KEYS[1].as_bytes());
         }
         true
-    }
-
-    /// Moves the first half of the witness to other nodes, if there are enough, so that it keeps its majority. The node
-    /// that is `behind` then has the last rows of the second half in a replica that skips a split, or that `is_removed`.
-    async fn rescue_first_half(&self, lost: &[usize], behind: usize, is_removed: bool) {
-        let (world, until) = (&self.world, self.world.now() + PATIENCE);
-        world.agenda().clients_wait_until = until + PATIENCE;
-        let leaving = if is_removed { [behind, lost[0]] } else { [lost[0], lost[1]] };
-        while world.now() < until {
-            let first = world.model().shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned();
-            let Some((id, voters)) = first.map(|first| (first.id, self.voters(&first))) else { return };
-            let Some(&old) = leaving.iter().find(|node| voters.contains(node)) else { return };
-            let is_spare = |node: &usize| !voters.contains(node) && !lost.contains(node) && *node != behind;
-            let (command, node) = match (0..self.stores.len()).find(is_spare) {
-                _ if voters.len() > world.knobs().replicas => ("remove-replica", old),
-                Some(spare) => ("add-replica", spare),
-                None => return,
-            };
-            world.intend(|intents| intents.may_shrink.insert(id));
-            let order = json!({ "command": command, "shard": id.0, "store": self.stores[node] });
-            Call::post("/operators", order).to(world, lost[0]).await;
-            world.sleep(GLANCE * 5).await;
-        }
     }
 
     /// The shards of the witness's second half, which may have split again, of which no node that is left has a

@@ -7,7 +7,7 @@ use matrixkv::types::Rng;
 use super::Situation;
 use crate::{
     check::Moment,
-    fault::{AtMoment, Fault, FaultType, Harm, Kind, Loss},
+    fault::{AtMoment, Fault, FaultType, Harm, Isolate, Kind, Loss, Pause},
     knobs::{Knobs, millis, pick, seeded_rng},
     plan::{Length, Plan, Profile, Timed},
     target::Target,
@@ -81,6 +81,21 @@ pub(super) fn storm(situation: &Situation, knobs: &Knobs, length: Length) -> Pla
 pub(super) fn drizzle(situation: &Situation, knobs: &Knobs, length: Length) -> Plan {
     let mut plan = short_faults(situation, knobs, length.or(DRIZZLE), MILD);
     plan.keep_bearable(knobs);
+    plan
+}
+
+/// A plan in which one node is away for about an election timeout, again and again.
+pub(super) fn laggards(knobs: &Knobs, length: Length) -> Plan {
+    let (rng, length) = (&mut seeded_rng(knobs.seed, "laggards"), length.or(DRIZZLE));
+    let (mut plan, mut at) = (Plan { heal_at: length * 19 / 20, ..Plan::empty(length) }, FORMED);
+    // The same node each time, so that it soon leads nothing, and the others go on writing.
+    let node = Target::Node(rng.below(knobs.nodes as u64) as usize);
+    while at < plan.heal_at {
+        let lasts = rng.duration(millis(500), millis(1200));
+        plan =
+            if rng.chance(0.8) { plan.with(at, Pause { node, lasts }) } else { plan.with(at, Isolate { node, lasts }) };
+        at += lasts + millis(300);
+    }
     plan
 }
 

@@ -31,6 +31,9 @@ const WITH_RESHAPING: f64 = 0.75;
 /// The share of the runs with faults of machines that have the shape of a sharded store.
 const WIDE: f64 = 0.55;
 
+/// The bytes of a log with a few small entries.
+const SHORT_LOG_BYTES: u64 = 256;
+
 /// The start of a focused run.
 pub struct Situation {
     /// Its name in reports.
@@ -60,6 +63,8 @@ enum Course {
     Drizzle,
     /// Storms and drizzles in turn.
     Showers,
+    /// One node stands still or is cut off again and again, just long enough to fall behind a short log.
+    Laggards,
     /// One of these faults, which need a whole cluster and take long, amid a few short ones.
     Around(&'static [&'static str]),
     /// The loss of a majority in this way, amid a few short faults.
@@ -105,6 +110,7 @@ impl Situation {
         let empty = |seconds| Plan::empty(length.or(Duration::from_secs(seconds)));
         let mut plan = match course {
             Course::Storm | Course::Showers => faults::storm(self, &knobs, length),
+            Course::Laggards => faults::laggards(&knobs, length),
             Course::Drizzle => faults::drizzle(self, &knobs, length),
             Course::Around(kinds) => faults::around(self.in_turn(kinds, seed), self, &knobs, length),
             Course::Disaster(loss) => faults::disaster(loss, self, &knobs, length),
@@ -123,7 +129,7 @@ impl Situation {
         if rng.chance(WITH_INNER_FAULTS) {
             plan = plan.with_inner_calls(&knobs, &self.areas());
         }
-        if let Course::Drizzle = course {
+        if let Course::Drizzle | Course::Laggards = course {
             faults::soften_inner_calls(&mut plan, rng);
         }
         faults::enable_sites(&mut plan, self.sites);
@@ -186,6 +192,8 @@ fn widen(knobs: &mut Knobs, course: Course, rng: &mut Rng) {
     knobs.keys = rng.between(10, 16) as usize;
     knobs.shards = rng.between(4, 7) as usize;
     (knobs.compact_threshold, knobs.chunk_bytes) = (pick(rng, &[4, 4, 16]), pick(rng, &[64, 256]));
+    // A leader keeps more entries for a follower that has just gained, as long as they have few bytes.
+    knobs.compact_bytes = pick(rng, &[SHORT_LOG_BYTES, SHORT_LOG_BYTES, 16 << 10]);
     // Idle shards would otherwise take most of the run's time.
     knobs.quiet_after_ticks = pick(rng, &[2, 10]);
     knobs.zones = pick(rng, &[0, 0, 2, 3]);

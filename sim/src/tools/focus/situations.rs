@@ -3,12 +3,12 @@
 use matrixkv::types::Rng;
 
 use super::{
-    Course::{Around, Calm, Disaster, Drizzle, Lasting, Minority, Showers, Storm, Trial},
+    Course::{Around, Calm, Disaster, Drizzle, Laggards, Lasting, Minority, Showers, Storm, Trial},
     Situation,
 };
 use crate::{
     fault::Loss,
-    knobs::{Clients, Knobs, LastingFault, PROPHET_NODES, millis, pick, thresholds},
+    knobs::{Clients, Knobs, LONG_DOWN_TIME, LastingFault, Mix, PROPHET_NODES, millis, pick, thresholds},
     plan::OF_CONNECTIONS,
     workload::{Backups, Copies, Etcd, Merges, Transactions, Ttls, Upgrades, Watches, copies::PutBack},
 };
@@ -175,6 +175,16 @@ pub const SITUATIONS: &[Situation] = &[
         knobs: whole_keyspace,
         course: Drizzle,
         audits: &["etcd revisions", "etcd keep-alives", "etcd compactions"],
+    },
+    Situation {
+        name: "readers beside snapshots",
+        share: 2,
+        families: &["keyspaces", "snapshots"],
+        thresholds: &["chunks"],
+        sites: &[],
+        knobs: slow_snapshots,
+        course: Laggards,
+        audits: &["etcd revisions", "snapshots installed"],
     },
     // Programs and tools.
     Situation {
@@ -426,6 +436,30 @@ fn whole_keyspace(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.shard_capacity = Knobs::usual().shard_capacity;
 }
 
+/// Each turn takes so long that reads arrive in it, also in the turns in which a snapshot replaces their rows.
+fn slow_snapshots(knobs: &mut Knobs, rng: &mut Rng) {
+    busy_keyspace(knobs, rng);
+    knobs.shard_capacity = Knobs::usual().shard_capacity;
+    // Half of these clients only write, so the log grows while one node is away.
+    (knobs.clients, knobs.mix, knobs.think_max) = (6, Mix::Divided, millis(40));
+    knobs.set(Etcd {
+        has_stalled_crowd: false,
+        restores_keyspace: false,
+        stays_in_one_shard: false,
+        is_dense: true,
+        ..knobs.get()
+    });
+    // The layer reads a replica that lags only as long as it has the changes since then.
+    knobs.thresholds.remove("etcd-tail-bytes");
+    (knobs.etcd_clients, knobs.large_value_bytes, knobs.chunk_bytes) = (2, 0, 1024);
+    // The shard with the keys then takes longer to arrive than the one with the log.
+    (knobs.keys, knobs.value_bytes_max) = (16, 1000);
+    (knobs.disk_latency, knobs.links) = ((millis(1), millis(3)), Knobs::usual().links);
+    (knobs.nodes, knobs.prophet_nodes, knobs.replicas, knobs.chunks_max) = (3, 3, 3, 8);
+    knobs.starts.truncate(3);
+    knobs.compact_bytes = super::SHORT_LOG_BYTES;
+}
+
 /// The second try of an increment has more to take back than that of a full backup, since it also reads its base.
 fn retried_backups(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.set(Transactions { writes_stripes: rng.chance(0.5), ..knobs.get() });
@@ -459,8 +493,13 @@ fn one_node_beside_prophet(knobs: &mut Knobs, _: &mut Rng) {
 
 /// A shard can leave the nodes that will be lost.
 fn two_spare_nodes(knobs: &mut Knobs, _: &mut Rng) {
-    (knobs.nodes, knobs.replicas) = (knobs.nodes.max(5), 3);
+    // Prophet keeps its majority too, so the recovery begins at once.
+    (knobs.nodes, knobs.prophet_nodes, knobs.replicas) = (5, 5, 3);
     knobs.starts.resize(knobs.nodes, millis(0));
+    // Prophet would otherwise replace the replicas of the node that is behind.
+    (knobs.peer_down_time, knobs.store_down_time) = (LONG_DOWN_TIME, LONG_DOWN_TIME);
+    // The ballast of the fault stays in one shard, and reaches the node that is behind in a snapshot.
+    (knobs.compact_threshold, knobs.shard_capacity) = (4, Knobs::usual().shard_capacity);
 }
 
 /// The case has a cluster of its own, so the first one has next to nothing to do.

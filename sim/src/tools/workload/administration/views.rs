@@ -230,8 +230,9 @@ impl Look<'_> {
     /// The nodes of the members in `view`.
     fn members(&self, view: &Value) -> Result<BTreeSet<usize>, String> {
         let members = elements(&view["members"]);
-        let node =
-            |member: &Value| (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == self.world.name(*node));
+        let node = |member: &Value| {
+            (0..self.world.knobs().prophet_nodes).find(|node| member["name"] == self.world.name(*node))
+        };
         let nodes: BTreeSet<_> = members.iter().filter_map(node).collect();
         demand(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
     }

@@ -37,6 +37,8 @@ pub struct Caller {
     pub name: String,
     /// The node of the last call.
     pub node: usize,
+    /// Whether it stays with that node.
+    pub is_pinned: bool,
     /// Name and token, in a cluster with users.
     pub login: (&'static str, &'static str),
     /// The share of its calls that it gives up early, so that it goes on beside a node that stands still.
@@ -52,7 +54,19 @@ impl Caller {
         let (env, rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, &format!("etcd {name}")));
         let (world, history, login, connections) =
             (world.clone(), history.clone(), (login::NAME, login::TOKEN), BTreeMap::new());
-        Caller { world, history, env, rng, name, node: 0, login, impatience: 0.5, window: None, connections }
+        Caller {
+            world,
+            history,
+            env,
+            rng,
+            name,
+            node: 0,
+            is_pinned: false,
+            login,
+            impatience: 0.5,
+            window: None,
+            connections,
+        }
     }
 
     /// It waits for each call until the nodes give up.
@@ -165,7 +179,7 @@ impl Caller {
     /// A connection to any node. After an error nothing was sent.
     pub async fn connect(&mut self) -> Result<Connection, Status> {
         let node = self.rng.below(self.world.knobs().nodes as u64) as usize;
-        self.connect_to(node).await
+        self.connect_to(if self.is_pinned { self.node } else { node }).await
     }
 
     /// A connection to `node`.

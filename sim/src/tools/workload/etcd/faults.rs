@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use madsim::time::timeout;
 use matrixkv::{
@@ -41,6 +42,12 @@ const COMMAND_MAX: Duration = Duration::from_secs(2);
 /// Goes on until the healing, in a run that may have further faults.
 pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
     let world = &caller.world.clone();
+    // A node that lags can then know the newest revision, while its replica of the keys is still catching up.
+    let knobs = world.knobs().get::<Etcd>();
+    if knobs.is_dense && !knobs.stays_in_one_shard && plan.allows_more_faults(world.knobs()) {
+        world.sleep_until(world.now() + millis(500)).await;
+        split_at(world, &rows_of(world).log(0), &mut caller.rng).await;
+    }
     while plan.allows_more_faults(world.knobs()) {
         let at = world.now() + caller.rng.duration(millis(500), INTERVAL_MAX);
         if at + COMMAND_MAX >= plan.heal_at {
@@ -83,11 +90,15 @@ pub async fn move_leader(world: &World, rng: &mut Rng) {
     world.record().count("etcd leaders moved", command(world, rng, "/operators", body).await.into());
 }
 
-/// Only `/presplit` takes a key that is no text. Prophet may merge its boundary away again.
 async fn split(world: &World, rows: &Rows, rng: &mut Rng) {
     let (current, logged) = (rows.current(&key(rng.below(KEYS))), rows.log(rng.below(100) as i64));
     let boundaries = [current, rows.log(0), logged, rows.head(), rows.lease(0), rows.applier()];
-    let body = json!({ "key-base64": BASE64_STANDARD.encode(pick(rng, &boundaries.each_ref())) });
+    split_at(world, pick(rng, &boundaries.each_ref()), rng).await;
+}
+
+/// Only `/presplit` takes a key that is no text. Prophet may merge its boundary away again.
+async fn split_at(world: &World, key: &Bytes, rng: &mut Rng) {
+    let body = json!({ "key-base64": BASE64_STANDARD.encode(key) });
     world.record().count("etcd keyspaces split", command(world, rng, "/presplit", body).await.into());
 }
 

@@ -16,7 +16,7 @@ mod requests;
 mod tools;
 mod watcher;
 
-use futures_util::future::{OptionFuture, join_all, join4, join5};
+use futures_util::future::{OptionFuture, join_all, join5};
 use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,7 @@ const SHARD_BYTES_MIN: u64 = 1024;
 
 const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
+const LOCAL_READERS: usize = 3;
 const WATCHERS: usize = 4;
 
 /// The workload of etcd's API. Its knobs `etcd-clients` and `etcd-retention` are in the nodes' configuration.
@@ -173,8 +174,10 @@ async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
         OptionFuture::from(knobs.has_stalled_crowd.then(|| crowd::stall(caller("crowd", 0), plan.heal_at))),
         OptionFuture::from(knobs.is_dense.then(|| tools::share(caller("sharer", 0), end_at))),
     );
-    join4(
+    let readers = if knobs.is_dense { LOCAL_READERS } else { 0 };
+    join5(
         clients,
+        join_all((0..readers).map(|number| requests::read_at_laggards(caller("reader", number).patient(), end_at))),
         faults::harm_keyspace(caller("nemesis", 0), &plan),
         racer::delete_until_reserved(caller("racer", 1), open_write, end_at),
         OptionFuture::from(knobs.restores_keyspace.then(|| tools::restore(caller("restorer", 0), plan.heal_at))),

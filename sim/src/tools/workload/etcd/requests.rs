@@ -19,7 +19,11 @@ use super::{
     caller::Caller,
     history::{is_unknown, revision_of},
 };
-use crate::knobs::{millis, pick};
+use crate::{
+    cluster::Cluster,
+    knobs::{millis, pick},
+    world::State,
+};
 
 /// The shared keys.
 pub const KEYS: u64 = 8;
@@ -55,6 +59,8 @@ pub fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
     }
 }
 
+const READS_AT_LAGGARD: usize = 40;
+
 /// Asks until `end_at`.
 pub async fn ask_until(mut caller: Caller, end_at: Duration) {
     // Where a few rows of the log fill a shard, one more shard costs more than many requests.
@@ -68,6 +74,22 @@ pub async fn ask_until(mut caller: Caller, end_at: Duration) {
             1..8 => list(&mut caller).await,
             8..16 => read(&mut caller).await,
             _ => write(&mut caller, &mut values, is_dense).await,
+        }
+    }
+}
+
+/// Whenever a node stands still, reads that node's own rows without a pause while it wakes up and catches up.
+pub async fn read_at_laggards(mut caller: Caller, end_at: Duration) {
+    let world = caller.world.clone();
+    while world.now() < end_at {
+        world.sleep(millis(100)).await;
+        let Some(node) = (0..world.knobs().nodes).find(|node| world.state(*node) == State::Paused) else { continue };
+        (caller.node, caller.is_pinned) = (node, true);
+        for _ in 0..READS_AT_LAGGARD {
+            let request = draw_read(&mut caller.rng, caller.history.lock().newest);
+            if caller.range(RangeRequest { serializable: true, ..request }).await.is_err() || world.now() >= end_at {
+                break;
+            }
         }
     }
 }

@@ -1,0 +1,79 @@
+//! While a node is behind, an administrator moves the halves of the witness apart. The first half then keeps its
+//! majority, and the second one loses every replica. Its last rows are in the replica that has missed the split, which
+//! is removed, or skips the split by a snapshot.
+
+use std::num::NonZeroU64;
+
+use serde_json::json;
+
+use super::{Disaster, GLANCE, KEYS, PATIENCE, PICKS};
+use crate::{
+    cluster::{Cluster, call::Call},
+    fault::Configure,
+};
+
+/// The rows of a snapshot that outlasts a round of the recovery, and the bytes a second at which it arrives.
+const BALLAST_ROWS: usize = 60;
+const BALLAST_ROW_BYTES: usize = 8000;
+const NARROW_LINK: Option<NonZeroU64> = NonZeroU64::new(30_000);
+
+impl Disaster {
+    /// The pick has chosen the lost nodes by its remainders, so its size decides this.
+    fn parts_halves(&self, pick: usize) -> bool {
+        pick >= PICKS / 6 && self.stores.len() >= self.world.knobs().replicas + 2
+    }
+
+    /// Keeps Prophet from moving the halves by itself.
+    pub(super) async fn prepare_parting(&self, pick: usize) {
+        if self.parts_halves(pick) {
+            let (key, value) = ("resource-schedule-limit".into(), "0".into());
+            Configure { key, value, is_invalid: false }.send(&self.world, pick as u64).await;
+        }
+    }
+
+    /// Moves one half away from the node that is `behind`. If that is the second half, its nodes are the `lost` ones.
+    pub(super) async fn part_halves(&self, lost: &mut Vec<usize>, behind: usize, pick: usize) {
+        if !self.parts_halves(pick) {
+            return;
+        }
+        let (world, asked) = (&self.world, lost[0]);
+        world.agenda().clients_wait_until = world.now() + PATIENCE * 4;
+        if pick >= PICKS * 3 / 4 {
+            self.move_half(KEYS[0], lost, behind).await;
+            return;
+        }
+        let Some(voters) = self.move_half(KEYS[1], lost, behind).await else { return };
+        *lost = voters;
+        if pick < PICKS / 2 {
+            // That node then knows its leader, and still waits for its snapshot, when the second half is recovered.
+            for number in 0..BALLAST_ROWS {
+                let row = json!({ "key": format!("{}/{number}", KEYS[0]), "value": "v".repeat(BALLAST_ROW_BYTES) });
+                Call::post("/set", row).to(world, asked).await;
+            }
+            world.net().set_bandwidth(behind, NARROW_LINK);
+        }
+    }
+
+    /// Moves the shard of `key` away from `behind` and from the first of the `others`. Gives its nodes if that is done.
+    async fn move_half(&self, key: &str, others: &[usize], behind: usize) -> Option<Vec<usize>> {
+        let (world, until) = (&self.world, self.world.now() + PATIENCE * 2);
+        while world.now() < until {
+            let half = world.model().shards.iter().find(|shard| shard.range.contains(key.as_bytes())).cloned()?;
+            let voters = self.voters(&half);
+            let Some(old) = [behind, others[0]].into_iter().find(|node| voters.contains(node)) else {
+                return Some(voters);
+            };
+            let is_spare = |node: &usize| !voters.contains(node) && !others.contains(node) && *node != behind;
+            let (command, node) = if voters.len() > world.knobs().replicas {
+                ("remove-replica", old)
+            } else {
+                ("add-replica", (0..self.stores.len()).find(is_spare)?)
+            };
+            world.intend(|intents| intents.may_shrink.insert(half.id));
+            let order = json!({ "command": command, "shard": half.id.0, "store": self.stores[node] });
+            Call::post("/operators", order).to(world, others[0]).await;
+            world.sleep(GLANCE).await;
+        }
+        None
+    }
+}
