@@ -10,7 +10,6 @@ mod bugs;
 mod causes;
 mod cold;
 mod connections;
-mod copies;
 mod crashes;
 mod damage;
 mod disasters;
