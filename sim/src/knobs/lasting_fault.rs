@@ -136,7 +136,10 @@ impl LastingFault {
 
     /// One of those that concern a disk's size or damage.
     pub(crate) fn draw_of_disk(seed: u64) -> Self {
-        Self::of_disk(seed, seeded_rng(seed, "lasting disk kind").id())
+        let rng = &mut seeded_rng(seed, "lasting disk fault");
+        // A quarter are last copies.
+        let kind = [0, 1, 5, 4, 2, 6, 3, 7, 8].get(rng.below(12) as usize);
+        Self::of_disk(seed, kind.map_or_else(|| 2 * rng.below(5) + 1, |kind| 2 * kind))
     }
 
     /// The `nth` of them. Every second one is a last copy.

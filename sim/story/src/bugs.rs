@@ -284,8 +284,8 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
         ),
 
-        Bug::RoundSavedVersions => (&[Durable, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
-        Bug::IgnoreForkedLog => (&[Durable], &[Plan("newest-snapshot-starts-last.toml")]),
+        Bug::RoundSavedVersions => (&[Durable, LogMatching, Stopped], &[Plan("copy-in-a-quiet-cluster.toml")]),
+        Bug::IgnoreForkedLog => (&[Durable, Linearizable], &[Plan("newest-snapshot-starts-last.toml")]),
         Bug::RestoreAbsorberFirst => {
             (ANY, &[Core("the_last_log_of_a_merged_shard_outlasts_the_shard_that_absorbed_it")])
         }

@@ -93,7 +93,8 @@ impl Cluster {
     }
 
     fn is_old_removed(&mut self) -> bool {
-        self.beat(2, &[self.old.clone()], &[]);
+        let old = [self.old.clone()];
+        self.beat(2, &old, &[]);
         let ask = MembershipAsk { shard: self.old.shard.id, replica: self.old.replica, conf_ver: 2 };
         self.prophet.ask(30, ProphetRequest::Membership(vec![ask])) != ProphetReply::Removed(vec![])
     }

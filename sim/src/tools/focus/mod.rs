@@ -196,7 +196,7 @@ fn widen(knobs: &mut Knobs, course: Course, rng: &mut Rng) {
     knobs.compact_bytes = pick(rng, &[SHORT_LOG_BYTES, SHORT_LOG_BYTES, 16 << 10]);
     // Idle shards would otherwise take most of the run's time.
     knobs.quiet_after_ticks = pick(rng, &[2, 10]);
-    knobs.zones = pick(rng, &[0, 0, 2, 3]);
+    knobs.zones = knobs.zones.max(pick(rng, &[0, 0, 2, 3]));
     // A long fault waits until all replicas are in their places.
     if matches!(course, Course::Storm | Course::Drizzle) && rng.chance(0.3) {
         // Prophet avoids a disk above 70 %, and refuses one above 80 %. Three nodes are left for the replicas.

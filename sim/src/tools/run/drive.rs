@@ -10,11 +10,11 @@ use crate::{
     cluster::diagnosis,
     fault::RudeClients,
     knobs::seeded_rng,
-    nemesis::Tasks,
+    nemesis::{Nemesis, Tasks},
     plan::Plan,
-    run::{End, Options, Report, Until, run_course, start_nodes},
+    run::{End, Options, Report, Until, compare_with_model, judge, run_course, start_nodes},
     trial,
-    workload::{self, Phase, Running},
+    workload::{self, Phase, Running, second},
     world::{State, World},
 };
 
@@ -47,7 +47,12 @@ async fn drive(world: &World, plan: &Plan) -> End {
 }
 
 /// Takes the workloads through `plan` and its audits, on a cluster whose nodes are started.
-pub(super) async fn follow(world: &World, plan: &Plan) {
+async fn follow(world: &World, plan: &Plan) {
+    second::DRIVER.get_or_init(|| second::Driver {
+        follow: |world, plan| Box::pin(follow(world, plan)),
+        inject: |world, plan| Box::pin(inject(world, plan)),
+        judge_clients,
+    });
     let mut workloads = workload::start(world, plan);
     let is_whole = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     if is_whole && settle(world, plan, &mut workloads).await {
@@ -75,6 +80,21 @@ async fn recover(world: &World, plan: &Plan) -> bool {
         }
     }
     true
+}
+
+async fn inject(world: &World, plan: &Plan) {
+    let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
+    world.sleep_until(world.now() + plan.end_at).await;
+    nemesis.heal(world).await;
+}
+
+fn judge_clients(world: &World) {
+    let (record, end) = (world.record(), End { simulated: world.now() });
+    let history = record.take_history();
+    let undecided = judge(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
+    record.count("histories of second clusters without a verdict", undecided.is_some().into());
+    compare_with_model(record, &history);
+    *record.observer.requests() = Default::default();
 }
 
 /// Whether the cluster reaches its settled state, and passes the audits of the workloads.

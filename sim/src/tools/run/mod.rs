@@ -4,7 +4,6 @@ mod course;
 mod drive;
 mod early;
 mod liveness;
-pub(crate) mod second;
 mod settle;
 
 pub(crate) use course::{demand_full_replication, read_all, under_faults};

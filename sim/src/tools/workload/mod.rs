@@ -3,6 +3,7 @@
 
 mod family;
 mod phases;
+pub(crate) mod second;
 
 use std::time::Duration;
 

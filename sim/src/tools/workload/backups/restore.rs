@@ -22,7 +22,7 @@ use crate::{
     cluster::login::{self, with_token},
     env::SimEnv,
     knobs::{HTTP_PORT, KeyShape, Knobs, seeded_rng},
-    run::second,
+    workload::second,
     world::{FIRST_CLIENT, World, client_machine},
 };
 
@@ -95,8 +95,9 @@ fn address(node: usize) -> String {
 async fn judge(env: &SimEnv, nodes: usize, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
     let (first, last) = (address(0), address(nodes - 1));
     let deadline = env.now() + PATIENCE;
-    for node in [&first, &last] {
-        while ask(env, node, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
+    // With `peers` a node answers reads before it takes writes.
+    for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
+        while ask(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
             env.sleep(GLANCE).await;
         }
     }

@@ -9,8 +9,7 @@ use crate::{
     cluster::{Cluster, probe},
     knobs::seeded_rng,
     plan::Plan,
-    run::second,
-    workload::{Phase, Phases},
+    workload::{Phase, Phases, second},
     world::World,
 };
 

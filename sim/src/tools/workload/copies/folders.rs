@@ -9,8 +9,10 @@ use crate::{
     cluster::{Cluster, probe},
     env::KillKind,
     fault::{begin_recovery, split, store_of},
-    run::second::{self, all, eventually},
-    workload::users,
+    workload::{
+        second::{self, all, eventually},
+        users,
+    },
     world::World,
 };
 

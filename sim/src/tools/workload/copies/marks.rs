@@ -14,7 +14,7 @@ use crate::{
     cluster::Cluster,
     history::Function,
     knobs::{millis, pick},
-    run::second::eventually,
+    workload::second::eventually,
     world::{FIRST_CLIENT, World},
 };
 

@@ -13,7 +13,7 @@ use crate::{
     cluster::Cluster,
     env::KillKind,
     knobs::millis,
-    run::second::{self, all, eventually, has_running_members},
+    workload::second::{self, all, eventually, has_running_members},
     world::{State, World},
 };
 

@@ -25,8 +25,7 @@ use super::{
 use crate::{
     knobs::{Clients, Knobs, LONG_DOWN_TIME, PROPHET_NODES, millis, pick, seeded_rng},
     plan::Plan,
-    run::second,
-    workload::Transactions,
+    workload::{Transactions, second},
     world::World,
 };
 

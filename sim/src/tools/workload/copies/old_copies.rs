@@ -15,7 +15,7 @@ use crate::{
     cluster::Cluster,
     env::{Image, KillKind},
     knobs::{millis, pick},
-    run::second::{self, all, demand_exit, start, stop},
+    workload::second::{self, all, demand_exit, start, stop},
     world::World,
 };
 

@@ -17,7 +17,7 @@ use crate::{
     cluster::Cluster,
     env::{KillKind, SimDisk, SimEnv},
     knobs::{Knobs, seeded_rng},
-    run::second,
+    workload::second,
     world::{State, World},
 };
 

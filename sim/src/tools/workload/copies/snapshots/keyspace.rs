@@ -17,7 +17,7 @@ use crate::{
     cluster::{Cluster, PATIENCE, login},
     env::SimEnv,
     knobs::{etcd_address, pick},
-    run::second::{eventually, fail},
+    workload::second::{eventually, fail},
     world::World,
 };
 

@@ -13,7 +13,7 @@ use crate::{
     check::Past,
     cluster::Cluster,
     knobs::{millis, pick},
-    run::second::{self, all},
+    workload::second::{self, all},
     world::World,
 };
 

@@ -19,10 +19,12 @@ use crate::{
     },
     env::KillKind,
     knobs::{Knobs, millis, pick},
-    run::second::{self, all, eventually, fail},
-    workload::copies::{
-        folders::{self, MEMORY_SAVED, others, shuffled},
-        marks::Marks,
+    workload::{
+        copies::{
+            folders::{self, MEMORY_SAVED, others, shuffled},
+            marks::Marks,
+        },
+        second::{self, all, eventually, fail},
     },
     world::World,
 };

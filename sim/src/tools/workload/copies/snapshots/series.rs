@@ -17,10 +17,12 @@ use crate::{
     env::{Image, KillKind},
     fault::{merge, split},
     knobs::{millis, pick},
-    run::second::{self, all},
-    workload::copies::{
-        folders::{others, shuffled, stores_of},
-        marks::{Marks, draw_boundary},
+    workload::{
+        copies::{
+            folders::{others, shuffled, stores_of},
+            marks::{Marks, draw_boundary},
+        },
+        second::{self, all},
     },
     world::World,
 };

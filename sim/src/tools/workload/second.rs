@@ -3,20 +3,18 @@
 //!
 //! A step that gives `None` has reported a violation, or has found one reported.
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
+use futures_util::future::LocalBoxFuture;
 use matrixkv::{probe::Area, types::Rng};
 
-use super::drive;
 use crate::{
     check::{Invariant, settings},
     cluster::{Cluster, probe, verification},
     env::KillKind,
     fault::{Fault, InnerCalls, Kind},
     knobs::{KeyShape, Knobs, Mix, millis, pick, seeded_rng},
-    nemesis::{Nemesis, Tasks},
     plan::Plan,
-    run::{End, compare_with_model, judge},
     workload::{Keys, Merges, Workload},
     world::{State, World},
 };
@@ -36,6 +34,23 @@ pub const ORDINARY: &[&str] = &[
 
 /// The time for which those workloads run.
 const LENGTH: Duration = Duration::from_secs(7);
+
+/// The code that drives and judges the first cluster. It starts the workloads, so they cannot import it.
+pub struct Driver {
+    /// Takes the ordinary workloads through a plan and its audits.
+    pub follow: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
+    /// Injects the faults of a plan that begins now, and heals them at its end.
+    pub inject: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
+    /// See [`judge_clients`].
+    pub judge_clients: fn(&World),
+}
+
+/// The same for all runs.
+pub static DRIVER: OnceLock<Driver> = OnceLock::new();
+
+fn driver() -> &'static Driver {
+    DRIVER.get().expect("it is set before a workload starts")
+}
 
 /// A cluster of so many `nodes` with the timers, logs and disks of the `first` one, and with a few busy clients.
 pub fn knobs(first: &Knobs, nodes: usize) -> Knobs {
@@ -93,12 +108,7 @@ pub async fn run(first: &World, name: &str, knobs: Knobs, story: impl AsyncFnOnc
 
 /// Judges the requests so far, and takes them out of the record.
 pub fn judge_clients(world: &World) {
-    let (record, end) = (world.record(), End { simulated: world.now() });
-    let history = record.take_history();
-    let undecided = judge(world.knobs(), &Plan::empty(Duration::ZERO), record, &history, end);
-    record.count("histories of second clusters without a verdict", undecided.is_some().into());
-    compare_with_model(record, &history);
-    *record.observer.requests() = Default::default();
+    (driver().judge_clients)(world);
 }
 
 /// Runs the ordinary workloads under faults of these `kinds`, on a cluster whose nodes run. They have stopped afterwards.
@@ -116,7 +126,7 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     if kinds == ORDINARY && rng.chance(0.5) {
         plan = plan.with(now, InnerCalls::aimed_at(&[], LENGTH * 9 / 10, knobs, rng));
     }
-    drive::follow(world, &plan).await;
+    (driver().follow)(world, &plan).await;
     judge_clients(world);
     world.record().count("ordinary runs of other clusters", 1);
     is_sound(world)
@@ -134,9 +144,7 @@ pub async fn harm(world: &World, kinds: &[&str], areas: &[Area], most: u64, mut 
         plan = plan.with(at, fault);
     }
     world.record().count("faults around folders that return", plan.faults.len() as u64);
-    let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
-    world.sleep(plan.end_at).await;
-    nemesis.heal(world).await;
+    (driver().inject)(world, &plan).await;
 }
 
 /// The shortest of some draws.
