@@ -234,6 +234,10 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("nodes", knobs.nodes, PROPHET_NODES, NODES_MAX)?;
     within("prophet-nodes", knobs.prophet_nodes, 1, knobs.nodes)?;
     within("starts", knobs.starts.len(), knobs.nodes, knobs.nodes)?;
+    if !knobs.disks_used.is_empty() {
+        within("disks-used, its length", knobs.disks_used.len(), knobs.nodes, knobs.nodes)?;
+        knobs.disks_used.iter().try_for_each(|percent| within("disks-used", (*percent).into(), 0, 99))?;
+    }
     within("replicas", knobs.replicas, 1, knobs.nodes)?;
     within("clients", knobs.clients, 1, CLIENTS_MAX)?;
     within("keys", knobs.keys, 1, 1000)?;

@@ -78,6 +78,7 @@ struct Hunter<'a> {
 #[derive(Default)]
 struct Totals {
     turns: usize,
+    begun_seeds: u64,
     seeds: u64,
     failed_seeds: u64,
     failed_schedules: u64,
@@ -92,7 +93,7 @@ struct Totals {
 
 /// Hunts; whether nothing failed.
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
-    let Hunt { minutes, jobs, .. } = *arguments;
+    let (minutes, jobs) = (arguments.minutes, arguments.jobs.max(1));
     if minutes == 0 {
         return Err("--minutes 0 would run no seed; give at least 1".into());
     }
@@ -102,7 +103,7 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     let hunter = Hunter::new(arguments, arguments.bug.as_deref().map(super::bug).transpose()?);
     println!("seeds from {} for {minutes} min, {jobs} at a time", hunter.first_seed);
     std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
+        for _ in 0..jobs {
             scope.spawn(|| hunter.work(Duration::from_secs(minutes.saturating_mul(60))));
         }
     });
@@ -141,10 +142,9 @@ impl<'a> Hunter<'a> {
 
     fn work(&self, time: Duration) {
         let began = Instant::now();
-        let goes_on =
-            |totals: &Totals| totals.error.is_none() && self.arguments.runs.is_none_or(|runs| totals.seeds < runs);
-        while began.elapsed() < time && !is_interrupted() && goes_on(&self.totals()) {
-            let saved = match self.next_turn() {
+        while began.elapsed() < time && !is_interrupted() {
+            let Some(turn) = self.next_turn() else { return };
+            let saved = match turn {
                 (Source::Seeds(profile), seed) => self.run_seed(profile, seed),
                 (Source::Explorer, _) => self.explore(),
                 (Source::Engine, seed) => {
@@ -162,18 +162,22 @@ impl<'a> Hunter<'a> {
         }
     }
 
-    /// Each source but the focused runs gets consecutive seeds.
-    fn next_turn(&self) -> (&Source, u64) {
+    /// Each source but the focused runs gets consecutive seeds. `None` ends the hunt.
+    fn next_turn(&self) -> Option<(&Source, u64)> {
         let mut totals = self.totals();
+        if totals.error.is_some() || self.arguments.runs == Some(totals.begun_seeds) {
+            return None;
+        }
         let rounds = totals.turns / self.turns.len();
         let place = totals.turns % self.turns.len();
         totals.turns += 1;
         let source = &self.turns[place];
+        totals.begun_seeds += u64::from(matches!(source, Source::Seeds(_)));
         if matches!(source, Source::Seeds(profile) if profile.is_focused()) {
-            return (source, self.steering().next(&totals.counters));
+            return Some((source, self.steering().next(&totals.counters)));
         }
         let own = |turns: &[Source]| turns.iter().filter(|other| *other == source).count();
-        (source, self.first_seed + (rounds * own(&self.turns) + own(&self.turns[..place])) as u64)
+        Some((source, self.first_seed + (rounds * own(&self.turns) + own(&self.turns[..place])) as u64))
     }
 
     fn run_seed(&self, profile: &Profile, seed: u64) -> Result<(), String> {
@@ -206,7 +210,8 @@ impl<'a> Hunter<'a> {
         let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
         let about = Some(format!("seed {seed} under {name}: {why}"));
         let path = self.arguments.keep.join(format!("{name}-{seed}.toml"));
-        let file = PlanFile { about, bug: None, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
+        let file =
+            PlanFile { about, bug: self.bug, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
         plans::write(&path, &file.text()?)?;
         Ok(path)
     }

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Mutex};
 use matrixkv::buggify;
 use matrixkv_sim::{
     focus::{Gaps, SITUATIONS, Situation, cycle},
-    plan::Profile,
+    knobs::Knobs,
+    plan::{Plan, Profile},
     plan_file::{PlanFile, check},
     record::Counters,
     run::{LENGTH, Options, Verdict, run},
@@ -13,7 +14,7 @@ use matrixkv_sim::{
     workload,
 };
 
-use crate::support::share;
+use crate::support::{secs, share};
 
 /// A fault or an audit that needs more cycles is too rare for a hunt to rely on.
 const CYCLES_MAX: u64 = 12;
@@ -105,4 +106,12 @@ fn must_pass(runs: Vec<Options>) -> Vec<(&'static str, Counters)> {
         counted.lock().expect("no holder panics").push((situation, report.counters));
     });
     counted.into_inner().expect("no holder panics")
+}
+
+#[test]
+fn a_plan_has_one_usable_disk_for_each_node() {
+    let (knobs, plan) = (Knobs { starts: vec![secs(0); 5], nodes: 5, ..Knobs::usual() }, Plan::empty(secs(10)));
+    let with = |disks_used| check(&Knobs { disks_used, ..knobs.clone() }, &plan);
+    assert_eq!(with(vec![90; knobs.nodes]), Ok(()));
+    assert!(with(vec![90; knobs.nodes + 1]).is_err() && with(vec![100; knobs.nodes]).is_err());
 }

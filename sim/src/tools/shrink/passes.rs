@@ -153,6 +153,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
     case.knobs.nodes = nodes;
     case.knobs.prophet_nodes = case.knobs.prophet_nodes.min(nodes);
     case.knobs.starts.truncate(nodes);
+    case.knobs.disks_used.truncate(nodes);
     case.plan.faults.retain(|timed| timed.fault.nodes().iter().all(|node| *node < nodes));
     case.plan.liveness = case.plan.liveness.filter(|liveness| liveness.faulty.iter().all(|node| *node < nodes));
     for timed in &mut case.plan.faults {
