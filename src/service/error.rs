@@ -48,7 +48,7 @@ pub enum Cause {
     Unavailable,
     /// Prophet has no leader that answers.
     NoProphet,
-    /// Other requests hold or change the key.
+    /// Other requests have locked the key, or are changing it.
     Contended,
     /// The key cannot remember a further `Idempotency-Key`.
     KeyIsBusy {
@@ -122,7 +122,7 @@ impl Error {
             Refusal::KeyIsBusy(why) => {
                 BusyKey::parse(why).map_or(Cause::Contended, |BusyKey { seconds }| Cause::KeyIsBusy { seconds })
             }
-            Refusal::Held => Cause::Contended,
+            Refusal::Locked => Cause::Contended,
             Refusal::DiskFull(_) => Cause::DiskFull { store },
             Refusal::Lost(_) => Cause::ValueLost,
             Refusal::Panicked(_) => Cause::Internal,

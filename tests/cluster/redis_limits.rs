@@ -189,7 +189,7 @@ fn a_script_ends_at_its_limits_and_leaves_nothing() {
 }
 
 #[test]
-fn a_client_that_vanishes_holds_no_key() {
+fn a_client_that_vanishes_leaves_no_lock() {
     let folder = Folder::new();
     let node = start_with(&folder, SHARDS);
     let endless = "EVAL \"redis.call('set', 'a', 1) while true do end\" 2 a z\r\n";

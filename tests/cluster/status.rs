@@ -52,11 +52,11 @@ fn place(node: &Node, start: &str, store: u64) -> bool {
     false
 }
 
-/// The coordinator holds one key, and has sent the commit to a frozen node. A dead node would refuse the connection,
-/// which proves that nothing is committed, and the key would be released at once.
+/// The coordinator has locked one key, and has sent the commit to a frozen node. A dead node would refuse the
+/// connection, which proves that nothing is committed, and the key would be released at once.
 #[test]
 #[ignore = "waits until a hold is five seconds old: run by `just soak`"]
-fn status_names_holds_that_last_too_long() {
+fn status_names_locks_that_last_too_long() {
     let folder = Folder::new();
     let nodes = cluster_that_heartbeats(&format!("{HEARTBEATS}limits.request-deadline = \"2m\"\n"), &folder, 2, 1);
     let (own, other) = (store_of(&nodes[0]), store_of(&nodes[1]));
@@ -64,7 +64,7 @@ fn status_names_holds_that_last_too_long() {
     for (start, store) in [("", other), ("m", own)] {
         within("each store has one shard", || place(&nodes[0], start, store));
     }
-    let held = id(&shard_at(&nodes[0], "m"));
+    let locked = id(&shard_at(&nodes[0], "m"));
     within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy"]));
 
     // A store that has not answered lately would get a ping before the commit, and then no commit.
@@ -72,7 +72,8 @@ fn status_names_holds_that_last_too_long() {
     signal("-STOP", nodes[1].pid());
     thread::scope(|scope| {
         let waiting = scope.spawn(|| txn(&nodes[0], "", &json!({ "then": [set("a", "1"), set("z", "1")] })));
-        let line = format!("transactions have locked keys of shard-{held} for too long; store-{own} began the oldest");
+        let line =
+            format!("transactions have locked keys of shard-{locked} for too long; store-{own} began the oldest");
         within("the hold is named", || reports(&nodes[0], 5, &[&line, "the keys are released when"]));
         signal("-CONT", nodes[1].pid());
         assert_eq!(waiting.join().unwrap()["branch"], "then");

@@ -190,7 +190,7 @@ fn a_busy_key_remembers_its_ids_through_a_split_and_a_merge() {
 }
 
 #[test]
-fn bad_input_is_refused_and_holds_no_key() {
+fn bad_input_is_refused_and_locks_no_key() {
     let folder = Folder::new();
     let node = two_shards(&folder);
     let key = |number: usize| format!("{}{number}", ["a", "z"][number % 2]);
@@ -211,7 +211,7 @@ fn bad_input_is_refused_and_holds_no_key() {
 }
 
 #[test]
-fn a_client_that_vanishes_leaves_all_or_nothing_and_holds_no_key() {
+fn a_client_that_vanishes_leaves_all_or_nothing_and_no_lock() {
     let folder = Folder::new();
     let node = two_shards(&folder);
     let both = request("", &json!({ "then": [add("a", 1), add("z", 1)] }));
@@ -266,12 +266,12 @@ fn sixty_four_clients_on_one_hot_key_all_finish() {
 }
 
 #[test]
-fn a_hot_first_key_is_not_held_for_ever_after_a_conflict() {
+fn a_hot_first_key_is_not_locked_for_ever_after_a_conflict() {
     demand_few_conflicts("a", "z");
 }
 
 #[test]
-fn a_hot_last_key_is_not_held_either() {
+fn a_hot_last_key_is_not_locked_either() {
     demand_few_conflicts("z", "a");
 }
 
@@ -283,7 +283,7 @@ fn demand_few_conflicts(hot: &str, cold: &str) {
     let node = &two_shards(&folder);
     let client = |number: u64| {
         let both = json!({ "then": [add(hot, 1), add(&format!("{cold}{number}"), 1)] });
-        // A transaction with an id holds all its keys.
+        // A transaction with an id locks all its keys.
         txn(node, &format!("idempotency-key: {number}\r\n"), &both);
         for round in 1..EACH {
             txn(node, "", &json!({ "then": [add(hot, 1), add(&format!("{cold}{number}-{round}"), 1)] }));

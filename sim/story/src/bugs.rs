@@ -102,7 +102,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
         // After a split, a later page from the newest state names another end of the shard.
         Bug::ExportFromNewest => (&[Linearizable, Answer], &[Scenario("moves::exports_go_on_while_replicas_move")]),
-        Bug::SkipReadHolds => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_held_too")]),
+        Bug::SkipReadHolds => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_locked_too")]),
         Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold => {
             (&[Transactions, Linearizable], &[Story("no_read_passes_a_write_that_may_be_committed")])
         }
@@ -210,18 +210,18 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
 
         // The workload `commands` has transactions too, and judges each of their keys as a register.
         Bug::WriteOverHold | Bug::RunOverHold => {
-            (&[Transactions, Keys, Linearizable], &[Story("a_held_key_is_written_only_by_its_transaction")])
+            (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_is_written_only_by_its_transaction")])
         }
-        Bug::ExpireHeld => (&[Transactions, Keys, Linearizable], &[Story("a_held_key_does_not_expire")]),
+        Bug::ExpireHeld => (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_does_not_expire")]),
         Bug::SettleAnyVersion => {
             (&[Transactions, Keys, Linearizable], &[Story("late_copies_of_a_transaction_write_nothing")])
         }
 
-        // A calm cluster refuses a transaction, or keeps a key held.
+        // A calm cluster refuses a transaction, or keeps a key locked.
         Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => {
             (&[Converged], &[Scenario("transactions::hot_keys_over_slow_links")])
         }
-        Bug::MissOldHolds => (&[Converged], &[Story("a_new_leader_reports_the_holds_of_an_old_one")]),
+        Bug::MissOldHolds => (&[Converged], &[Story("a_new_leader_reports_the_locks_of_an_old_one")]),
 
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => (
@@ -350,7 +350,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
             (ANY, &[Prophet("a_shard_is_dropped_when_a_newer_one_has_its_first_key")])
         }
-        Bug::DeleteHeld => (ANY, &[Story("the_deletion_of_a_range_ends_before_a_held_key")]),
+        Bug::DeleteHeld => (ANY, &[Story("the_deletion_of_a_range_ends_before_a_locked_key")]),
         Bug::ReadDeleted | Bug::WriteOverDeleted | Bug::SweepNewer => {
             (ANY, &[Story("a_deleted_range_is_gone_before_it_is_swept")])
         }

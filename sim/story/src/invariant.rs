@@ -47,7 +47,7 @@ pub enum Invariant {
     Answer,
     /// A backup has what was acknowledged before it, and a cluster that is restored from it equals it.
     Backup,
-    /// T: transactions are strictly serializable, and a key that one holds stays as it is.
+    /// T: transactions are strictly serializable, and only its lock owner changes a locked key.
     Transactions,
     /// W: a watcher gets each change of its keys once and in order, or is told to read them again.
     Watch,

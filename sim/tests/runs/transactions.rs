@@ -48,7 +48,7 @@ fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
     at_least(&report, "transactions done", 60);
 }
 
-/// Without faults no transaction is refused, however hot its keys are, and although its holds last long enough for
+/// Without faults no transaction is refused, however hot its keys are, and although its locks last long enough for
 /// resolvers to look at them.
 #[test]
 #[ignore = "long: run by `.ci/run`"]

@@ -261,17 +261,17 @@ bugs! {
     ReleaseUnderView = "release-under-view",
     /// A copy of redb's file lacks what flushes write meanwhile.
     RewriteWithoutFlushes = "rewrite-without-flushes",
-    /// A plain write changes a held key.
+    /// A plain write changes a locked key.
     WriteOverHold = "write-over-hold",
-    /// A transaction of one shard reads and changes held keys.
+    /// A transaction of one shard reads and changes locked keys.
     RunOverHold = "run-over-hold",
-    /// A held key expires.
+    /// A locked key expires.
     ExpireHeld = "expire-held",
-    /// A transaction holds only the keys that it may write.
+    /// A transaction locks only the keys that it may write.
     SkipReadHolds = "skip-read-holds",
-    /// A get or a scan does not wait for a hold that may write.
+    /// A get or a scan does not wait for a lock whose owner may write.
     ReadPastHold = "read-past-hold",
-    /// A follower answers the get of a held key.
+    /// A follower answers the get of a locked key.
     FollowerReadsPastHold = "follower-reads-past-hold",
     /// A transaction commits although its anchor is gone.
     DecideWithoutAnchor = "decide-without-anchor",
@@ -281,7 +281,7 @@ bugs! {
     SplitLosesFence = "split-loses-fence",
     /// The anchor of a committed transaction is released before its writes are settled.
     AnchorFirst = "anchor-first",
-    /// A write is settled over a hold that has reserved another version.
+    /// A write is settled over a lock that has reserved another version.
     SettleAnyVersion = "settle-any-version",
     /// A coordinator releases its keys although its decision got no answer.
     ReleaseUndecided = "release-undecided",
@@ -289,7 +289,7 @@ bugs! {
     ResentDecisionAborts = "resent-decision-aborts",
     /// A transaction that only reads asks each shard once.
     ReadOnce = "read-once",
-    /// A transaction that only reads ignores holds that may write.
+    /// A transaction that only reads ignores locks whose owners may write.
     LookPastHold = "look-past-hold",
     /// A key that came and went counts as unchanged.
     IgnoreRemovals = "ignore-removals",
@@ -299,7 +299,7 @@ bugs! {
     HoldOutOfOrder = "hold-out-of-order",
     /// A transaction is aborted although its coordinator works on it.
     ResolveWorking = "resolve-working",
-    /// A new leader does not look for the holds of earlier ones.
+    /// A new leader does not look for the locks that were taken under earlier leaders.
     MissOldHolds = "miss-old-holds",
     /// A cut counts a store whose pause began after another one had ended.
     CountLatePause = "count-late-pause",
@@ -359,7 +359,7 @@ bugs! {
     DropAnyVersion = "drop-any-version",
     /// Prophet does not answer the replicas of a shard that it has dropped.
     ForgetDropped = "forget-dropped",
-    /// The deletion of a range passes a held key.
+    /// The deletion of a range passes a locked key.
     DeleteHeld = "delete-held",
     /// A read finds a value of a deleted range that is not swept yet.
     ReadDeleted = "read-deleted",

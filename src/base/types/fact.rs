@@ -367,8 +367,8 @@ pub struct RowChange {
     pub before: RowState,
     /// The row that it leaves.
     pub after: RowState,
-    /// Whether a transaction holds the key afterwards.
-    pub is_held: bool,
+    /// Whether the key is locked after the change.
+    pub is_locked: bool,
     /// The XXH3 hash of the value, if the change writes one. Only a simulation computes it.
     pub value_hash: Option<u64>,
 }
@@ -385,9 +385,9 @@ pub enum Cause {
     },
     /// The removal of a value whose lifetime is over, or of ids that are to be forgotten.
     Expiry,
-    /// A hold is taken, changed or released. The content stays.
-    Hold,
-    /// A transaction changes the content, and releases the key if it has held it.
+    /// A lock is taken, changed or released. The content stays.
+    Lock,
+    /// A transaction changes the content, and releases the key if it has locked it.
     Transaction {
         /// The id that the key remembers for it, if there is one.
         id: Option<[u8; 16]>,

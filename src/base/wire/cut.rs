@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Holder, Settlements};
+use super::{LockOwner, Settlements};
 use crate::types::{KeyRange, Order};
 
 /// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
@@ -64,7 +64,7 @@ pub enum CutStep {
         bytes_max: u32,
     },
     /// Read the anchor of this transaction.
-    Effects(Holder),
+    Effects(LockOwner),
     /// Go on, and give up the view.
     End,
     /// As [`Self::Page`], descending. The page has no rows if the range reaches beyond the piece. Since
@@ -125,5 +125,5 @@ pub struct CutRow {
     /// Its value, and the milliseconds that are left of its lifetime.
     pub content: Option<(Bytes, Option<u64>)>,
     /// The transaction that may write it, and the version that it has reserved.
-    pub writer: Option<(Holder, u64)>,
+    pub writer: Option<(LockOwner, u64)>,
 }

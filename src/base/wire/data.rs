@@ -292,8 +292,8 @@ pub enum Refusal {
     Panicked(String),
     /// The key takes no more writes with an id until it has forgotten some.
     KeyIsBusy(String),
-    /// A transaction has held the key for as long as the request could wait.
-    Held,
+    /// The key was locked by a transaction for as long as the request could wait.
+    Locked,
     /// No replica has a sound copy of a value that the request needs. Since
     /// [`crate::types::ClusterVersion::REPAIRS`].
     Lost(String),
@@ -372,7 +372,7 @@ impl std::fmt::Display for Refusal {
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
             Refusal::KeyIsBusy(why) | Refusal::Lost(why) => f.write_str(why),
-            Refusal::Held => f.write_str("a transaction has locked the key"),
+            Refusal::Locked => f.write_str("a transaction has locked the key"),
             Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }
     }

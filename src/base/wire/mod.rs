@@ -71,7 +71,7 @@ pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, Snapshot
 pub use telemetry::{EventKind, LoadSample, Record, Recorded, RunId, RunInfo, TelemetryCursor, TelemetryPage};
 pub use top::{Busy, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
-pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
+pub use txn::{Effect, LockOwner, LongLock, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
 pub use write_id::{BusyKey, Sequence, StaleNumber, WriteId};
 
@@ -256,8 +256,8 @@ pub enum Request {
     /// To a store: whether its node still coordinates this transaction. Since
     /// [`crate::types::ClusterVersion::TRANSACTIONS`], as are the next two.
     Works(TxnId),
-    /// To a store: the holds that last too long in the shards that it leads.
-    LongHolds,
+    /// To a store: the locks that last too long in the shards that it leads.
+    LongLocks,
     /// To a store: a step of a cut.
     Cut(CutId, CutStep),
     /// To a store: the changes of some keys. Since [`crate::types::ClusterVersion::RANGES`].
@@ -348,8 +348,8 @@ pub enum Response {
     Traffic(Box<Traffic>),
     /// To [`Request::Works`].
     Works(bool),
-    /// To [`Request::LongHolds`].
-    LongHolds(Vec<LongHold>),
+    /// To [`Request::LongLocks`].
+    LongLocks(Vec<LongLock>),
     /// To [`Request::Cut`].
     Cut(CutReply),
     /// To [`Request::Poll`]; or the reason why the store takes none now.

@@ -19,7 +19,7 @@ pub enum RangeOp {
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
     },
-    /// Removes the keys of a range with one command, as far as this shard has them and no transaction holds one.
+    /// Removes the keys of a range with one command, as far as this shard has them and none of them is locked.
     Delete(KeyRange),
     /// Merges the shard that begins at this key into the one before it.
     Merge(Bytes),
@@ -98,9 +98,9 @@ pub enum RangeAnswer {
     /// The request goes on at this key: the keys before it are deleted, or the shard to absorb begins further right,
     /// or the last keys of a descending scan lie there.
     Next(Bytes),
-    /// The keys before this one are deleted, and a transaction holds this one. It needs a removal of its own, which
-    /// waits for the transaction. The request goes on behind it.
-    Held(Bytes),
+    /// The keys before this key are deleted, and this key is locked. It needs a removal of its own, which waits for the
+    /// lock owner. The deletion of the range resumes behind the key.
+    Locked(Bytes),
     /// The frozen shard is absorbed, but a member of the shard that has it may lack its rows yet.
     Unconfirmed,
 }

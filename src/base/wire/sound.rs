@@ -53,7 +53,7 @@ impl Body {
                 | Request::Top
                 | Request::Telemetry(_)
                 | Request::Etcd(_)
-                | Request::LongHolds => true,
+                | Request::LongLocks => true,
                 Request::Cut(_, CutStep::Page { range, .. } | CutStep::ReversePage { range, .. }) => {
                     range.end.is_empty() || range.start <= range.end
                 }
@@ -73,7 +73,7 @@ impl Body {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
-                Response::ScanCursor(_) | Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
+                Response::ScanCursor(_) | Response::Works(_) | Response::LongLocks(_) | Response::Cut(_) => true,
                 Response::Polled(polled) => polled.iter().flatten().all(|polled| {
                     range(&polled.range) && !matches!(&polled.news, News::Elsewhere(Some(known)) if !route(known))
                 }),
@@ -143,17 +143,17 @@ fn transaction(op: &TxnOp) -> bool {
     let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
-        TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
+        TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
-        TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
-        TxnOp::Resolve(holder) | TxnOp::Inquire(holder, _) => number(holder.id.number),
-        TxnOp::Commit(holder, program, held) => {
+        TxnOp::Decide(owner, _) => are_keys_sound() && op.keys().all(|key| *key != owner.anchor),
+        TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => number(owner.id.number),
+        TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
-            // The held keys are the first and the last ones of the program.
-            let is_same = |((key, _), (held, _)): &(&(&Bytes, _), &(Bytes, _))| *key == held;
-            let before = keys.iter().zip(held).take_while(is_same).count();
-            let after = keys[before..].iter().rev().zip(held[before..].iter().rev()).take_while(is_same).count();
-            before + after == held.len() && keys.iter().all(|(key, _)| **key != holder.anchor)
+            // The locked keys are the first and the last ones of the program.
+            let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
+            let before = keys.iter().zip(locked).take_while(is_same).count();
+            let after = keys[before..].iter().rev().zip(locked[before..].iter().rev()).take_while(is_same).count();
+            before + after == locked.len() && keys.iter().all(|(key, _)| **key != owner.anchor)
         }
     }
 }

@@ -31,12 +31,12 @@ impl fmt::Display for TxnId {
     }
 }
 
-/// The transaction that holds a key.
+/// The transaction that owns the lock on a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Holder {
+pub struct LockOwner {
     /// Its id.
     pub id: TxnId,
-    /// The private key whose hold decides between commit and abort.
+    /// The key of the transaction's anchor, a private row that decides between commit and abort.
     #[serde(deserialize_with = "shared::bytes")]
     pub anchor: Bytes,
 }
@@ -48,12 +48,12 @@ pub struct Seen {
     pub found: Option<Found>,
     /// The Unix time in milliseconds at which its lifetime ends, if a client has named one.
     pub unix_end: Option<u64>,
-    /// The revision of its shard. Where the key is held for a write, the version that the write gives it.
+    /// The revision of the key's shard. Where the key is locked for a write, the version that the write gives it.
     pub revision: u64,
     /// The key was not removed after this revision.
     pub removed: u64,
-    /// Whether a transaction may have written it without that showing yet, or its lifetime is over. Never set for the
-    /// transaction that holds it.
+    /// Whether a transaction may have written the key without that showing yet, or the key's lifetime is over. Never
+    /// set for the owner of the key's lock.
     pub is_in_doubt: bool,
 }
 
@@ -82,7 +82,7 @@ impl Seen {
 /// The effect of a committed transaction on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effect {
-    /// The version that the hold has reserved.
+    /// The version that the lock has reserved.
     pub version: u64,
     /// The change of the value, if there is one.
     pub change: Option<Change>,
@@ -105,15 +105,16 @@ impl Effect {
 /// Keys to release, each after its effect if it has one.
 pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 
-/// The request to hold keys.
+/// The request to lock keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Take {
     /// The transaction.
-    pub holder: Holder,
+    pub owner: LockOwner,
     /// The keys, and the anchor if it is among them.
     #[serde(deserialize_with = "shared::keys")]
     pub keys: Vec<(Bytes, KeyUse)>,
-    /// Whether it takes the keys up to a held one, and waits if that is the first. Otherwise it takes none then.
+    /// What the request does if a key is locked already. If set, it locks the keys before that key, or waits if there
+    /// are none. Otherwise it locks nothing.
     pub waits: bool,
     /// An id to look up, and the key that would remember it.
     pub write_id: Option<(Bytes, WriteId)>,
@@ -128,24 +129,25 @@ pub enum TxnOp {
     Run(Program, Option<WriteId>),
     /// Read keys at one moment. The flag asks for the value.
     Look(Vec<(Bytes, bool)>),
-    /// Hold keys, and read them.
-    Hold(Take),
+    /// Lock keys, and read them.
+    Lock(Take),
     /// Commit: the anchor keeps all effects, and the keys of its shard are settled.
-    Decide(Holder, #[serde(deserialize_with = "shared::keys")] Settlements),
+    Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Write and release keys.
     Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Abort, unless the transaction is committed.
-    Resolve(Holder),
+    Resolve(LockOwner),
     /// Release the anchors of transactions whose writes are all settled.
     Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
-    /// Hold the anchor and some adjacent keys of a program, evaluate it, and decide, all in one command. The transaction
-    /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
-    Commit(Holder, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
+    /// Take the anchor, lock some adjacent keys of a program, evaluate it, and decide, all in one command. The
+    /// transaction has locked the other keys already, and sends what it found in them. A retry would evaluate the
+    /// program again, so the command is sent only once.
+    Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
     /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
     /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
     /// its anchor is gone. The commit would have left the shard at this revision or a later one.
-    Inquire(Holder, u64),
+    Inquire(LockOwner, u64),
 }
 
 impl TxnOp {
@@ -155,11 +157,11 @@ impl TxnOp {
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
         match self {
-            // A transaction decides and settles only with an id that it has held its keys with.
-            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.may_spill() => {
+            // A transaction decides and settles only with an id that it has locked its keys with.
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.may_spill() => {
                 ClusterVersion::ID_BUCKETS
             }
-            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. })
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. })
                 if id.user_of_key().is_some() =>
             {
                 ClusterVersion::USER_WRITE_IDS
@@ -170,18 +172,20 @@ impl TxnOp {
             {
                 ClusterVersion::REPLAYS
             }
-            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
                 ClusterVersion::SESSIONS
             }
             TxnOp::Inquire(..) => ClusterVersion::SESSIONS,
             TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
-            TxnOp::Commit(.., held) if held.first().is_some_and(|(first, _)| self.keys().any(|key| key > first)) => {
+            TxnOp::Commit(.., locked)
+                if locked.first().is_some_and(|(first, _)| self.keys().any(|key| key > first)) =>
+            {
                 ClusterVersion::HOT_KEYS
             }
             TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
             TxnOp::Run(..)
             | TxnOp::Look(_)
-            | TxnOp::Hold(_)
+            | TxnOp::Lock(_)
             | TxnOp::Decide(..)
             | TxnOp::Settle(..)
             | TxnOp::Resolve(_)
@@ -189,9 +193,10 @@ impl TxnOp {
         }
     }
 
-    /// Whether it is a [`TxnOp::Commit`] that holds no key. That counts as committed if its conditions hold.
+    /// Whether this is a [`TxnOp::Commit`] without earlier locks. Such a swap counts as committed if its conditions
+    /// hold.
     pub fn is_swap(&self) -> bool {
-        matches!(self, TxnOp::Commit(.., held) if held.is_empty())
+        matches!(self, TxnOp::Commit(.., locked) if locked.is_empty())
     }
 
     /// The program that its shard evaluates.
@@ -202,10 +207,9 @@ impl TxnOp {
     /// The key whose shard gets it.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(holder, _)
-            | TxnOp::Resolve(holder)
-            | TxnOp::Inquire(holder, _)
-            | TxnOp::Commit(holder, ..) => Some(&holder.anchor),
+            TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
+                Some(&owner.anchor)
+            }
             TxnOp::Run(program, _) => program.named_keys().min(),
             _ => self.listed_key(0),
         };
@@ -215,7 +219,7 @@ impl TxnOp {
     fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
             TxnOp::Look(keys) => keys.get(place).map(|(key, _)| key),
-            TxnOp::Hold(take) => take.keys.get(place).map(|(key, _)| key),
+            TxnOp::Lock(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
@@ -223,11 +227,11 @@ impl TxnOp {
         }
     }
 
-    /// The keys that it names, without those of its [`Holder`] and those that a commit has found.
+    /// The keys that the request names, without those of its [`LockOwner`] and those that a commit has found.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let held = if let TxnOp::Commit(.., held) = self { &held[..] } else { &[] };
+        let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
         let named = self.program().into_iter().flat_map(Program::named_keys);
-        let named = named.filter(move |key| held.binary_search_by_key(key, |(held, _)| held).is_err());
+        let named = named.filter(move |key| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
         (0..).map_while(|place| self.listed_key(place)).chain(named)
     }
 
@@ -235,8 +239,8 @@ impl TxnOp {
     pub fn bytes(&self) -> usize {
         let values = match self {
             TxnOp::Run(program, _) => return program.bytes(),
-            TxnOp::Commit(_, program, held) => {
-                return program.bytes() + held.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
+            TxnOp::Commit(_, program, locked) => {
+                return program.bytes() + locked.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
                 keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()
@@ -274,11 +278,11 @@ impl TxnOp {
     }
 
     /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be
-    /// removed and none stays held.
+    /// removed and none stays locked.
     pub fn may_grow(&self) -> bool {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
-            TxnOp::Hold(take) => take.may_grow,
+            TxnOp::Lock(take) => take.may_grow,
             TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
         }
@@ -290,11 +294,11 @@ impl TxnOp {
 pub enum TxnAnswer {
     /// The program is evaluated.
     Ran(Ran),
-    /// The first keys of the request. A hold has taken these.
+    /// What the first keys of the request contain. A [`TxnOp::Lock`] has locked these keys.
     Seen(Vec<Seen>),
-    /// An earlier request with this id is remembered. Nothing is held.
+    /// An earlier request with this id is remembered. Nothing is locked.
     Remembered(Judged),
-    /// Nothing happened, because another transaction holds a key.
+    /// Nothing happened, because another transaction has locked a key.
     Conflict,
     /// Nothing happened, because the keys do not fit into one command of this shard.
     Spans,
@@ -313,8 +317,8 @@ pub enum TxnAnswer {
     Committed(Settlements),
     /// There is no anchor, and there will be no new one: the transaction is aborted, or it is over.
     NoAnchor,
-    /// The program is evaluated and committed, and the keys that it held before are to be settled. If one of them has
-    /// an effect, there is an anchor.
+    /// The program is evaluated and committed, and the keys that were locked before are to be settled. If one of them
+    /// has an effect, there is an anchor.
     Concluded(Ran, Settlements),
     /// Whether the transaction has committed; `None` if the leader does not remember. It cannot commit any more.
     Outcome(Option<bool>),
@@ -322,9 +326,9 @@ pub enum TxnAnswer {
     Replayed(bool, Replay),
 }
 
-/// Keys of one shard that a transaction has held for longer than it should need.
+/// Keys of one shard that a transaction has kept locked for longer than it should need.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LongHold {
+pub struct LongLock {
     /// The transaction.
     pub id: TxnId,
     /// The shard.

@@ -13,7 +13,7 @@ use crate::{
     config::ClusterSettings,
     planted,
     types::{KeyRange, ShardId, StoreId, brief},
-    wire::{DiskReport, Health, HotKey, Leaderless, LongHold, Note, Problem, ProblemCode, Severity, StoreInfo},
+    wire::{DiskReport, Health, HotKey, Leaderless, LongLock, Note, Problem, ProblemCode, Severity, StoreInfo},
 };
 
 /// Of a longer key only the ends are shown.
@@ -25,7 +25,7 @@ pub struct Diagnosis {
     pub(super) shards: BTreeMap<ShardId, Seen>,
     /// The health by Prophet's heartbeats, where it knows more than the answers.
     by_heartbeats: Option<Health>,
-    long_holds: Vec<LongHold>,
+    long_locks: Vec<LongLock>,
     /// The keys that get most requests of a busy shard, the hottest first.
     pub hot_keys: Vec<HotKey>,
     /// The end of the last backup in seconds since 1970, if Prophet has named one.
@@ -41,7 +41,7 @@ impl RollCall {
             shards: self.shards(),
             call: self,
             by_heartbeats: None,
-            long_holds: Vec::new(),
+            long_locks: Vec::new(),
             hot_keys: Vec::new(),
             last_backup: None,
             remnants: Vec::new(),
@@ -88,9 +88,9 @@ impl Diagnosis {
         self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
     }
 
-    /// Transactions have held keys for too long.
-    pub fn add_long_holds(&mut self, holds: Vec<LongHold>) {
-        self.long_holds = holds;
+    /// Notes the locks that transactions have kept for too long.
+    pub fn add_long_locks(&mut self, locks: Vec<LongLock>) {
+        self.long_locks = locks;
     }
 
     /// The health of the cluster.
@@ -121,7 +121,7 @@ impl Diagnosis {
             });
         }
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
-        health.problems.splice(last..last, self.problem_of_holds().into_iter().chain(self.problems_of_remnants()));
+        health.problems.splice(last..last, self.problem_of_locks().into_iter().chain(self.problems_of_remnants()));
         health.problems.extend(self.hot_keys.iter().map(notice_of_hot_key));
         health
     }
@@ -130,9 +130,9 @@ impl Diagnosis {
         self.call.stores.len() == 1 && self.call.nodes().iter().any(|node| node.note(Note::Alone).is_some())
     }
 
-    fn problem_of_holds(&self) -> Option<Problem> {
-        let oldest = self.long_holds.iter().max_by_key(|hold| hold.age)?;
-        let shards: BTreeSet<ShardId> = self.long_holds.iter().map(|hold| hold.shard).collect();
+    fn problem_of_locks(&self) -> Option<Problem> {
+        let oldest = self.long_locks.iter().max_by_key(|lock| lock.age)?;
+        let shards: BTreeSet<ShardId> = self.long_locks.iter().map(|lock| lock.shard).collect();
         let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
         let (shards, store) = (list(&shards), oldest.id.store);
         Some(Problem {

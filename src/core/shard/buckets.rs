@@ -31,7 +31,7 @@ impl Bucket {
     /// The milliseconds until it takes another id; `None` if it does at `time`.
     fn wait_for_room(&self, time: u64) -> Option<u64> {
         // A client's key may have its name, and be locked for a moment.
-        self.row.writes.wait_for_room(time).or(self.row.hold.as_ref().map(|_| 1))
+        self.row.writes.wait_for_room(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Sums;
 use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{Frozen, Holder, RangeAnswer, TxnAnswer, TxnOp, Write, Written},
+    wire::{Frozen, LockOwner, RangeAnswer, TxnAnswer, TxnOp, Write, Written},
 };
 
 /// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
@@ -68,7 +68,7 @@ pub enum Command {
     DeleteRange {
         /// The version of the shard's epoch at the proposal.
         epoch_version: u64,
-        /// The keys, of which none is held.
+        /// The keys to delete, of which none is locked.
         range: KeyRange,
     },
     /// Remove a slice of the rows of deleted ranges.
@@ -135,8 +135,8 @@ pub enum Reply {
     StaleEpoch(Shard),
     /// Nothing changed, because the key remembers as many writes as it can.
     KeyIsBusy(String),
-    /// Nothing changed, because this transaction holds this key.
-    Held(Bytes, Holder),
+    /// Nothing changed, because this key is locked by this transaction.
+    Locked(Bytes, LockOwner),
     /// The result of a step of a transaction.
     Transacted(Box<Transacted>),
     /// Nothing changed, because earlier transactions in this entry have copied as many rows as one turn should.
@@ -161,7 +161,7 @@ pub enum Reply {
 pub struct Transacted {
     /// The answer for its sender.
     pub answer: TxnAnswer,
-    /// The keys that are not held any more.
+    /// The keys that are not locked any more.
     pub released: Vec<Bytes>,
     /// The written or released keys whose rows will be due, with the shard's time then.
     pub dues: Vec<(Bytes, u64)>,

@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - the sums count the rows as they are, swept or not;
-//! - a command sweeps a row before it reads it. So a held key has no deleted value, given that none in the range was
-//!   held at the deletion. The leader sees to that: it knows the log that its command follows.
+//! - a command sweeps a row before it reads it. So a locked key has no deleted value, given that none in the range was
+//!   locked at the deletion. The leader sees to that: it knows the log that its command follows.
 
 use bytes::Bytes;
 

@@ -14,7 +14,7 @@ use std::cell::{Cell, OnceCell};
 
 use bytes::Bytes;
 
-use super::{Content, Head, Hold, KvMachine, Row};
+use super::{Content, Head, KvMachine, Row, RowLock};
 use crate::{
     claim::{self, AsOf, Claim, KeyState},
     engine::{EngineError, Table, View, shard_key},
@@ -22,7 +22,7 @@ use crate::{
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, Order, ShardId},
-    wire::{Holder, ScanDetail, Seen, TxnId, WriteId, decode},
+    wire::{LockOwner, ScanDetail, Seen, TxnId, WriteId, decode},
 };
 
 /// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
@@ -270,7 +270,7 @@ impl Row {
     #[inline]
     pub(crate) fn is_private(&self, key: &[u8]) -> bool {
         self.content.is_none()
-            && self.hold.as_ref().map_or_else(|| WriteId::is_bucket(key), |hold| hold.holder.anchor == key)
+            && self.lock.as_ref().map_or_else(|| WriteId::is_bucket(key), |lock| lock.owner.anchor == key)
     }
 }
 
@@ -290,7 +290,7 @@ pub(crate) enum Current {
     /// The content under a lock that was taken during the read. It may be older than the view.
     BeforeLock(Option<Content>),
     /// The read has to wait until this transaction releases the key.
-    Locked(Holder),
+    Locked(LockOwner),
     /// The value expired at this time of the shard. The read has to wait for its removal.
     Expired(u64),
 }
@@ -299,7 +299,7 @@ pub(crate) enum Current {
 pub(crate) struct Pinned {
     pub content: Option<Content>,
     /// The transaction that may have committed another content, and the version that it has reserved.
-    pub writer: Option<(Holder, u64)>,
+    pub writer: Option<(LockOwner, u64)>,
 }
 
 /// A row of a shard that serves it, without the value if that lies in a deleted range.
@@ -323,12 +323,12 @@ impl Guarded {
     }
 
     fn state(&self) -> KeyState {
-        KeyState { version: self.row.content.as_ref().map(|content| content.version), is_locked: self.hold().is_some() }
+        KeyState { version: self.row.content.as_ref().map(|content| content.version), is_locked: self.lock().is_some() }
     }
 
     /// The lock on the key.
-    pub fn hold(&self) -> Option<&Hold> {
-        self.row.hold.as_deref()
+    pub fn lock(&self) -> Option<&RowLock> {
+        self.row.lock.as_deref()
     }
 
     pub fn value_bytes(&self) -> usize {
@@ -344,21 +344,21 @@ impl Guarded {
     #[inline]
     pub fn current(self, since: Since) -> Current {
         let expired = self.expiry_before(since.overdue);
-        let Row { content, hold, .. } = self.row;
-        let Some(hold) = hold else {
+        let Row { content, lock, .. } = self.row;
+        let Some(lock) = lock else {
             return match expired {
                 Some(expiry) => Current::Expired(expiry),
                 None => Current::Free(content),
             };
         };
-        let may_write = hold.reserved.is_some();
+        let may_write = lock.reserved.is_some();
         planted!(ReadPastHold, let may_write = false);
         // The write of a lock that was there when the read began may be acknowledged already.
-        let is_later = since.waited.is_some_and(|id| id != hold.holder.id);
+        let is_later = since.waited.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // No lock lets its key be removed, not even one that only reads.
         if may_write && !is_later || expired.is_some() {
-            Current::Locked(hold.holder)
+            Current::Locked(lock.owner)
         } else if may_write {
             Current::BeforeLock(content)
         } else {
@@ -370,8 +370,8 @@ impl Guarded {
     /// behind that time, so no later read finds the value. A locked value stays, since its transaction may renew it.
     pub fn pinned(self) -> Pinned {
         let overdue = self.logged_time.saturating_sub(OVERDUE_MILLIS);
-        let is_gone = self.row.hold.is_none() && self.expiry_before(overdue).is_some();
-        let writer = self.row.writer().map(|(holder, version)| (holder.clone(), version));
+        let is_gone = self.row.lock.is_none() && self.expiry_before(overdue).is_some();
+        let writer = self.row.writer().map(|(owner, version)| (owner.clone(), version));
         Pinned { content: self.row.content.filter(|_| !is_gone), writer }
     }
 

@@ -1,6 +1,6 @@
 //! Rows without their values. The B-tree has the first bytes and the hash of each long value, so a write, a split, a
 //! sweep and the walk for lifetimes need no read from the file of long values, which could wait for the disk. Only a
-//! row with a long head is read: one with a hold, a write id or a named end, or with very large numbers.
+//! row with a long head is read: one with a lock, a write id or a named end, or with very large numbers.
 
 use bytes::Bytes;
 
@@ -50,7 +50,7 @@ impl Head {
 
     /// Whether it has to be read from a long value, unless only its numbers make it so long.
     pub fn is_long(&self) -> bool {
-        self.row.hold.is_some() || !self.row.writes.is_empty() || self.row.named_end.is_some()
+        self.row.lock.is_some() || !self.row.writes.is_empty() || self.row.named_end.is_some()
     }
 
     /// The head of the row of `key`.

@@ -300,7 +300,7 @@ impl KvMachine {
 
     /// Writes the row of a key, or removes it, and counts the difference. Gives the sums of the new row.
     pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) -> Sums {
-        let (bytes, is_held) = (new.encode(), new.hold.is_some());
+        let (bytes, is_locked) = (new.encode(), new.lock.is_some());
         if new.content.as_ref().map(|content| content.version) != old.state.version && cause != Cause::Sweep {
             self.announce(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
@@ -312,16 +312,16 @@ impl KvMachine {
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
             // An anchor is gone again before the next flush, and then costs it nothing.
-            Some(bytes) if cause == Cause::Hold && old.sums == Sums::default() => {
+            Some(bytes) if cause == Cause::Lock && old.sums == Sums::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
-            Some(bytes) if cause == Cause::Hold && is_held => batch.put_head(&key, bytes, value_bytes),
-            Some(bytes) if cause == Cause::Hold => batch.put_back(&key, bytes),
+            Some(bytes) if cause == Cause::Lock && is_locked => batch.put_head(&key, bytes, value_bytes),
+            Some(bytes) if cause == Cause::Lock => batch.put_back(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let (epoch, time) = (self.shard.epoch, self.time);
         let (before, after) = (old.state, new.state);
-        self.changes.push(RowChange { key, epoch, time, cause, before, after, is_held, value_hash });
+        self.changes.push(RowChange { key, epoch, time, cause, before, after, is_locked, value_hash });
         new.sums
     }
 

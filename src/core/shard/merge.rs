@@ -98,7 +98,7 @@ impl KvMachine {
         self.replays.absorb(self.shard.id, right.packed_replays, (right.time, self.time), batch)?;
         for (key, bytes) in frozen.rows {
             let row = Row::decode(&bytes)?;
-            probe!(SplitsAndMerges, row.hold.is_some(), "a merge carries a hold");
+            probe!(SplitsAndMerges, row.lock.is_some(), "a merge carries a hold");
             let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
             let time_left = row.due().map(|due| due.saturating_sub(right.time));
             let row = row.with_times(|time| time.saturating_add(self.time).saturating_sub(right.time));

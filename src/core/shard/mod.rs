@@ -44,6 +44,6 @@ pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};
 pub(crate) use read::{Blocked, Page, Unread, export, list, look, scan};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
-pub use row::{Content, Hold, Row};
+pub use row::{Content, Row, RowLock};
 pub use sums::Sums;
 pub(crate) use write::needs_old_value;

@@ -13,7 +13,7 @@ use crate::{
     probe::probe,
     threshold::{Threshold, threshold},
     types::{KeyRange, Order},
-    wire::{Answer, Holder, RangeAnswer, ScanDetail, Seen},
+    wire::{Answer, LockOwner, RangeAnswer, ScanDetail, Seen},
 };
 
 /// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
@@ -30,7 +30,7 @@ pub(crate) struct Page<T = Bytes> {
 }
 
 /// The key of a read, and the transaction that it has to wait for.
-pub(crate) struct Blocked(pub Bytes, pub Holder);
+pub(crate) struct Blocked(pub Bytes, pub LockOwner);
 
 /// The reason why a view cannot answer a read.
 pub(crate) enum Unread {
@@ -41,8 +41,8 @@ pub(crate) enum Unread {
     Expired(Vec<(Bytes, u64)>),
     /// The read asks for the rest of a lifetime, and this follower lacks its leader's time.
     NoTime,
-    /// A transaction holds the key, and has to release it first.
-    Held(Box<Blocked>),
+    /// The key is locked, and the read must wait until the lock owner releases it.
+    Locked(Box<Blocked>),
 }
 
 /// The first of these keys, each with whether its value is needed. `newest` is the replica's machine, which may be
@@ -181,9 +181,9 @@ fn current_page<T>(
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(Unread::NotOwned)) };
     Ok(match obstacle {
-        Some((key, Current::Locked(holder))) => Err(Unread::Held(Box::new(Blocked(key, holder)))),
+        Some((key, Current::Locked(owner))) => Err(Unread::Locked(Box::new(Blocked(key, owner)))),
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
-        // The value under a later hold is older than the view. A page without a `next` would pass for one moment,
+        // The value under a later lock is older than the view. A page without a `next` would pass for one moment,
         // although it lacks the keys that were removed after that transaction.
         None => Ok(Page { rows, next: next.or_else(|| passed.map(|key| behind_only_row(key, range, order))), end }),
     })

@@ -8,7 +8,7 @@ use super::writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{Found, Holder, Settlements, Value, encoded_bytes},
+    wire::{Found, LockOwner, Settlements, Value, encoded_bytes},
 };
 
 /// The version follows.
@@ -17,7 +17,7 @@ const PLAIN: u8 = 0;
 const EXPIRES: u8 = 1;
 /// Version and expiry follow if there is a value, and then the writes with ids.
 const HAS_WRITES: u8 = 2;
-/// As [`HAS_WRITES`], and then the hold and the named end.
+/// As [`HAS_WRITES`], and then the lock and the named end.
 const HAS_MORE: u8 = 3;
 /// Bytes of the longest head without writes.
 const HEAD_BYTES_MAX: usize = 1 + 10 + 10;
@@ -25,21 +25,21 @@ const HEAD_BYTES_MAX: usize = 1 + 10 + 10;
 /// The row of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
-    /// `None` where the key is missing: then the row is there for its writes or its hold alone.
+    /// `None` where the key is missing: then the row is there for its writes or its lock alone.
     pub content: Option<Content>,
     /// The last writes with ids.
     pub writes: RecentWrites,
-    /// The transaction that holds the key.
-    pub hold: Option<Box<Hold>>,
+    /// The lock that a transaction has on the key.
+    pub lock: Option<Box<RowLock>>,
     /// The Unix time in milliseconds that a client has named for the end of the lifetime. It is void without one.
     pub named_end: Option<u64>,
 }
 
-/// The claim of a transaction on a key. No other command changes the row until it is released.
+/// The lock of a transaction on a key. No other command changes the row until the lock is released.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct RowLock {
     /// The transaction.
-    pub holder: Holder,
+    pub owner: LockOwner,
     /// The version of its write, if it may write the key.
     pub reserved: Option<u64>,
     /// Of an anchor whose transaction is committed: the effects on the keys that the decision has not settled.
@@ -69,8 +69,8 @@ impl Content {
     }
 }
 
-/// The fields of a head: version and expiry, the writes, the hold and the named end.
-type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<Hold>>, Option<u64>);
+/// The fields of a head: version and expiry, the writes, the lock and the named end.
+type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<RowLock>>, Option<u64>);
 
 impl Row {
     /// The named end, if the key has a lifetime.
@@ -79,8 +79,8 @@ impl Row {
     }
 
     /// The transaction that may write the key, and the version that it has reserved.
-    pub(crate) fn writer(&self) -> Option<(&Holder, u64)> {
-        self.hold.as_ref().and_then(|hold| Some((&hold.holder, hold.reserved?)))
+    pub(crate) fn writer(&self) -> Option<(&LockOwner, u64)> {
+        self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved?)))
     }
 
     /// The time of the shard after which the row has something to remove.
@@ -98,8 +98,8 @@ impl Row {
 
     /// The bytes of the row; `None` if it has nothing to keep.
     pub fn encode(&self) -> Option<Bytes> {
-        if self.hold.is_some() || self.unix_end().is_some() {
-            return Some(self.encode_with(HAS_MORE, &(&self.hold, self.unix_end())));
+        if self.lock.is_some() || self.unix_end().is_some() {
+            return Some(self.encode_with(HAS_MORE, &(&self.lock, self.unix_end())));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.writes.is_empty() {
@@ -137,9 +137,9 @@ impl Row {
     /// The row that begins with these bytes, with an empty value, and the length of its head.
     #[inline]
     pub(super) fn decode_head(start: &[u8]) -> Result<(Row, usize), EngineError> {
-        let ((known, writes, hold, named_end), value) = parts(start)?;
+        let ((known, writes, lock, named_end), value) = parts(start)?;
         let content = known.map(|(version, expiry)| Content { version, expiry, value: Bytes::new() });
-        Ok((Row { content, writes, hold, named_end }, start.len() - value.len()))
+        Ok((Row { content, writes, lock, named_end }, start.len() - value.len()))
     }
 }
 
@@ -192,10 +192,10 @@ mod tests {
         wire::{Edit, Judged, TxnId, Write},
     };
 
-    fn hold() -> Option<Box<Hold>> {
+    fn lock() -> Option<Box<RowLock>> {
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let effects = Some(vec![("other".into(), None)]);
-        Some(Box::new(Hold { holder: Holder { id, anchor: "anchor".into() }, reserved: Some(4), effects }))
+        Some(Box::new(RowLock { owner: LockOwner { id, anchor: "anchor".into() }, reserved: Some(4), effects }))
     }
 
     fn row(version: u64, expiry: Option<u64>, value: &'static [u8]) -> Row {
@@ -211,8 +211,8 @@ mod tests {
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);
-                let held = Row { hold: hold(), named_end: expiry, ..plain.clone() };
-                for row in [plain.clone(), held, Row { writes: writes.clone(), ..plain }] {
+                let locked = Row { lock: lock(), named_end: expiry, ..plain.clone() };
+                for row in [plain.clone(), locked, Row { writes: writes.clone(), ..plain }] {
                     let bytes = row.encode().unwrap();
                     assert_eq!(value_bytes(&bytes), value.len());
                     assert_eq!(Row::decode(&bytes).unwrap(), row);
@@ -220,7 +220,7 @@ mod tests {
             }
         }
         let removed = Row { writes, ..Row::default() };
-        let anchor = Row { hold: hold(), ..Row::default() };
+        let anchor = Row { lock: lock(), ..Row::default() };
         assert_eq!(Row::decode(&anchor.encode().unwrap()).unwrap(), anchor);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
         assert_eq!(Row::default().encode(), None);
@@ -237,8 +237,8 @@ mod tests {
             bytes.as_ptr_range().contains(&value.as_ptr())
         };
         assert!(is_shared(row(u64::MAX, Some(u64::MAX), b"1")));
-        assert!(is_shared(Row { hold: hold(), ..row(1, None, &[0; 4096]) }));
-        assert!(!is_shared(Row { hold: hold(), ..row(1, None, b"1") }));
+        assert!(is_shared(Row { lock: lock(), ..row(1, None, &[0; 4096]) }));
+        assert!(!is_shared(Row { lock: lock(), ..row(1, None, b"1") }));
     }
 
     #[test]

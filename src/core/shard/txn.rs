@@ -1,9 +1,10 @@
 //! Applies the commands of transactions.
 //!
 //! Invariants:
-//! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of a
+//! - the content of a locked key changes only by the effect that has the lock's reserved version. So a copy of a
 //!   command that evaluates no program, however late, writes nothing twice;
-//! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
+//! - a transaction commits only while it has its anchor, and an aborted transaction gets no new anchor. So one log
+//!   decides;
 //! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one;
 //! - a key that the store keeps for long is copied, since that of a command is a slice of its entry.
 
@@ -12,7 +13,7 @@ use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::{
-    Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted,
+    Content, KvMachine, Proposal, Reply, Row, RowLock, Sums, Transacted,
     buckets::{self, Bucket},
     kv::Stored,
 };
@@ -23,8 +24,8 @@ use crate::{
     threshold::{Threshold, threshold},
     types::Cause,
     wire::{
-        Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Remember, Replay, Seen, Settlements, Slot, Take,
-        TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
+        Change, Effect, Found, Judged, Lifetime, LockOwner, Program, Ran, Remember, Replay, Seen, Settlements, Slot,
+        Take, TxnAnswer, TxnId, TxnOp, WriteId, encoded_bytes,
     },
 };
 
@@ -42,12 +43,12 @@ struct Open<'k> {
 }
 
 impl Open<'_> {
-    fn is_held_by(&self, id: TxnId) -> bool {
-        self.row.hold.as_ref().is_some_and(|hold| hold.holder.id == id)
+    fn is_locked_by(&self, id: TxnId) -> bool {
+        self.row.lock.as_ref().is_some_and(|lock| lock.owner.id == id)
     }
 
-    fn held(&self) -> Option<Reply> {
-        self.row.hold.as_ref().map(|hold| Reply::Held(Bytes::copy_from_slice(self.key), hold.holder.clone()))
+    fn locked(&self) -> Option<Reply> {
+        self.row.lock.as_ref().map(|lock| Reply::Locked(Bytes::copy_from_slice(self.key), lock.owner.clone()))
     }
 }
 
@@ -74,19 +75,19 @@ impl KvMachine {
         let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
         let answer = match op {
             TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
-            TxnOp::Commit(holder, program, held) => {
-                applying.commit(holder, &program, &held, proposal.value_bytes_max)?
+            TxnOp::Commit(owner, program, locked) => {
+                applying.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
-            TxnOp::Hold(take) => applying.hold(take)?,
-            TxnOp::Decide(holder, settlements) => Ok(applying.decide(holder, settlements)?),
+            TxnOp::Lock(take) => applying.lock(take)?,
+            TxnOp::Decide(owner, settlements) => Ok(applying.decide(owner, settlements)?),
             TxnOp::Settle(id, settlements) => {
                 Ok(TxnAnswer::Settled(applying.settle(&settlements, |effect| (id, effect.as_ref()))?))
             }
             TxnOp::SettleMany(keys) => {
                 Ok(TxnAnswer::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
-            TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
-            TxnOp::Inquire(holder, revision) => Ok(applying.inquire(holder, revision)?),
+            TxnOp::Resolve(owner) => Ok(applying.resolve(owner)?),
+            TxnOp::Inquire(owner, revision) => Ok(applying.inquire(owner, revision)?),
             TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.settle(&anchors, |id| (*id, None))?)),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
@@ -130,20 +131,21 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
-    /// Evaluates a program, and writes its keys but those which its transaction has found as `held`.
+    /// Evaluates a program, and writes its keys except those in `locked`, which the transaction has locked and read
+    /// before.
     fn run(
         &mut self,
         program: &Program,
         id: Option<WriteId>,
-        held: &[(Bytes, Seen)],
+        locked: &[(Bytes, Seen)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let mut keys = program.sorted_uses();
-        if !held.is_empty() {
-            keys.retain(|(key, _)| held.binary_search_by_key(key, |(held, _)| held).is_err());
+        if !locked.is_empty() {
+            keys.retain(|(key, _)| locked.binary_search_by_key(key, |(locked, _)| locked).is_err());
         }
         let (before, after) =
-            held.split_at(held.partition_point(|(held, _)| keys.first().is_some_and(|(own, _)| held < *own)));
+            locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
         // A key remembers the plain id, since another try may come through a node that knows an older version.
         let keeps_results = id.is_some_and(WriteId::keeps_results);
         let id = id.map(|id| id.keeping_results(false)).zip(Program::place_of_id(&keys).map(|place| keys[place].0));
@@ -155,10 +157,10 @@ impl Applying<'_> {
             }
             let open =
                 self.open(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
-            let held = open.held();
-            planted!(RunOverHold, let held = None);
-            if let Some(held) = held {
-                return Ok(Err(held));
+            let locked = open.locked();
+            planted!(RunOverHold, let locked = None);
+            if let Some(locked) = locked {
+                return Ok(Err(locked));
             }
             let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
             match self.machine.earlier_try(key, own_id, &open.row.writes, self.batch)? {
@@ -179,8 +181,9 @@ impl Applying<'_> {
             next_version: version,
             change: None,
         });
-        let held_slot = |(key, seen): &(Bytes, Seen)| seen.slot(key);
-        let mut slots: Few<_> = before.iter().map(held_slot).chain(slots).chain(after.iter().map(held_slot)).collect();
+        let locked_slot = |(key, seen): &(Bytes, Seen)| seen.slot(key);
+        let mut slots: Few<_> =
+            before.iter().map(locked_slot).chain(slots).chain(after.iter().map(locked_slot)).collect();
         let ran = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(ran) => ran,
             Err(why) => return Ok(Err(Reply::Invalid(why))),
@@ -191,50 +194,51 @@ impl Applying<'_> {
             self.machine.record_try(id, Judged { is_done: ran.is_then, version: None }, replay, self.batch)?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let (bytes_after, held_bytes) =
-            (program.bytes_after(ran.is_then, &keys), held.iter().map(encoded_bytes).sum::<usize>());
+        let (bytes_after, locked_bytes) =
+            (program.bytes_after(ran.is_then, &keys), locked.iter().map(encoded_bytes).sum::<usize>());
         for ((open, later_bytes), Slot { change, .. }) in rows.iter_mut().zip(bytes_after).zip(own_slots) {
             let own_id = id.filter(|(_, of)| *of == open.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_kept_in_row) {
                 let remember = own_id.map_or(Remember::Nothing, |id| Remember::Branch(id, ran.is_then));
-                self.batch.applies_part(later_bytes + held_bytes);
+                self.batch.applies_part(later_bytes + locked_bytes);
                 self.write(open, Some(Effect { version, change, remember }))?;
             }
         }
         let settlement =
             |Slot { key, next_version, change, .. }| (key, change.map(|change| Effect::of(next_version, change)));
-        Ok(Ok(if held.is_empty() {
+        Ok(Ok(if locked.is_empty() {
             TxnAnswer::Ran(ran)
         } else {
             TxnAnswer::Concluded(ran, slots.into_iter().map(settlement).collect())
         }))
     }
 
-    /// The effect of [`Self::hold`] for the anchor and the keys that are not `held`, and then that of [`Self::decide`].
+    /// The effect of [`Self::lock`] for the anchor and the keys that are not `locked`, and then that of
+    /// [`Self::decide`].
     fn commit(
         &mut self,
-        holder: Holder,
+        owner: LockOwner,
         program: &Program,
-        held: &[(Bytes, Seen)],
+        locked: &[(Bytes, Seen)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut anchor = self.open(&holder.anchor, true)?;
-        // A client's key has this name. The leader must know of its hold before, or a range deletion could pass it.
+        let mut anchor = self.open(&owner.anchor, true)?;
+        // A client's key has this name. The leader must know of its lock before, or a range deletion could pass it.
         if anchor.row != Row::default() {
             return Ok(Ok(TxnAnswer::Spans));
         }
-        if self.is_fenced(holder.id) {
+        if self.is_fenced(owner.id) {
             return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
         }
-        let answer = self.run(program, None, held, value_bytes_max)?;
+        let answer = self.run(program, None, locked, value_bytes_max)?;
         if let Ok(TxnAnswer::Ran(Ran { is_then: true, .. })) = answer {
-            self.remember_commit(holder.id);
+            self.remember_commit(owner.id);
         }
         if let Ok(TxnAnswer::Concluded(_, settlements)) = &answer {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
-                let hold = Hold { holder: holder.clone(), reserved: None, effects: Some(effects) };
-                self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+                let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
+                self.change(&mut anchor, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
         Ok(answer)
@@ -248,9 +252,9 @@ impl Applying<'_> {
         is_fenced
     }
 
-    fn hold(
+    fn lock(
         &mut self,
-        Take { holder, keys, waits, write_id, .. }: Take,
+        Take { owner, keys, waits, write_id, .. }: Take,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let mut rows = Few::with_capacity(keys.len());
         for (key, _) in &keys {
@@ -258,14 +262,14 @@ impl Applying<'_> {
                 break;
             }
             let open = self.open(key, true)?;
-            if open.is_held_by(holder.id) {
+            if open.is_locked_by(owner.id) {
                 probe!(Transactions, "a copy of a hold meets the first one");
-            } else if let Some(held) = open.held() {
+            } else if let Some(locked) = open.locked() {
                 if waits && !rows.is_empty() {
                     break;
                 }
-                return Ok(Err(held));
-            } else if *key == holder.anchor && self.is_fenced(holder.id) {
+                return Ok(Err(locked));
+            } else if *key == owner.anchor && self.is_fenced(owner.id) {
                 return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
             }
             let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
@@ -281,21 +285,21 @@ impl Applying<'_> {
                 Err(busy) => return Ok(Err(busy)),
             }
         }
-        rows.iter_mut().filter(|open| open.row.hold.is_none()).for_each(|open| self.remove_if_expired(open));
+        rows.iter_mut().filter(|open| open.row.lock.is_none()).for_each(|open| self.remove_if_expired(open));
         self.machine.revision += 1;
         let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
         for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
-            let must_lock = open.row.hold.is_none();
-            planted!(SkipReadHolds if !key_use.may_write && *open.key != holder.anchor, let must_lock = false);
+            let must_lock = open.row.lock.is_none();
+            planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.anchor, let must_lock = false);
             if must_lock {
-                let hold =
-                    Hold { holder: holder.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
-                self.change(open, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+                let lock =
+                    RowLock { owner: owner.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
+                self.change(open, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
             seen.push(Seen {
                 found: self.found(open, key_use.needs_value),
                 unix_end: open.row.unix_end(),
-                revision: open.row.hold.as_ref().and_then(|hold| hold.reserved).unwrap_or(revision),
+                revision: open.row.lock.as_ref().and_then(|lock| lock.reserved).unwrap_or(revision),
                 removed: self.machine.last_removal(open.key),
                 is_in_doubt: false,
             });
@@ -303,30 +307,30 @@ impl Applying<'_> {
         Ok(Ok(TxnAnswer::Seen(seen)))
     }
 
-    fn decide(&mut self, holder: Holder, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
-        let mut anchor = self.open(&holder.anchor, true)?;
-        let is_held = anchor.is_held_by(holder.id);
-        planted!(DecideWithoutAnchor, let is_held = true);
-        if !is_held {
+    fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
+        let mut anchor = self.open(&owner.anchor, true)?;
+        let is_locked = anchor.is_locked_by(owner.id);
+        planted!(DecideWithoutAnchor, let is_locked = true);
+        if !is_locked {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnAnswer::NoAnchor);
         }
-        if anchor.row.hold.as_ref().is_some_and(|hold| hold.effects.is_some()) {
+        if anchor.row.lock.as_ref().is_some_and(|lock| lock.effects.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
             return Ok(TxnAnswer::Decided { settled: 0..0, has_anchor: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
-        let settled = first..first + self.settle(&settlements[first..], |effect| (holder.id, effect.as_ref()))?;
+        let settled = first..first + self.settle(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
         let others = settlements.into_iter().enumerate().filter(|(place, _)| !settled.contains(place));
         let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_anchor = !effects.is_empty();
         if has_anchor {
-            let hold = Hold { holder: holder.clone(), reserved: None, effects: Some(effects) };
-            self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+            let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
+            self.change(&mut anchor, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
             self.release(anchor, None)?;
         }
-        self.remember_commit(holder.id);
+        self.remember_commit(owner.id);
         Ok(TxnAnswer::Decided { settled, has_anchor })
     }
 
@@ -334,10 +338,10 @@ impl Applying<'_> {
         self.machine.commits.add(id, self.machine.revision, self.machine.time);
     }
 
-    fn inquire(&mut self, holder: Holder, revision: u64) -> Result<TxnAnswer, EngineError> {
-        let remembered = self.machine.commits.outcome(holder.id, revision);
+    fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnAnswer, EngineError> {
+        let remembered = self.machine.commits.outcome(owner.id, revision);
         // This raises the fence, so that a commit which is still on its way cannot make the answer wrong.
-        let has_anchor = matches!(self.resolve(holder)?, TxnAnswer::Committed(_));
+        let has_anchor = matches!(self.resolve(owner)?, TxnAnswer::Committed(_));
         Ok(TxnAnswer::Outcome(if has_anchor { Some(true) } else { remembered }))
     }
 
@@ -356,8 +360,8 @@ impl Applying<'_> {
             later_bytes -= encoded_bytes(listed);
             self.batch.applies_part(later_bytes);
             let ((id, effect), open) = (settlement(rest), self.open(key, true)?);
-            let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
-            let reserved = effect.filter(|effect| hold.reserved == Some(effect.version));
+            let Some(lock) = open.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
+            let reserved = effect.filter(|effect| lock.reserved == Some(effect.version));
             planted!(SettleAnyVersion, let reserved = effect);
             if let Some(Effect { remember, .. }) = reserved
                 && let Some((id, is_done)) = remember.branch()
@@ -370,24 +374,24 @@ impl Applying<'_> {
         Ok(keys.len())
     }
 
-    fn resolve(&mut self, holder: Holder) -> Result<TxnAnswer, EngineError> {
-        let anchor = self.open(&holder.anchor, true)?;
-        if anchor.is_held_by(holder.id) {
-            if let Some(effects) = anchor.row.hold.as_ref().and_then(|hold| hold.effects.clone()) {
+    fn resolve(&mut self, owner: LockOwner) -> Result<TxnAnswer, EngineError> {
+        let anchor = self.open(&owner.anchor, true)?;
+        if anchor.is_locked_by(owner.id) {
+            if let Some(effects) = anchor.row.lock.as_ref().and_then(|lock| lock.effects.clone()) {
                 probe!(Transactions, "a resolver finds a committed transaction");
                 return Ok(TxnAnswer::Committed(effects));
             }
             probe!(Transactions, "a resolver aborts a transaction");
             self.release(anchor, None)?;
         }
-        self.machine.fence = self.machine.fence.max(holder.id.number);
+        self.machine.fence = self.machine.fence.max(owner.id.number);
         Ok(TxnAnswer::NoAnchor)
     }
 
     fn release(&mut self, mut open: Open, effect: Option<&Effect>) -> Result<(), EngineError> {
         // A removal needs a revision that no read has seen.
         self.machine.revision += u64::from(effect.is_some());
-        open.row.hold = None;
+        open.row.lock = None;
         self.released.push(open.key.clone());
         self.write(&mut open, effect.cloned())
     }
@@ -409,7 +413,7 @@ impl Applying<'_> {
         let cause = match change {
             Some(_) => Cause::Transaction { id },
             None if id.is_some() => Cause::Write { id, is_done: false },
-            None => Cause::Hold,
+            None => Cause::Lock,
         };
         self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, bucket.as_mut(), time)));
         self.dues.extend(open.row.due().map(|due| (Bytes::copy_from_slice(open.key), due)));

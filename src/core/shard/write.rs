@@ -22,14 +22,14 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.learn_time(time);
-        let (Row { content: old, mut writes, hold, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
-        planted!(WriteOverHold, keep ignored = hold.clone());
-        planted!(WriteOverHold, let hold = None);
-        if let Some(hold) = &hold {
+        let (Row { content: old, mut writes, lock, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
+        planted!(WriteOverHold, keep ignored = lock.clone());
+        planted!(WriteOverHold, let lock = None);
+        if let Some(lock) = &lock {
             probe!(Writes, "a write is applied to a held key");
-            return Ok(Reply::Held(key, hold.holder.clone()));
+            return Ok(Reply::Locked(key, lock.owner.clone()));
         }
-        planted!(WriteOverHold, let hold = ignored);
+        planted!(WriteOverHold, let lock = ignored);
         writes.forget(self.time);
         match self.earlier_try(&key, id, &writes, batch)? {
             Ok(None) => {}
@@ -67,7 +67,7 @@ impl KvMachine {
         }
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row =
-            Row { content, writes, hold, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
+            Row { content, writes, lock, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
         if is_done || id.is_some_and(WriteId::is_kept_in_row) {
             let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
@@ -113,10 +113,10 @@ impl KvMachine {
             if !before.writes.is_empty() {
                 before = self.old_row(&key, true, batch)?.0;
             }
-            let is_held = before.hold.is_some();
-            planted!(ExpireHeld, let is_held = false);
+            let is_locked = before.lock.is_some();
+            planted!(ExpireHeld, let is_locked = false);
             // The release of the key tells the leader again when it is due.
-            if is_held {
+            if is_locked {
                 probe!(Writes, "the removal of an expired key meets a hold");
                 continue;
             }

@@ -153,7 +153,7 @@ impl Meter {
 /// time: Prophet would take one hot key for many keys, and split the shard between that key and its anchors.
 fn client_key(op: &Op) -> Option<&[u8]> {
     let Op::Txn(txn) = op else { return Some(op.key()) };
-    let anchor = if let TxnOp::Hold(take) = &**txn { Some(&take.holder.anchor) } else { None };
+    let anchor = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.anchor) } else { None };
     txn.keys().filter(|key| Some(*key) != anchor).min().map(|key| &key[..])
 }
 
@@ -168,23 +168,23 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Holder, KeyUse, Program, Step, Take, TxnId},
+        wire::{KeyUse, LockOwner, Program, Step, Take, TxnId},
     };
 
     #[test]
     fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_anchor() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
         // The anchor of a long key has only the beginning of that key, and so comes before it.
-        let holder = Holder { id, anchor: "cou!txn.1.1.1".into() };
-        let hold = |keys: &[Bytes]| {
+        let owner = LockOwner { id, anchor: "cou!txn.1.1.1".into() };
+        let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
-            TxnOp::Hold(Take { holder: holder.clone(), keys, waits: false, write_id: None, may_grow: true })
+            TxnOp::Lock(Take { owner: owner.clone(), keys, waits: false, write_id: None, may_grow: true })
         };
         let program =
             Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };
-        let keys = [holder.anchor.clone(), "count".into()];
+        let keys = [owner.anchor.clone(), "count".into()];
         let mut meter = Meter::default();
-        for op in [TxnOp::Commit(holder.clone(), program, Vec::new()), hold(&keys), hold(&keys[..1])] {
+        for op in [TxnOp::Commit(owner.clone(), program, Vec::new()), lock(&keys), lock(&keys[..1])] {
             meter.count(ShardId(1), &Op::Txn(op.into()));
         }
         assert_eq!(meter.samples, vec![(ShardId(1), Bytes::from("count")); 2]);

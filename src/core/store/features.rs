@@ -7,7 +7,7 @@ use super::{
     feature::{Conditions, Context, Feature},
     history::Histories,
     lifetimes::Lifetimes,
-    requests::{cuts::Cuts, exports::Exports, holds::Holds, polls::Polls},
+    requests::{cuts::Cuts, exports::Exports, locks::LockTable, polls::Polls},
     snapshot::{receive::Receivings, send::Sending},
 };
 use crate::types::ShardId;
@@ -52,7 +52,7 @@ features! {
     activity: Meter,
     histories: Histories,
     polls: Polls,
-    holds: Holds,
+    locks: LockTable,
     cuts: Cuts,
     exports: Exports,
     last_copies: LastCopies,

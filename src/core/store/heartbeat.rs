@@ -66,7 +66,7 @@ impl Store {
         let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
         self.features.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
-        self.features.holds.tick(&mut context!(self));
+        self.features.locks.tick(&mut context!(self));
         if let Some(cut) = self.features.cuts.late_pause(now) {
             self.end_pause(cut);
         }
@@ -156,7 +156,7 @@ impl Store {
             ("snapshots received", self.features.receiving.len()),
             ("snapshots sent", self.features.sending.len()),
             ("exports", self.features.exports.len()),
-            ("held keys", self.features.holds.len()),
+            ("held keys", self.features.locks.len()),
             ("cuts", self.features.cuts.len()),
             ("snapshots installed", self.replicas.in_state(State::Installing).len()),
             ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),

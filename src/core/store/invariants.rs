@@ -30,7 +30,7 @@ impl Store {
             return;
         }
         self.features.check(&context!(self));
-        let aside = self.features.holds.requests().chain(self.features.cuts.paused_writes());
+        let aside = self.features.locks.requests().chain(self.features.cuts.paused_writes());
         self.waiting.check(aside.chain(self.throttle.writes()).collect());
         for shard in self.tokens.shards().chain(self.waiting.in_groups().map(|request| request.shard)) {
             invariant!(self.replicas.group(shard).is_some(), "{shard}: a result is awaited from a group that is gone");

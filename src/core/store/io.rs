@@ -12,7 +12,7 @@ use crate::{
     types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
-        Fullness, Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
+        Fullness, Leaderless, LockOwner, LongLock, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal,
         ServedKeys, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
@@ -313,13 +313,13 @@ impl PartialEq for DetachedScan {
     }
 }
 
-/// Keys of a shard that a transaction has held for some time.
+/// Keys of a shard that a transaction has kept locked for some time.
 #[derive(Debug, PartialEq)]
 pub struct Overdue {
     /// The shard, and that time.
-    pub hold: LongHold,
+    pub lock: LongLock,
     /// The transaction.
-    pub holder: Holder,
+    pub owner: LockOwner,
     /// The keys, ascending.
     pub keys: Vec<Bytes>,
 }

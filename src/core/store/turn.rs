@@ -217,7 +217,7 @@ impl Store {
         // pending proposal cannot be part of a cut.
         self.work_on_cuts(&view)?;
         if !self.features.cuts.is_paused() {
-            self.work_on_holds(&view)?;
+            self.work_on_locks(&view)?;
             self.work_on_splits(&view)?;
         }
         self.work_on_merges(&view)?;
@@ -380,7 +380,7 @@ impl Store {
         }
         self.out.facts.extend(ready.facts);
         self.features.lifetimes.begin_walk(shard, &context!(self));
-        self.features.holds.check_lines(shard, &mut context!(self));
+        self.features.locks.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         for snapshot in snapshots {

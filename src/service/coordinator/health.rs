@@ -13,7 +13,7 @@ use crate::{
     router::{AddressBook, Router},
     types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
     wire::{
-        DiskRequest, Health, HotKey, LongHold, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
+        DiskRequest, Health, HotKey, LongLock, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
         SlowStore, StoreInfo, Top, Traffic,
     },
 };
@@ -45,9 +45,9 @@ impl<E: Env> HealthChecker<E> {
             let has_prophet = overseen.is_ok();
             let call = self.call_all(overseen.map(|(oversight, _)| oversight));
             let verifier = Verifier::new(self.router.clone());
-            let (call, long_holds, hot_keys, last_backup, remnants) = join5(
+            let (call, long_locks, hot_keys, last_backup, remnants) = join5(
                 call,
-                self.long_holds(),
+                self.long_locks(),
                 self.hot_keys(has_prophet),
                 self.last_backup(has_prophet),
                 verifier.remnants(),
@@ -57,7 +57,7 @@ impl<E: Env> HealthChecker<E> {
             diagnosis.remnants = remnants;
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup = last_backup;
-            diagnosis.add_long_holds(long_holds);
+            diagnosis.add_long_locks(long_locks);
             for pause in LOOK_AGAIN {
                 let stores = diagnosis.to_ask_again();
                 if stores.is_empty() || self.router.env().now().since(began) + pause > PROPHET_PATIENCE {
@@ -184,12 +184,12 @@ impl<E: Env> HealthChecker<E> {
     }
 
     /// The locks that last too long, from all nodes that answer in time.
-    async fn long_holds(&self) -> Vec<LongHold> {
+    async fn long_locks(&self) -> Vec<LongLock> {
         let addresses =
             if self.router.knows(ClusterVersion::TRANSACTIONS) { self.router.store_addresses() } else { Vec::new() };
         let answers = addresses.into_iter().map(async |address| {
-            match self.router.rpc().call(Channel::Client, &address, Request::LongHolds, self.peer_patience()).await {
-                Ok(Response::LongHolds(holds)) => holds,
+            match self.router.rpc().call(Channel::Client, &address, Request::LongLocks, self.peer_patience()).await {
+                Ok(Response::LongLocks(locks)) => locks,
                 _ => Vec::new(),
             }
         });

@@ -28,7 +28,7 @@ pub(crate) use exporter::Exporter;
 pub(crate) use login::FirstUsers;
 pub(crate) use requests::Services;
 pub use requests::{Front, InFlight, Overloaded};
-pub use txn::Holding;
+pub use txn::LockedKeys;
 pub(crate) use viewer::Viewer;
 
 pub use crate::{

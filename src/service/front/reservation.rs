@@ -49,10 +49,10 @@ impl<E: Env> Front<E> {
         }
         let (key, value) = (Bytes::from_static(RESERVED), Bytes::from_static(RESERVATION));
         planted!(ReserveWithoutLock, return self.router.send(crate::wire::Op::set(key, value)).await.map(drop));
-        let holding = self.hold_for_layer(key.clone()).await?;
+        let locked = self.lock_for_layer(key.clone()).await?;
         // A scan of the locked row would wait for this very lock.
-        if holding.seen()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
-            holding.commit(BTreeMap::from([(key, Change::Put(value, Lifetime::Forever))])).await?;
+        if locked.seen()[&key].found.is_none() && self.has_no_keys_from(KeyRange::of_key(RESERVED).end).await? {
+            locked.commit(BTreeMap::from([(key, Change::Put(value, Lifetime::Forever))])).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The transactions of clients.
 //!
 //! Invariant: rights and limits are checked for all keys before one is locked
-//! (test `bad_input_is_refused_and_holds_no_key`).
+//! (test `bad_input_is_refused_and_locks_no_key`).
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,8 @@ use crate::{
 /// Bytes of a tool's transaction on the rows of the etcd layer, up to which it may use the reserve of a full disk.
 const HEAD_BYTES_MAX: usize = 1 << 10;
 
-/// Keys that a transaction holds. Dropping it releases them.
-pub struct Holding<E: Env> {
+/// Keys that a transaction has locked. Dropping this value releases the locks.
+pub struct LockedKeys<E: Env> {
     front: Front<E>,
     locks: Locks,
 }
@@ -86,8 +86,8 @@ impl<E: Env> Front<E> {
         Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
     }
 
-    /// Holds keys, and reads them. It waits for those that other transactions hold.
-    pub async fn hold(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<Holding<E>, Error> {
+    /// Locks keys, and reads them. Waits for keys that other transactions have locked.
+    pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys<E>, Error> {
         self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)))?;
         if uses.is_empty() {
             return Err(Error::invalid("a transaction locks at least one key"));
@@ -98,15 +98,15 @@ impl<E: Env> Front<E> {
         let deadline = self.transactions.deadline();
         let lock = || self.measured_on("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
         let locks = if is_guarded { self.guarded(false, lock).await? } else { lock().await? };
-        Ok(Holding { front: self.clone(), locks })
+        Ok(LockedKeys { front: self.clone(), locks })
     }
 
-    /// As [`Self::hold`], for one row of the etcd layer that is to be written. It is no request of a client.
-    pub(super) async fn hold_for_layer(&self, key: Bytes) -> Result<Holding<E>, Error> {
+    /// As [`Self::lock`], for one row of the etcd layer that is to be written. It is no request of a client.
+    pub(super) async fn lock_for_layer(&self, key: Bytes) -> Result<LockedKeys<E>, Error> {
         Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
         self.router.demand_store()?;
         let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
-        Ok(Holding { front: self.clone(), locks })
+        Ok(LockedKeys { front: self.clone(), locks })
     }
 
     /// Makes the edit of `write` if its key still has the `version` that it had at `revision`, and gives whether it
@@ -141,13 +141,13 @@ impl<E: Env> Front<E> {
     }
 }
 
-impl<E: Env> Holding<E> {
+impl<E: Env> LockedKeys<E> {
     /// The keys as they were when they were taken. No client may learn of them before [`Self::commit`] has succeeded.
     pub fn seen(&self) -> &BTreeMap<Bytes, Seen> {
         &self.locks.seen
     }
 
-    /// Makes the changes, and releases all keys. Success also shows that the holds have lasted until now.
+    /// Makes the changes, and releases all keys. Success also shows that the locks have lasted until now.
     pub async fn commit(self, changes: BTreeMap<Bytes, Change>) -> Result<(), Error> {
         self.front.measured("txn", self.front.transactions.commit(self.locks, changes)).await
     }

@@ -18,7 +18,7 @@ use crate::{
     wire::{Edit, Found, Program, Ran, Step, StepResult, WriteId},
 };
 
-/// Bytes that count for a condition or a step beside its JSON: its place in the program, the holds and the result.
+/// Bytes that count for a condition or a step beside its JSON: its place in the program, the locks and the result.
 const ENTRY_BYTES: usize = 512;
 
 const NOT_KEPT: &str = "an earlier attempt has done these steps, and its results are not kept: they had more than 16 KB, \

@@ -279,7 +279,7 @@ impl<E: Env> Session<E> {
     fn enqueue(&mut self, command: Command, batch: &Batch<E>) -> Reply {
         let error = match &command {
             Command::Other(Name::Unknown, request) => Reply::Error(unknown(request)),
-            // A transaction cannot hold all keys, and has the rights of one user.
+            // A transaction cannot lock all keys, and has the rights of one user.
             Command::Other(name, _) if name.is_on_all_keys() || matches!(name, Name::Auth | Name::Hello) => {
                 Reply::Error(format!("ERR {name} does not work after MULTI"))
             }

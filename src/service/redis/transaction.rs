@@ -1,8 +1,8 @@
 //! Runs commands at one moment. There are four ways, and the cheapest one that fits is taken:
 //! - commands that only read are evaluated on one look at their keys;
 //! - plain writes become a program, which the shards evaluate;
-//! - on one key the value is read, and written if its version is still the same. After a lost race the key is held;
-//! - otherwise the keys are held while this node evaluates the commands.
+//! - on one key the value is read, and written if its version is still the same. After a lost race the key is locked;
+//! - otherwise the keys are locked while this node evaluates the commands.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -24,7 +24,7 @@ use crate::{
     wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},
 };
 
-/// In a cluster that cannot hold keys, a command is tried so often if others write to its key meanwhile.
+/// In a cluster that cannot lock keys, a command is tried so often if others write to its key meanwhile.
 const TRIES: usize = 64;
 
 /// Keys as they were at one moment.
@@ -139,9 +139,9 @@ impl<E: Env> Batch<E> {
                 result => return result,
             }
         }
-        let (mut values, can_hold) = (Share::default(), self.has_transactions());
+        let (mut values, can_lock) = (Share::default(), self.has_transactions());
         // A condition on the version does not notice that a watched key has come and gone.
-        let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_hold);
+        let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_lock);
         for _ in 0..TRIES {
             if may_race {
                 let mut seen = self.before_commit(Box::pin(self.see(transaction, &keys))).await?;
@@ -155,7 +155,7 @@ impl<E: Env> Batch<E> {
                 let Seen { found, revision, .. } = seen.remove(&key).expect("only a key that was read is changed");
                 let version = found.map(|found| found.version);
                 // The key has come and gone, and a plain write would leave no trace of that for `WATCH`.
-                if can_hold && version.is_none() && change == Change::Remove {
+                if can_lock && version.is_none() && change == Change::Remove {
                     may_race = false;
                     continue;
                 }
@@ -170,17 +170,17 @@ impl<E: Env> Batch<E> {
                     return Ok(outcome.replies);
                 }
                 probe!(Transactions, "a Redis command that reads and then writes loses a race and begins again");
-                may_race = !can_hold;
+                may_race = !can_lock;
             } else {
-                let holding = Box::pin(self.in_time(true, self.front.hold(keys.clone())));
-                let holding = self.before_commit(holding).await.map_err(|halt| self.for_values(halt))?;
-                let outcome = self.evaluate(transaction, holding.seen(), memory).await?;
+                let locked = Box::pin(self.in_time(true, self.front.lock(keys.clone())));
+                let locked = self.before_commit(locked).await.map_err(|halt| self.for_values(halt))?;
+                let outcome = self.evaluate(transaction, locked.seen(), memory).await?;
                 if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
-                    drop((holding, outcome));
+                    drop((locked, outcome));
                     self.reserve(&self.front.budget.requests, &mut values, bytes).await?;
                     continue;
                 }
-                self.in_time(outcome.changes.is_empty(), holding.commit(outcome.changes)).await?;
+                self.in_time(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
                 return Ok(outcome.replies);
             }
         }

@@ -139,7 +139,7 @@ impl Admission {
 }
 
 /// The bytes that count for `op`, if it is costly. The later steps of a transaction never wait, since its keys are
-/// held.
+/// locked.
 #[inline]
 pub(super) fn cost(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ROW_BYTES);

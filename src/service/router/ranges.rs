@@ -65,7 +65,7 @@ impl<E: Env> Router<E> {
         match answer {
             Answer::Range(RangeAnswer::Done) => Ok(None),
             Answer::Range(RangeAnswer::Next(key)) => Ok(Some(key.into())),
-            Answer::Range(RangeAnswer::Held(key)) => {
+            Answer::Range(RangeAnswer::Locked(key)) => {
                 self.send(Op::delete(key.clone())).await?;
                 Ok(Some([&key[..], &[0]].concat()))
             }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::{
     invariant::invariant,
     types::{Incarnation, StoreId},
-    wire::{Holder, TxnId},
+    wire::{LockOwner, TxnId},
 };
 
 /// The tries that this node coordinates.
@@ -23,14 +23,26 @@ pub(super) struct ActiveTries {
 
 impl ActiveTries {
     /// As [`Self::issue`], for a try that takes locks. It is active until [`Self::end`].
-    pub fn begin<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Holder {
-        let holder = self.issue(store, keys, place, anchor_bytes_max);
-        assert!(self.working.insert(holder.id.number), "the number of a try is issued once");
-        holder
+    pub fn begin<T>(
+        &mut self,
+        store: StoreId,
+        keys: &[(Bytes, T)],
+        place: usize,
+        anchor_bytes_max: usize,
+    ) -> LockOwner {
+        let owner = self.issue(store, keys, place, anchor_bytes_max);
+        assert!(self.working.insert(owner.id.number), "the number of a try is issued once");
+        owner
     }
 
     /// Issues an id, and an anchor (primary lock) that follows the key at `place`, and equals none of `keys`.
-    pub fn issue<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Holder {
+    pub fn issue<T>(
+        &mut self,
+        store: StoreId,
+        keys: &[(Bytes, T)],
+        place: usize,
+        anchor_bytes_max: usize,
+    ) -> LockOwner {
         let (followed, _) = &keys[place];
         loop {
             self.last_number += 1;
@@ -41,7 +53,7 @@ impl ActiveTries {
             let kept = followed.len().min(anchor_bytes_max.saturating_sub(name.len()));
             let anchor = Bytes::from([&followed[..kept], name.as_bytes()].concat());
             if keys.iter().all(|(key, _)| *key != anchor) {
-                break Holder { id, anchor };
+                break LockOwner { id, anchor };
             }
         }
     }

@@ -21,13 +21,13 @@ use crate::{
     planted,
     probe::probe,
     types::{ClusterVersion, Instant},
-    wire::{Holder, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
+    wire::{LockOwner, Program, Ran, Seen, Settlements, TxnAnswer, TxnOp},
 };
 
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
 pub(super) struct Try {
-    pub holder: Holder,
-    /// Its keys and its anchor, ascending, each with whether it may hold it.
+    pub owner: LockOwner,
+    /// The try's keys and its anchor, ascending, each with whether the try may have locked it.
     pub keys: Vec<(Bytes, bool)>,
     /// The anchor's shard has at least this revision after the commit; zero if that is not known.
     pub revision: u64,
@@ -37,15 +37,15 @@ pub(super) struct Try {
 }
 
 impl Try {
-    /// The keys that it may hold, without its anchor.
+    /// The keys that the try may have locked, without its anchor.
     fn locked(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys.iter().filter(|(key, may_be_held)| *may_be_held && *key != self.holder.anchor).map(|(key, _)| key)
+        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.anchor).map(|(key, _)| key)
     }
 
     fn end(&mut self, end: End) {
-        let holder = Holder { id: self.holder.id, anchor: std::mem::take(&mut self.holder.anchor) };
+        let owner = LockOwner { id: self.owner.id, anchor: std::mem::take(&mut self.owner.anchor) };
         // The receiver is gone if the node stops.
-        let _ = self.ends.take().map(|ends| ends.send((holder, end)));
+        let _ = self.ends.take().map(|ends| ends.send((owner, end)));
     }
 }
 
@@ -54,7 +54,7 @@ impl Drop for Try {
         if self.ends.is_none() {
             return;
         }
-        let keys = self.keys.drain(..).filter_map(|(key, may_be_held)| may_be_held.then_some(key)).collect();
+        let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
         planted!(ReleaseUndecided, self.may_be_decided = false);
         self.end(if self.may_be_decided { End::Resolve(keys) } else { End::Release(keys) });
     }
@@ -73,8 +73,8 @@ impl<E: Env> Transactions<E> {
     /// Begins a try on these ascending keys. Its anchor follows the one at `place`, within `anchor_bytes_max` bytes.
     pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Try {
         let store = self.router.store();
-        let holder = lock(&self.active).begin(store, keys, place, anchor_bytes_max);
-        Try { holder, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
+        let owner = lock(&self.active).begin(store, keys, place, anchor_bytes_max);
+        Try { owner, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
     /// A shard refuses anchors up to this number.
@@ -82,7 +82,7 @@ impl<E: Env> Transactions<E> {
         lock(&self.active).pass_fence(fence);
     }
 
-    /// Commits a try that holds all its keys. `settlements` has each of them but the anchor.
+    /// Commits a try that has locked all its keys. `settlements` has each of these keys but the anchor.
     pub(super) async fn send_decision(
         &self,
         mut own: Try,
@@ -94,7 +94,7 @@ impl<E: Env> Transactions<E> {
             "a try decides other keys than it has locked"
         );
         own.may_be_decided = true;
-        let answer = self.router.ask_shard(TxnOp::Decide(own.holder.clone(), settlements.clone()), deadline).await;
+        let answer = self.router.ask_shard(TxnOp::Decide(own.owner.clone(), settlements.clone()), deadline).await;
         own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         match answer? {
             (TxnAnswer::Decided { settled, has_anchor }, _) if settlements.get(settled.clone()).is_some() => {
@@ -112,7 +112,7 @@ impl<E: Env> Transactions<E> {
                 if !earlier.may_have_happened() {
                     return Ok(Decision::Aborted);
                 }
-                Ok(Box::pin(self.inquire(&own.holder, own.revision, deadline)).await)
+                Ok(Box::pin(self.inquire(&own.owner, own.revision, deadline)).await)
             }
             _ => {
                 own.may_be_decided = true;
@@ -134,12 +134,12 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Asks for the outcome of a try whose answer was lost. If it has not committed, it never will.
-    async fn inquire(&self, holder: &Holder, revision: u64, deadline: Instant) -> Decision {
+    async fn inquire(&self, owner: &LockOwner, revision: u64, deadline: Instant) -> Decision {
         if !self.router.knows(ClusterVersion::SESSIONS) {
             return Decision::Lost;
         }
         buggify!(E, Transactions, "txn-inquiry-late");
-        match self.router.ask_shard(TxnOp::Inquire(holder.clone(), revision), deadline).await {
+        match self.router.ask_shard(TxnOp::Inquire(owner.clone(), revision), deadline).await {
             Ok((TxnAnswer::Outcome(Some(true)), _)) => Decision::Committed,
             Ok((TxnAnswer::Outcome(Some(false)), _)) => Decision::Aborted,
             _ => Decision::Lost,
@@ -158,8 +158,8 @@ impl<E: Env> Transactions<E> {
         deadline: Instant,
     ) -> Result<Decision, Error> {
         let store = self.router.store();
-        let holder = lock(&self.active).issue(store, &[(key, ())], 0, anchor_bytes_max);
-        match self.router.ask_shard(TxnOp::Commit(holder.clone(), program, Vec::new()), deadline).await {
+        let owner = lock(&self.active).issue(store, &[(key, ())], 0, anchor_bytes_max);
+        match self.router.ask_shard(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
             Ok((TxnAnswer::Ran(ran), _)) if ran.is_then => Ok(Decision::Committed),
             Ok((TxnAnswer::Ran(_) | TxnAnswer::Conflict | TxnAnswer::Spans, _)) => Ok(Decision::Aborted),
             Ok((TxnAnswer::Fenced(fence), _)) => {
@@ -168,28 +168,28 @@ impl<E: Env> Transactions<E> {
             }
             Ok(_) => Err(unexpected()),
             // The command takes a revision of its own.
-            Err(error) if error.is_unknown() => Ok(Box::pin(self.inquire(&holder, revision + 1, deadline)).await),
+            Err(error) if error.is_unknown() => Ok(Box::pin(self.inquire(&owner, revision + 1, deadline)).await),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Lets the anchor's shard evaluate and commit a program whose other keys the try has found as `held`. `None` if
-    /// nothing has happened, and another try is needed.
+    /// Lets the anchor's shard evaluate and commit a program whose other keys the try has locked, and read as `locked`.
+    /// `None` if nothing has happened, and another try is needed.
     pub(super) async fn send_commit(
         &self,
         mut own: Try,
         program: Program,
-        held: Vec<(Bytes, Seen)>,
+        locked: Vec<(Bytes, Seen)>,
         deadline: Instant,
     ) -> Result<Option<Ran>, Error> {
-        invariant!(own.locked().eq(held.iter().map(|(key, _)| key)), "a try commits other keys than it has locked");
+        invariant!(own.locked().eq(locked.iter().map(|(key, _)| key)), "a try commits other keys than it has locked");
         own.may_be_decided = true;
-        let commit = TxnOp::Commit(own.holder.clone(), program, held);
+        let commit = TxnOp::Commit(own.owner.clone(), program, locked);
         let answer = self.router.ask_shard_briefly(commit, self.router.rpc().patience(SHARD_TIMEOUT), deadline).await;
         own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         probe!(Transactions, own.may_be_decided, "the answer to a commit in one command is lost");
         if answer.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
-            self.stalls.note_down(&own.holder.anchor);
+            self.stalls.note_down(&own.owner.anchor);
             return Ok(None);
         }
         match answer?.0 {

@@ -1,7 +1,7 @@
-//! Reads or holds the keys of a transaction in all their shards.
+//! Reads or locks the keys of a transaction in all their shards.
 //!
 //! Invariants:
-//! - a try waits for a key only if it holds none after it, so no two tries wait for each other (asserted);
+//! - a try waits for a key only if it has locked no later key, so no two tries wait for each other (asserted);
 //! - a try takes no lock while one of its shards is known to be down
 //!   (test `a_dead_shard_blocks_no_key_of_a_healthy_one`);
 //! - the values that a transaction has read count as the memory of answers (asserted).
@@ -31,7 +31,7 @@ use crate::{
 /// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
 const FREE_BYTES: usize = 16 << 10;
 
-/// The keys that a transaction is to hold.
+/// The keys that a transaction is to lock.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
     /// Ascending.
@@ -47,13 +47,13 @@ pub(super) struct Wanted<'a> {
 
 /// The end of the attempt to lock all keys.
 pub(super) enum Took {
-    /// The try holds them, and has read them.
+    /// The try has locked and read the keys.
     Locks(Taken, Vec<Seen>),
     /// A shard remembers the transaction's id, so this request is a retry.
     Retry(Earlier),
 }
 
-/// A try that holds all its keys.
+/// A try that has locked all its keys.
 pub(super) struct Taken {
     pub own: Try,
     pub deadline: Instant,
@@ -72,7 +72,7 @@ type Gathered = Result<Vec<Seen>, Stop>;
 /// The reason why a request has brought no keys.
 enum Stop {
     Answer(TxnAnswer),
-    /// The request that begins at this key gets no further, while the try may hold other keys.
+    /// The request that begins at this key gets no further, while the try may have locked other keys.
     Stalled(Bytes),
 }
 
@@ -122,16 +122,16 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Holds all keys, and reads them.
+    /// Locks all keys, and reads them.
     pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Took, Error> {
         let Wanted { uses, id, mut waits, deadline, .. } = wanted;
         let mut yields = true;
         loop {
             let mut own = self.begin_try(uses, 0, self.limits.key_bytes_max);
-            let anchor = &own.holder.anchor;
+            let anchor = &own.owner.anchor;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
             let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
-            let (gathered, memory) = self.try_to_hold(&mut own, &keys, Wanted { waits, ..wanted }, yields).await?;
+            let (gathered, memory) = self.try_to_lock(&mut own, &keys, Wanted { waits, ..wanted }, yields).await?;
             match gathered {
                 Ok(mut seen) => {
                     own.revision = seen.remove(before.len()).revision;
@@ -168,7 +168,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Holds and reads `others`, without the anchor, which follows the key at `place`. `None` if one of them is held.
+    /// Locks and reads `others`, without the anchor, which follows the key at `place`. `None` if another transaction
+    /// has locked one of them.
     pub(super) async fn take_others(
         &self,
         wanted: Wanted<'_>,
@@ -176,13 +177,14 @@ impl<E: Env> Transactions<E> {
         others: &[(Bytes, KeyUse)],
     ) -> Result<Option<(Taken, Vec<Seen>)>, Error> {
         let mut own = self.begin_try(wanted.uses, place, self.limits.key_bytes_max);
-        let (gathered, memory) = self.try_to_hold(&mut own, others, wanted, true).await?;
+        let (gathered, memory) = self.try_to_lock(&mut own, others, wanted, true).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
 
-    /// Waits in the lines of its keys, with programs that change nothing. If the transaction held them instead, the
-    /// next one would meet that hold and do the same, and a hot key would never again take two in one entry.
-    pub(super) async fn wait_for_holders(&self, Wanted { uses, deadline, .. }: Wanted<'_>) {
+    /// Waits in the queues of the transaction's keys, with programs that change nothing. If it locked the keys instead,
+    /// the next transaction would meet that lock and do the same, and a hot key would never again take two transactions
+    /// in one entry.
+    pub(super) async fn wait_for_lock_owners(&self, Wanted { uses, deadline, .. }: Wanted<'_>) {
         let until = self.end_of_waiting(deadline);
         let wait = |part: Range<usize>| {
             let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
@@ -201,7 +203,7 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Asks the shards of these keys once. Gives their answers, and the memory of the values.
-    async fn try_to_hold(
+    async fn try_to_lock(
         &self,
         own: &mut Try,
         keys: &[(Bytes, KeyUse)],
@@ -211,29 +213,29 @@ impl<E: Env> Transactions<E> {
         if self.stalls.has_any() {
             Box::pin(self.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
         }
-        let holder = &own.holder;
+        let owner = &own.owner;
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-        let mut holding =
+        let mut locking =
             self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE.get() }, self.end_of_waiting(deadline));
-        holding.yields = yields;
-        planted!(HoldOutOfOrder if waits && holder.id.number % 2 == 1, holding.parts.make_contiguous().reverse());
+        locking.yields = yields;
+        planted!(HoldOutOfOrder if waits && owner.id.number % 2 == 1, locking.parts.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // Any shard that may be written can know a higher number of a session, so each of them looks it up.
             let write_id = id.and_then(|(place, id)| match id.is_kept_in_row() {
                 true => Some((uses[place].0.clone(), id)),
                 false => Program::place_of_id(&keys).map(|first| (keys[first].0.clone(), id)),
             });
-            TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id, may_grow })
+            TxnOp::Lock(Take { owner: owner.clone(), keys, waits, write_id, may_grow })
         };
         let note = |part: Range<usize>, is_asked| {
             invariant!(
-                !waits || own.keys[part.end..].iter().all(|(_, may_be_held)| !may_be_held),
+                !waits || own.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "a try waits for a key while it may hold a later one"
             );
-            own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
+            own.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_asked)
         };
-        let gathered = self.gather(&mut holding, op, note).await.map_err(Error::without_effect)?;
-        Ok((gathered, holding.memory))
+        let gathered = self.gather(&mut locking, op, note).await.map_err(Error::without_effect)?;
+        Ok((gathered, locking.memory))
     }
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
@@ -242,8 +244,9 @@ impl<E: Env> Transactions<E> {
         Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Share::default() }
     }
 
-    /// Sends `op` for the keys of each shard. `note` hears of the places that a request may hold, and that it has not.
-    /// After another answer or a failure it waits for the requests under way, so that no release overtakes them.
+    /// Sends `op` for the keys of each shard. `note` hears of the places that a request may have locked, and of those
+    /// that it has not. After another answer or a failure it waits for the requests under way, so that no release
+    /// overtakes them.
     async fn gather<T: Clone>(
         &self,
         gathering: &mut Gathering<'_, T>,
@@ -257,8 +260,8 @@ impl<E: Env> Transactions<E> {
             let mut ask = |part: Range<usize>| {
                 gathering.requests += 1;
                 note(part.clone(), true);
-                let may_hold_others = part.start > 0 || gathering.at_once > 1 && part.end < keys.len();
-                let watched = (gathering.yields && may_hold_others).then(|| &keys[part.start].0);
+                let may_lock_others = part.start > 0 || gathering.at_once > 1 && part.end < keys.len();
+                let watched = (gathering.yields && may_lock_others).then(|| &keys[part.start].0);
                 self.ask_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline).map(|answer| (part, answer))
             };
             let is_alone = running.is_none() && gathering.parts.len() <= 1;

@@ -26,7 +26,7 @@ pub(crate) struct Locks {
 }
 
 impl<E: Env> Transactions<E> {
-    /// Locks ascending keys, and reads them. It waits for those that other transactions hold.
+    /// Locks ascending keys, and reads them. Waits for keys that other transactions have locked.
     pub async fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> Result<Locks, Error> {
         let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
         let (taken, seen) = self.take_once(Wanted { uses: &uses, id: None, may_grow, waits: false, deadline }).await?;

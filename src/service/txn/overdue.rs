@@ -12,19 +12,19 @@ use tokio::sync::Semaphore;
 use crate::{
     threshold::{Threshold, threshold},
     types::{Instant, ShardId, StoreId},
-    wire::{LongHold, TxnId},
+    wire::{LongLock, TxnId},
 };
 
 /// Transactions of others that a node looks after at once. Its store reports the rest again.
 const RESOLVING_MAX: usize = 8192;
 /// Those of them that have a request on its way to one [`Target`].
 const AT_ONCE: Threshold<usize> = threshold!("overdue-questions", 256);
-/// A hold lasts too long when a request for its key would fail.
-const LONG_HOLD: Duration = Duration::from_secs(5);
-/// A hold that the store has not reported for this time is over.
+/// A lock lasts too long when a request for its key would fail.
+const LONG_LOCK: Duration = Duration::from_secs(5);
+/// A lock that the store has not reported for this time is over.
 const REPORT_LASTS: Duration = Duration::from_secs(1);
-/// Long holds that a node remembers.
-const LONG_HOLDS_MAX: usize = 256;
+/// The limit on the number of long-lasting locks that a node remembers.
+const LONG_LOCKS_MAX: usize = 256;
 
 /// The receiver of a resolver's request. Each has a queue of its own, so one that is down delays no other one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,15 +43,15 @@ pub(super) struct OverdueLocks {
     /// The time at which a question to each coordinator has last ended without an answer.
     unanswered: BTreeMap<StoreId, Instant>,
     /// The locks for health checks, each with the time of its last report.
-    long_holds: BTreeMap<TxnId, (LongHold, Instant)>,
+    long_locks: BTreeMap<TxnId, (LongLock, Instant)>,
 }
 
 impl OverdueLocks {
     /// Records a report of the store.
-    pub fn report(&mut self, id: TxnId, hold: LongHold, now: Instant) {
-        self.long_holds.retain(|_, (_, reported)| now.since(*reported) < REPORT_LASTS);
-        if hold.age >= LONG_HOLD && self.long_holds.len() < LONG_HOLDS_MAX {
-            self.long_holds.insert(id, (hold, now));
+    pub fn report(&mut self, id: TxnId, lock: LongLock, now: Instant) {
+        self.long_locks.retain(|_, (_, reported)| now.since(*reported) < REPORT_LASTS);
+        if lock.age >= LONG_LOCK && self.long_locks.len() < LONG_LOCKS_MAX {
+            self.long_locks.insert(id, (lock, now));
         }
     }
 
@@ -104,9 +104,9 @@ impl OverdueLocks {
     }
 
     /// The locks that last too long, and that the store still reports.
-    pub fn long_holds(&self, now: Instant) -> Vec<LongHold> {
-        let lasting = self.long_holds.values().filter(|(_, reported)| now.since(*reported) < REPORT_LASTS);
-        lasting.map(|(hold, _)| hold.clone()).collect()
+    pub fn long_locks(&self, now: Instant) -> Vec<LongLock> {
+        let lasting = self.long_locks.values().filter(|(_, reported)| now.since(*reported) < REPORT_LASTS);
+        lasting.map(|(lock, _)| lock.clone()).collect()
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     mutex::lock,
     planted,
     probe::probe,
-    wire::{Holder, LongHold, Request, Response, TxnId},
+    wire::{LockOwner, LongLock, Request, Response, TxnId},
 };
 
 /// The time for a coordinator to say that it still works.
@@ -24,18 +24,18 @@ impl<E: Env> Transactions<E> {
         lock(&self.active).contains(store, id)
     }
 
-    /// This node's store has had these holds for some time. Ends their transaction, unless its coordinator works on it.
+    /// This node's store has had these locks for some time. Ends their transaction, unless its coordinator works on it.
     /// Gives whether it is committed, if this call has ended it.
-    pub async fn look_after(&self, hold: LongHold, holder: Holder, keys: Vec<Bytes>) -> Option<bool> {
-        let id = holder.id;
-        lock(&self.overdue).report(id, hold, self.router.env().now());
+    pub async fn look_after(&self, long_lock: LongLock, owner: LockOwner, keys: Vec<Bytes>) -> Option<bool> {
+        let id = owner.id;
+        lock(&self.overdue).report(id, long_lock, self.router.env().now());
         if !lock(&self.overdue).begin_resolving(id, keys) {
             return None;
         }
         let works = self.is_worked_on(id).await;
         buggify!(E, Transactions, "txn-resolution-late");
         probe!(Transactions, works, "a resolver spares a coordinator that works");
-        let is_committed = if works { None } else { self.resolve(&holder).await };
+        let is_committed = if works { None } else { self.resolve(&owner).await };
         lock(&self.overdue).end_resolving(id);
         is_committed
     }
@@ -66,16 +66,16 @@ impl<E: Env> Transactions<E> {
     }
 
     /// Ends a claimed transaction, and gives whether it is committed.
-    async fn resolve(&self, holder: &Holder) -> Option<bool> {
-        let target = Target::Anchor(self.router.shard_of(&holder.anchor));
+    async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
+        let target = Target::Anchor(self.router.shard_of(&owner.anchor));
         let queue = lock(&self.overdue).queue(target);
         let _permit = queue.acquire().await;
-        let keys = lock(&self.overdue).keys_of(holder.id);
-        Box::pin(self.settler.resolve(holder, keys)).await.ok()
+        let keys = lock(&self.overdue).keys_of(owner.id);
+        Box::pin(self.settler.resolve(owner, keys)).await.ok()
     }
 
-    /// The holds that last too long in the shards that this node leads.
-    pub fn own_long_holds(&self) -> Vec<LongHold> {
-        lock(&self.overdue).long_holds(self.router.env().now())
+    /// The locks that last too long in the shards that this node leads.
+    pub fn own_long_locks(&self) -> Vec<LongLock> {
+        lock(&self.overdue).long_locks(self.router.env().now())
     }
 }

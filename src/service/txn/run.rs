@@ -30,7 +30,7 @@ const DECISION_BYTES: usize = 128;
 /// The end of a try that one of its shards commits. Nothing has happened unless it is done.
 enum Short {
     Done(Ran),
-    /// A key is held, or the shard has refused the anchor.
+    /// A key is locked, or the shard has refused the anchor.
     Conflict,
     /// The values that it has found do not fit into the command.
     TooLong,
@@ -85,7 +85,7 @@ impl<E: Env> Transactions<E> {
             let mut tried = self.commit_in_shard(run, wanted, own).await?;
             if let Short::Conflict = tried {
                 self.metrics.transaction("conflict");
-                Box::pin(self.wait_for_holders(wanted)).await;
+                Box::pin(self.wait_for_lock_owners(wanted)).await;
                 tried = self.commit_in_shard(run, wanted, own).await?;
                 probe!(
                     Transactions,
@@ -97,7 +97,7 @@ impl<E: Env> Transactions<E> {
                 return Ok(ran);
             }
             probe!(Transactions, "a transaction that one of its shards cannot commit holds all its keys");
-            // Its own holds may be in the way, too.
+            // The transaction's own locks may be in the way, too.
             wanted.waits = true;
             planted!(SecondTryNoWait, wanted.waits = false);
         }
@@ -115,8 +115,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Holds all keys but those at the places `own`, and leaves the rest to one command of their shard. That saves the
-    /// holds in this shard.
+    /// Locks all keys but those at the places `own`, and leaves the rest to one command of their shard. That saves the
+    /// locks in this shard.
     async fn commit_in_shard(&self, run: &Prepared, wanted: Wanted<'_>, own: &Range<usize>) -> Result<Short, Error> {
         let program = run.program();
         let others = [&wanted.uses[..own.start], &wanted.uses[own.end..]].concat();
@@ -128,13 +128,13 @@ impl<E: Env> Transactions<E> {
             return Ok(Short::TooLong);
         }
         buggify!(E, Transactions, "txn-commit-late");
-        let held = others.into_iter().map(|(key, _)| key).zip(seen).collect();
-        let ran = self.send_commit(taken.own, program.clone(), held, taken.deadline).await?;
+        let locked = others.into_iter().map(|(key, _)| key).zip(seen).collect();
+        let ran = self.send_commit(taken.own, program.clone(), locked, taken.deadline).await?;
         probe!(Transactions, ran.is_some() && own.start > 0, "the shard of a later, hot key commits a transaction");
         Ok(ran.map_or(Short::Conflict, Short::Done))
     }
 
-    /// Holds the keys of a program, evaluates it, and commits.
+    /// Locks the keys of a program, evaluates it, and commits.
     async fn coordinate(&self, program: &Program, wanted: Wanted<'_>, attempts: &mut Attempts) -> Result<Ran, Error> {
         loop {
             let (taken, seen) = match self.take(wanted).await? {
@@ -145,7 +145,7 @@ impl<E: Env> Transactions<E> {
             };
             let (ran, slots) = match self.evaluate(program, wanted.uses, &seen) {
                 Ok(evaluated) => evaluated,
-                // The error shows values, which count only if the holds have lasted.
+                // The error shows values, which count only if the locks have lasted.
                 Err(wrong) => return Box::pin(self.end(taken, released(wanted.uses))).await.and(Err(wrong)),
             };
             let settlements = slots.into_iter().enumerate().map(|(place, slot)| {
@@ -186,7 +186,7 @@ impl<E: Env> Transactions<E> {
         Ok((ran, slots))
     }
 
-    /// Reads ascending keys at one moment. It holds them if they change meanwhile.
+    /// Reads ascending keys at one moment. It locks them if they change meanwhile.
     pub async fn read_at_once(&self, keys: &[(Bytes, bool)]) -> Result<Vec<Seen>, Error> {
         let deadline = self.deadline();
         if let Some(seen) = self.read_unchanged(keys, deadline).await? {

@@ -2,10 +2,10 @@
 //! writes only if they start a TTL, so short transactions share their commands.
 //!
 //! Invariants:
-//! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
+//! - the anchor of a committed transaction is released after all its writes, since a lock without an anchor counts as
 //!   aborted (test `readers_reach_one_shard_late`);
 //! - a try ends in another task than its request, so that it ends although its client has gone
-//!   (test `a_client_that_vanishes_leaves_all_or_nothing_and_holds_no_key`);
+//!   (test `a_client_that_vanishes_leaves_all_or_nothing_and_no_lock`);
 //! - only transactions of the same shard share a command, so a shard that is down holds up no other one
 //!   (by construction).
 
@@ -32,7 +32,7 @@ use crate::{
     router::Router,
     threshold::{Threshold, threshold},
     types::ClusterVersion,
-    wire::{Change, Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
+    wire::{Change, KEYS_MAX, LockOwner, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
 /// Shards that a transaction asks at once.
@@ -60,15 +60,15 @@ pub(super) enum End {
 }
 
 /// Takes the ends of tries. The task behind it lasts as long as one of these does.
-pub(super) type Ends = mpsc::UnboundedSender<(Holder, End)>;
+pub(super) type Ends = mpsc::UnboundedSender<(LockOwner, End)>;
 
 /// The ends that a node has yet to send.
 pub(super) struct Settler<E: Env> {
     router: Router<E>,
     active: Arc<Mutex<ActiveTries>>,
-    ends: Mutex<Option<mpsc::WeakUnboundedSender<(Holder, End)>>>,
+    ends: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, End)>>>,
     /// Short transactions, each with the first of its keys that are left.
-    short: Mutex<Vec<(Bytes, (Holder, Settlements))>>,
+    short: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
     /// The anchors of those that are settled.
     anchors: Mutex<Vec<(Bytes, TxnId)>>,
 }
@@ -90,46 +90,46 @@ impl<E: Env> Settler<E> {
             let ((ends, mut ended), settler) = (mpsc::unbounded_channel(), self.clone());
             *known = Some(ends.downgrade());
             self.router.env().spawn("ends of transactions", async move {
-                while let Some((holder, end)) = ended.recv().await {
-                    settler.begin_end(holder, end);
+                while let Some((owner, end)) = ended.recv().await {
+                    settler.begin_end(owner, end);
                 }
             });
             ends
         })
     }
 
-    fn begin_end(self: &Arc<Self>, holder: Holder, end: End) {
+    fn begin_end(self: &Arc<Self>, owner: LockOwner, end: End) {
         let is_shared = |keys: &Settlements| {
             keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last))
         };
         match end {
             End::Short(keys) if self.router.knows(ClusterVersion::SHARED_ENDS) && is_shared(&keys) => {
                 let mut short = lock(&self.short);
-                short.push((keys[0].0.clone(), (holder, keys)));
+                short.push((keys[0].0.clone(), (owner, keys)));
                 if short.len() == 1 {
                     self.router.env().spawn("end of a transaction", self.clone().end_short());
                 }
             }
-            end => self.router.env().spawn("end of a transaction", self.clone().end_alone(holder, end)),
+            end => self.router.env().spawn("end of a transaction", self.clone().end_alone(owner, end)),
         }
     }
 
-    async fn end_alone(self: Arc<Self>, holder: Holder, end: End) {
+    async fn end_alone(self: Arc<Self>, owner: LockOwner, end: End) {
         // After a failure, the nodes that lead its keys end the transaction.
         let _ = match end {
-            End::Release(keys) => self.settle(holder.id, released(keys)).await,
-            End::Resolve(keys) => self.resolve(&holder, keys).await.map(drop),
-            End::Settle(keys, has_anchor) => self.finish(&holder, keys, has_anchor).await,
+            End::Release(keys) => self.settle(owner.id, released(keys)).await,
+            End::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
+            End::Settle(keys, has_anchor) => self.finish(&owner, keys, has_anchor).await,
             End::Short(keys) => {
                 let has_anchor = has_effects(&keys);
-                self.finish(&holder, keys, has_anchor).await
+                self.finish(&owner, keys, has_anchor).await
             }
             End::Awaited(keys, waiter) => {
-                let writes = self.settle(holder.id, keys).inspect(|_| drop(waiter));
-                self.forget_after(writes, vec![(holder.anchor.clone(), holder.id)]).await
+                let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
+                self.forget_after(writes, vec![(owner.anchor.clone(), owner.id)]).await
             }
         };
-        lock(&self.active).end(holder.id.number);
+        lock(&self.active).end(owner.id.number);
     }
 
     /// Ends the short transactions that gather until the next request.
@@ -144,11 +144,11 @@ impl<E: Env> Settler<E> {
         stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.end_together(shared)).await;
     }
 
-    async fn end_together(&self, shared: Vec<(Holder, Settlements)>) {
+    async fn end_together(&self, shared: Vec<(LockOwner, Settlements)>) {
         probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
-        let numbers: Vec<_> = shared.iter().map(|(holder, _)| holder.id.number).collect();
+        let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
         let (mut keys, mut anchors) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
-        for (Holder { id, anchor }, settlements) in shared {
+        for (LockOwner { id, anchor }, settlements) in shared {
             anchors.extend(has_effects(&settlements).then_some((anchor, id)));
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
         }
@@ -196,9 +196,9 @@ impl<E: Env> Settler<E> {
     }
 
     /// Settles the keys of a committed transaction, and then its anchor.
-    async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Error> {
-        let anchors = Vec::from_iter(has_anchor.then(|| (holder.anchor.clone(), holder.id)));
-        self.forget_after(self.settle(holder.id, settlements), anchors).await
+    async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_anchor: bool) -> Result<(), Error> {
+        let anchors = Vec::from_iter(has_anchor.then(|| (owner.anchor.clone(), owner.id)));
+        self.forget_after(self.settle(owner.id, settlements), anchors).await
     }
 
     /// Releases anchors if the writes of their transactions succeed.
@@ -230,15 +230,15 @@ impl<E: Env> Settler<E> {
         self.release(&anchors, TxnOp::Forget).await
     }
 
-    /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.
-    pub async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Error> {
-        keys.retain(|key| *key != holder.anchor);
+    /// Ends a transaction that has locked these keys, and perhaps others. True if the transaction is committed.
+    pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
+        keys.retain(|key| *key != owner.anchor);
         let deadline = self.router.env().now() + self.router.deadline();
-        match self.router.ask_shard(TxnOp::Resolve(holder.clone()), deadline).await?.0 {
-            TxnAnswer::NoAnchor => self.settle(holder.id, released(keys)).await.map(|()| false),
+        match self.router.ask_shard(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
+            TxnAnswer::NoAnchor => self.settle(owner.id, released(keys)).await.map(|()| false),
             TxnAnswer::Committed(effects) => {
                 let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
-                self.finish(holder, all.into_iter().collect(), true).await.map(|()| true)
+                self.finish(owner, all.into_iter().collect(), true).await.map(|()| true)
             }
             _ => Err(unexpected()),
         }
@@ -246,15 +246,15 @@ impl<E: Env> Settler<E> {
 }
 
 /// Divides transactions into commands of at most `bytes_max`, or of one transaction.
-fn share(all: impl Iterator<Item = (Holder, Settlements)>, bytes_max: usize) -> Vec<Vec<(Holder, Settlements)>> {
+fn share(all: impl Iterator<Item = (LockOwner, Settlements)>, bytes_max: usize) -> Vec<Vec<(LockOwner, Settlements)>> {
     let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
-    for (holder, keys) in all {
-        let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&holder.id);
+    for (owner, keys) in all {
+        let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&owner.id);
         sum += bytes;
         match commands.last_mut().filter(|_| sum <= bytes_max) {
-            Some(last) => last.push((holder, keys)),
+            Some(last) => last.push((owner, keys)),
             None => {
-                commands.push(vec![(holder, keys)]);
+                commands.push(vec![(owner, keys)]);
                 sum = bytes;
             }
         }
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn a_shared_command_has_whole_transactions_within_its_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let short = |bytes| (Holder { id, anchor: Bytes::new() }, released([vec![0; bytes].into()]));
+        let short = |bytes| (LockOwner { id, anchor: Bytes::new() }, released([vec![0; bytes].into()]));
         let commands = share([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }

@@ -28,7 +28,7 @@ pub(super) async fn demand_whole(world: &World) -> bool {
     if is_damaged && !verification::demand_sound(world).await || !demand_full_replication(world).await {
         return false;
     }
-    // A transaction whose message is lost holds its keys until its deadline, or until the connection breaks.
+    // A transaction whose message is lost keeps its locks until its deadline, or until the connection breaks.
     world.end_losses();
     // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
     world.break_connections();

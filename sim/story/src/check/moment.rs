@@ -68,7 +68,7 @@ pub enum Moment {
     Removed,
     /// A replica has put a later part of a snapshot aside. Such a snapshot takes several turns to install.
     ReceivingMore,
-    /// A replica has applied a transaction's hold on a key.
+    /// A replica has applied a transaction's lock on a key. Plans know this moment by its released name, `held`.
     Held,
     /// A replica has applied a transaction's write. The first one comes with the decision, or soon after it.
     Settled,
@@ -91,7 +91,7 @@ impl Moment {
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
             Fact::Staged { .. } => Some(Moment::ReceivingMore),
             Fact::Installing { .. } => Some(Moment::Installing),
-            Fact::Wrote { change, .. } if change.is_held && change.cause != Cause::Merge => Some(Moment::Held),
+            Fact::Wrote { change, .. } if change.is_locked && change.cause != Cause::Merge => Some(Moment::Held),
             Fact::Wrote { change, .. } if matches!(change.cause, Cause::Transaction { .. }) => Some(Moment::Settled),
             Fact::Voting { .. } => Some(Moment::Voting),
             Fact::Transferring { .. } => Some(Moment::Transferring),

@@ -134,7 +134,7 @@ impl Observer {
 
     /// The first of these that has not, or else a key that is still locked, in words.
     pub fn leak(&self) -> Option<String> {
-        self.checks().idle.leak().or_else(|| self.model().rows.held())
+        self.checks().idle.leak().or_else(|| self.model().rows.locked())
     }
 
     /// At the end of a run: an election that no leader asked for.

@@ -255,7 +255,7 @@ mod tests {
                 cause: Cause::Write { id: None, is_done: true },
                 before: state(Some(0)),
                 after: state(value.map(|_| index)),
-                is_held: false,
+                is_locked: false,
                 value_hash: value.map(|value| xxh3_64(value.as_bytes())),
             };
             let fact = Fact::Wrote { shard: ShardId(3), replica: ReplicaId(1), index, command: 0, change };

@@ -2,9 +2,9 @@
 //! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
-//! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that its holds have
-//! found, between its first decision and the first answer that shows the commit. The end of a lifetime is a removal
-//! that is never answered, as in `workload::lifetime`.
+//! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that it found when
+//! it locked its keys, between its first decision and the first answer that shows the commit. The end of a lifetime is
+//! a removal that is never answered, as in `workload::lifetime`.
 //!
 //! An export consults no primary lock, since it must work while other shards are lost. So it may show the old value of a
 //! key that a committed transaction still locks. No other read may do that.
@@ -127,11 +127,11 @@ impl Call<'_> {
         Some(op)
     }
 
-    /// The content of `key`, if this call has held it for the transaction of `decision`.
-    fn held_for(&self, decision: &Call, key: &str) -> Option<Content> {
-        let (TxnOp::Hold(take), TxnOp::Decide(holder, _)) = (self.txn()?, decision.txn()?) else { return None };
-        let Answer::Txn(TxnAnswer::Seen(seen)) = self.answer.filter(|_| take.holder == *holder)?.1 else { return None };
-        let (_, seen) = take.keys.iter().zip(seen).find(|((held, _), _)| held == key)?;
+    /// The content of `key`, if this call has locked it for the transaction of `decision`.
+    fn locked_for(&self, decision: &Call, key: &str) -> Option<Content> {
+        let (TxnOp::Lock(take), TxnOp::Decide(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
+        let Answer::Txn(TxnAnswer::Seen(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else { return None };
+        let (_, seen) = take.keys.iter().zip(seen).find(|((locked, _), _)| locked == key)?;
         Some(seen.found.as_ref().map(|found| text(&found.value)))
     }
 
@@ -139,7 +139,7 @@ impl Call<'_> {
     fn released_at(&self, id: TxnId, key: &str) -> Option<u64> {
         let (at, Answer::Txn(answer)) = self.answer? else { return None };
         let released = match (self.txn()?, answer) {
-            (TxnOp::Decide(holder, keys), TxnAnswer::Decided { settled, .. }) if holder.id == id => {
+            (TxnOp::Decide(owner, keys), TxnAnswer::Decided { settled, .. }) if owner.id == id => {
                 keys.get(settled.clone())?
             }
             (TxnOp::Settle(own, keys), TxnAnswer::Settled(count)) if *own == id => keys.get(..*count)?,
@@ -170,10 +170,10 @@ impl Call<'_> {
 /// Whether a transaction that has found `old` in `key` may have committed by the time `at`, and still lock the key.
 fn may_be_locked(key: &str, old: &Content, at: u64, calls: &[Call]) -> bool {
     calls.iter().filter(|decision| decision.request.at <= at).any(|decision| {
-        let Some(TxnOp::Decide(holder, _)) = decision.txn() else { return false };
+        let Some(TxnOp::Decide(owner, _)) = decision.txn() else { return false };
         decision.committed().iter().any(|(written, _)| written == key)
-            && calls.iter().any(|hold| hold.held_for(decision, key).as_ref() == Some(old))
-            && calls.iter().filter_map(|call| call.released_at(holder.id, key)).all(|released| released >= at)
+            && calls.iter().any(|lock| lock.locked_for(decision, key).as_ref() == Some(old))
+            && calls.iter().filter_map(|call| call.released_at(owner.id, key)).all(|released| released >= at)
     })
 }
 
@@ -188,7 +188,7 @@ pub(super) fn history<'a>(requests: impl Iterator<Item = &'a Request>) -> (Vec<E
             None => history.read(call, &calls),
         }
         for (key, content) in call.committed() {
-            let (f, argument) = match calls.iter().find_map(|hold| hold.held_for(call, &key)) {
+            let (f, argument) = match calls.iter().find_map(|lock| lock.locked_for(call, &key)) {
                 Some(old) => (Function::Cas, Value::Pair([old, content])),
                 None if content.is_some() => (Function::Set, Value::Text(content)),
                 None => (Function::Delete, Value::Text(None)),
@@ -345,7 +345,7 @@ impl History {
         let Op::Range(op) = &call.request.op else { return };
         let RangeOp::Delete(range) = &**op else { return };
         let is_deleted = |key: &&String| match call.answer {
-            Some((_, Answer::Range(RangeAnswer::Next(stop) | RangeAnswer::Held(stop)))) if key.as_bytes() >= stop => {
+            Some((_, Answer::Range(RangeAnswer::Next(stop) | RangeAnswer::Locked(stop)))) if key.as_bytes() >= stop => {
                 false
             }
             _ => range.contains(key.as_bytes()),

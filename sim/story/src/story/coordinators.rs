@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Effect, Holder, KeyUse, Lifetime, Op, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp,
+    Answer, Change, DataReply, Effect, KeyUse, Lifetime, LockOwner, Op, Seen, Settlements, Take, TxnAnswer, TxnId,
+    TxnOp,
 };
 use matrixkv::{store::Overdue, types::StoreId};
 
@@ -21,10 +22,10 @@ enum Role {
 
 /// One of the two.
 struct Coordinator {
-    holder: Holder,
+    owner: LockOwner,
     /// The new value of each key; empty for a deletion.
     values: BTreeMap<Bytes, Bytes>,
-    /// The effects on the keys that it holds.
+    /// The effects on the keys that the transaction has locked.
     effects: Settlements,
     /// The first request is sent until a copy of it is done.
     requests: VecDeque<TxnOp>,
@@ -33,26 +34,26 @@ struct Coordinator {
 }
 
 impl Coordinator {
-    fn new(holder: Holder, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
+    fn new(owner: LockOwner, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
-        let hold =
-            |key| TxnOp::Hold(Take { holder: holder.clone(), keys: vec![key], waits, write_id: None, may_grow: true });
-        let requests = std::iter::once((holder.anchor.clone(), KeyUse::default())).chain(keys).map(hold).collect();
-        Coordinator { holder, values, effects: Vec::new(), requests, tickets: Vec::new() }
+        let lock =
+            |key| TxnOp::Lock(Take { owner: owner.clone(), keys: vec![key], waits, write_id: None, may_grow: true });
+        let requests = std::iter::once((owner.anchor.clone(), KeyUse::default())).chain(keys).map(lock).collect();
+        Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
 
-    fn rescuer(holder: Holder, keys: impl Iterator<Item = Bytes>) -> Coordinator {
-        let values = keys.filter(|key| *key != holder.anchor).map(|key| (key, Bytes::new())).collect();
-        let requests = [TxnOp::Resolve(holder.clone())].into();
-        Coordinator { holder, values, effects: Vec::new(), requests, tickets: Vec::new() }
+    fn rescuer(owner: LockOwner, keys: impl Iterator<Item = Bytes>) -> Coordinator {
+        let values = keys.filter(|key| *key != owner.anchor).map(|key| (key, Bytes::new())).collect();
+        let requests = [TxnOp::Resolve(owner.clone())].into();
+        Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
 
     /// Goes on after the answer to the first request.
     fn take_answer(&mut self, answer: &TxnAnswer) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
-            (TxnOp::Hold(take), TxnAnswer::Seen(seen)) => self.note_hold(&take.keys[0].0, &seen[0]),
-            (TxnOp::Hold(_), _) => self.requests = [TxnOp::Resolve(self.holder.clone())].into(),
+            (TxnOp::Lock(take), TxnAnswer::Seen(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
+            (TxnOp::Lock(_), _) => self.requests = [TxnOp::Resolve(self.owner.clone())].into(),
             (_, TxnAnswer::Decided { settled, has_anchor }) => {
                 let mut rest = self.effects.clone();
                 rest.drain(settled.clone());
@@ -68,7 +69,7 @@ impl Coordinator {
         }
     }
 
-    fn note_hold(&mut self, key: &Bytes, seen: &Seen) {
+    fn note_lock(&mut self, key: &Bytes, seen: &Seen) {
         let Some(value) = self.values.get(key) else { return };
         let change = match value.is_empty() {
             true => seen.found.as_ref().map(|_| Change::Remove),
@@ -77,7 +78,7 @@ impl Coordinator {
         let effect = change.map(|change| Effect::of(seen.revision, change));
         self.effects.push((key.clone(), effect));
         if self.requests.is_empty() {
-            self.requests.push_back(TxnOp::Decide(self.holder.clone(), self.effects.clone()));
+            self.requests.push_back(TxnOp::Decide(self.owner.clone(), self.effects.clone()));
         }
     }
 
@@ -87,7 +88,7 @@ impl Coordinator {
 
     /// The anchor goes last, since it is the only record of the commit.
     fn settle(&mut self, keys: Settlements, has_anchor: bool) {
-        let Holder { id, anchor } = self.holder.clone();
+        let LockOwner { id, anchor } = self.owner.clone();
         self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
         self.requests.extend(has_anchor.then(|| TxnOp::Forget(vec![(anchor, id)])));
     }
@@ -105,17 +106,17 @@ impl Coordinators {
         }
     }
 
-    /// A store reports keys that are held for too long. Its node would end their transaction.
-    pub fn take_overdue(&mut self, Overdue { holder, keys, .. }: Overdue) {
-        if self.0.contains_key(&(holder.anchor.clone(), Role::Coordinator)) {
-            self.rescue(holder, keys);
+    /// A store reports keys that have been locked for too long. The store's node would end their transaction.
+    pub fn take_overdue(&mut self, Overdue { owner, keys, .. }: Overdue) {
+        if self.0.contains_key(&(owner.anchor.clone(), Role::Coordinator)) {
+            self.rescue(owner, keys);
         }
     }
 
-    fn rescue(&mut self, holder: Holder, keys: Vec<Bytes>) {
-        let name = (holder.anchor.clone(), Role::Rescuer);
+    fn rescue(&mut self, owner: LockOwner, keys: Vec<Bytes>) {
+        let name = (owner.anchor.clone(), Role::Rescuer);
         if self.0.get(&name).is_none_or(|rescuer| rescuer.requests.is_empty()) {
-            self.0.insert(name, Coordinator::rescuer(holder, keys.into_iter()));
+            self.0.insert(name, Coordinator::rescuer(owner, keys.into_iter()));
         }
     }
 }
@@ -125,8 +126,8 @@ impl Cluster {
     pub(super) fn coordinate(&mut self, words: &Words) -> bool {
         let anchor = || [words.word(1).as_bytes(), ANCHOR].concat().into();
         // The letter stands for the coordinator's store, so that `f1` and `g1` are two transactions.
-        let id = || TxnId { store: StoreId(words.word(1).as_bytes()[0].into()), ..txn::holder(words.word(1)).id };
-        let holder = || Holder { id: id(), anchor: anchor() };
+        let id = || TxnId { store: StoreId(words.word(1).as_bytes()[0].into()), ..txn::owner(words.word(1)).id };
+        let owner = || LockOwner { id: id(), anchor: anchor() };
         let all = &mut self.requests.coordinators;
         match words.word(0) {
             "transact" => {
@@ -135,18 +136,18 @@ impl Cluster {
                 assert!(!pairs.is_empty(), "the first change of the transaction is missing");
                 words.allow(2 + pairs.len(), &["wait"]);
                 let values = pairs.into_iter().map(|(key, value)| (txn::bytes(key), txn::bytes(value))).collect();
-                let coordinator = Coordinator::new(holder(), values, words.after("wait").is_some());
-                all.0.entry((holder().anchor, Role::Coordinator)).or_insert(coordinator);
+                let coordinator = Coordinator::new(owner(), values, words.after("wait").is_some());
+                all.0.entry((owner().anchor, Role::Coordinator)).or_insert(coordinator);
             }
-            "step" => self.send_next(&(holder().anchor, Role::Coordinator), words.last_number(2)),
+            "step" => self.send_next(&(owner().anchor, Role::Coordinator), words.last_number(2)),
             "rescue" => {
-                let Some(first) = all.0.get(&(holder().anchor, Role::Coordinator)) else { return true };
-                all.rescue(holder(), first.values.keys().cloned().collect());
-                self.send_next(&(holder().anchor, Role::Rescuer), words.last_number(2));
+                let Some(first) = all.0.get(&(owner().anchor, Role::Coordinator)) else { return true };
+                all.rescue(owner(), first.values.keys().cloned().collect());
+                self.send_next(&(owner().anchor, Role::Rescuer), words.last_number(2));
             }
             "abandon" => {
                 words.allow(2, &[]);
-                if let Some(coordinator) = all.0.get_mut(&(holder().anchor, Role::Coordinator)) {
+                if let Some(coordinator) = all.0.get_mut(&(owner().anchor, Role::Coordinator)) {
                     (coordinator.requests, coordinator.tickets) = Default::default();
                 }
             }

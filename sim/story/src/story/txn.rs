@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     types::{Incarnation, StoreId},
     wire::{
-        Answer, Change, DataReply, Edit, Effect, Holder, KeyUse, Lifetime, Op, Program, Settlements, Step, Take,
+        Answer, Change, DataReply, Edit, Effect, KeyUse, Lifetime, LockOwner, Op, Program, Settlements, Step, Take,
         TxnAnswer, TxnId, TxnOp,
     },
 };
@@ -17,23 +17,23 @@ pub(super) fn bytes(word: &str) -> Bytes {
     Bytes::copy_from_slice(word.as_bytes())
 }
 
-pub(super) fn holder(name: &str) -> Holder {
+pub(super) fn owner(name: &str) -> LockOwner {
     let number = name.trim_start_matches(char::is_alphabetic).parse();
     let number = number.unwrap_or_else(|_| panic!("the end of the transaction's name {name} is no number"));
-    Holder { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, anchor: bytes(name) }
+    LockOwner { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, anchor: bytes(name) }
 }
 
 /// The request of `txn STORE KIND ...`, after the `earlier` ones.
 pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     let from = |first| (first..).map_while(|place| words.get(place));
-    let named = || holder(words.word(3));
+    let named = || owner(words.word(3));
     let settlements = || settlements(&named(), from(4), earlier);
     let op = match words.word(2) {
         "run" => TxnOp::Run(Program { then: from(3).map(step).collect(), ..Program::default() }, None),
         "look" => TxnOp::Look(from(3).map(|key| (bytes(key), true)).collect()),
         kind @ ("hold" | "await") => {
             let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
-            TxnOp::Hold(Take { holder: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
+            TxnOp::Lock(Take { owner: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
         }
         "decide" => TxnOp::Decide(named(), settlements()),
         "settle" => TxnOp::Settle(named().id, settlements()),
@@ -64,10 +64,10 @@ fn key_use(word: &str, anchor: &str) -> (Bytes, KeyUse) {
 }
 
 /// `KEY=VALUE` writes, `KEY=` removes, and `KEY` is only released.
-fn settlements<'a>(holder: &Holder, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> Settlements {
+fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> Settlements {
     let settlement = |word: &str| {
         let Some((key, value)) = word.split_once('=') else { return (bytes(word), None) };
-        let version = earlier.iter().find_map(|request| reserved(request, holder, key));
+        let version = earlier.iter().find_map(|request| reserved(request, owner, key));
         let version = version.unwrap_or_else(|| panic!("the answer to a hold of {key} is missing"));
         let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Lifetime::Forever) };
         (bytes(key), Some(Effect::of(version, change)))
@@ -76,12 +76,12 @@ fn settlements<'a>(holder: &Holder, words: impl Iterator<Item = &'a str>, earlie
 }
 
 /// The version that this request has reserved for the transaction's write of `key`.
-fn reserved(request: &Request, holder: &Holder, key: &str) -> Option<u64> {
+fn reserved(request: &Request, owner: &LockOwner, key: &str) -> Option<u64> {
     let (Op::Txn(op), Some((_, DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen)))))) = (&request.op, &request.answer)
     else {
         return None;
     };
-    let TxnOp::Hold(take) = &**op else { return None };
-    let place = take.keys.iter().position(|(held, _)| held == key).filter(|_| take.holder == *holder)?;
+    let TxnOp::Lock(take) = &**op else { return None };
+    let place = take.keys.iter().position(|(locked, _)| locked == key).filter(|_| take.owner == *owner)?;
     Some(seen.get(place)?.revision)
 }

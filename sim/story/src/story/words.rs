@@ -39,7 +39,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         }
         Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) => {}
         Send::Alive { .. } | Send::Fullness { .. } => {}
-        Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.holder.id).unwrap(),
+        Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
         Send::Cut { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
         Send::Absorb { shard, only_asks: true, .. } => writeln!(out, "  {id} asks whether {shard} may go").unwrap(),
         Send::Absorb { shard, right, .. } => {
@@ -127,6 +127,8 @@ fn answer(reply: &DataReply) -> String {
             let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
             format!("listed {}at revision {revision}{more}", rows.collect::<String>())
         }
+        // The output of stories is released, and says `Held` for a locked key.
+        DataReply::Done(Answer::Range(RangeAnswer::Locked(key))) => format!("Held({key:?})"),
         DataReply::Done(Answer::Range(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
         DataReply::Refused(refusal) => format!("refused: {refusal}"),

@@ -64,8 +64,8 @@ pub fn rescue_with(
         if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
             return;
         }
-        let Row { content, hold, .. } = row;
-        committed.extend(hold.and_then(|hold| hold.effects).into_iter().flat_map(writes_of));
+        let Row { content, lock, .. } = row;
+        committed.extend(lock.and_then(|lock| lock.effects).into_iter().flat_map(writes_of));
         let Some(Content { value, .. }) = content else { return };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {

@@ -15,12 +15,12 @@ impl Store {
     pub(in crate::store) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES.get());
         for shard in self.features.lifetimes.walking() {
-            let mut holds = Vec::new();
+            let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
-            let walk = || self.features.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
+            let walk = || self.features.lifetimes.walk(shard, view, &mut budget, &mut locks, &context!(self));
             let walked = self.readers.try_slice(Slice::Walks, (view, end, SLICE_BYTES.get()), walk);
-            for (key, holder) in holds {
-                self.features.holds.learn(shard, key, &holder, &mut context!(self));
+            for (key, owner) in locks {
+                self.features.locks.learn(shard, key, &owner, &mut context!(self));
             }
             match walked {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),

@@ -38,7 +38,7 @@ use crate::{
     shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId},
-    wire::Holder,
+    wire::LockOwner,
 };
 
 /// Bytes of rows that one turn looks at.
@@ -136,7 +136,7 @@ impl Expiries {
         }
     }
 
-    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their holds. It moves `from`
+    /// Looks at the flagged rows before `end`, as many as the budget allows, and collects their locks. It moves `from`
     /// on to the next one, and says whether there is none.
     fn look(
         &mut self,
@@ -144,7 +144,7 @@ impl Expiries {
         from: &mut Vec<u8>,
         end: &[u8],
         budget: &mut Budget,
-        holds: &mut Vec<(Bytes, Holder)>,
+        locks: &mut Vec<(Bytes, LockOwner)>,
     ) -> Result<bool, EngineError> {
         let Flagged { keys, next, rows_seen, .. } = view.flagged_keys(from, end, budget.rows_left())?;
         let passed = rows_seen.saturating_sub(keys.len());
@@ -157,11 +157,11 @@ impl Expiries {
             // A value that is read counts in full, or a slice would need more than one prefetch brings.
             budget.take(key.len() + if head.is_long() { head.bytes } else { head.bytes.min(KNOWN_BYTES) });
             let row = head.row;
-            if let Some(hold) = row.hold {
+            if let Some(lock) = row.lock {
                 probe!(Ttls, "a leader finds a hold on its walk");
                 planted!(MissOldHolds, continue);
                 claim::report(|| Claim::Found(key.clone().into()));
-                holds.push((key.into(), hold.holder));
+                locks.push((key.into(), lock.owner));
             } else if let Some(due) = row.due() {
                 probe!(Ttls, "a leader finds a key with a lifetime on its walk");
                 claim::report(|| Claim::Found(key.clone().into()));
@@ -245,7 +245,7 @@ impl Lifetimes {
         }
     }
 
-    /// The leader of `shard` may not know the holds from this key on.
+    /// The leader of `shard` may not know the locks from this key on.
     pub fn first_key_not_walked(&self, shard: ShardId, replicas: &Replicas) -> Option<&[u8]> {
         let group = replicas.group(shard)?;
         let expiries = self.expiries.get(&shard).filter(|own| own.term == group.leadership().1);
@@ -268,13 +268,13 @@ impl Lifetimes {
         self.walks.keys().copied().filter(|shard| !self.paused.contains(shard)).collect()
     }
 
-    /// Scans the next rows of `shard` for TTLs, and adds the locks in them to `holds`.
+    /// Scans the next rows of `shard` for TTLs, and adds the locks in them to `locks`.
     fn walk(
         &mut self,
         shard: ShardId,
         view: &View,
         budget: &mut Budget,
-        holds: &mut Vec<(Bytes, Holder)>,
+        locks: &mut Vec<(Bytes, LockOwner)>,
         cx: &Context,
     ) -> Result<(), EngineError> {
         let mut from = self.walks.remove(&shard).expect("the shard is being scanned");
@@ -286,7 +286,7 @@ impl Lifetimes {
         }
         let must_pause = budget.is_over() || expiries.is_jammed();
         let rest = KeyRange { start: from.clone(), end: end.clone() };
-        let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, holds) };
+        let is_done = if must_pause { Ok(false) } else { expiries.look(view, &mut from, end, budget, locks) };
         claim::report(|| {
             let (_, applied) = cx.replicas.group(shard).expect("it leads").applied_end();
             let as_of = AsOf { shard, epoch: machine.shard().epoch, applied };

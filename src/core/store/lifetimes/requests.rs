@@ -43,8 +43,8 @@ impl Lifetimes {
         Ok(due)
     }
 
-    /// The time for a command of a transaction, which removes expired keys itself. A hold always has one: only the
-    /// leaders of shards with a time walk over their rows, and so find the holds of earlier leaders.
+    /// The time for a command of a transaction, which removes expired keys itself. A lock request always gets a time:
+    /// only the leaders of shards with a time walk over their rows, and so find the locks of earlier leaders.
     pub fn transaction_time(&mut self, shard: ShardId, op: &TxnOp, cx: &Context) -> Result<u64, Refused> {
         if matches!(op, TxnOp::Run(program, None) if !program.needs_time()) && !self.has_clock(shard) {
             return Ok(0);

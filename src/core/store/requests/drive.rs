@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Store {
-    /// Begins a request again that has waited for a held key or for a cut. Its shard may have been split meanwhile.
+    /// Begins a request again that has waited for a locked key or for a cut. Its shard may have been split meanwhile.
     fn take_up(&mut self, request: Waiting) {
         self.waiting.take_back(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
@@ -21,23 +21,23 @@ impl Store {
     }
 
     /// Reports the locks that are due, and moves the wait queues of released keys.
-    pub(in crate::store) fn work_on_holds(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_locks(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
         // These rows were written or found a moment ago.
-        let reports = Patience::Waits.run(|| self.features.holds.take_overdue(view, self.now, &mut broken))?;
+        let reports = Patience::Waits.run(|| self.features.locks.take_overdue(view, self.now, &mut broken))?;
         self.quarantine_all(broken);
         self.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.features.holds.next_moving(&mut context!(self)) {
+        while let Some((shard, key, reads)) = self.features.locks.next_moving(&mut context!(self)) {
             for read in reads {
                 self.take_up(read);
             }
-            while let Some(write) = self.features.holds.next_write(shard, &key) {
-                let is_hold = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Hold(_)));
+            while let Some(write) = self.features.locks.next_write(shard, &key) {
+                let is_lock = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Lock(_)));
                 let (ticket, before) = (write.ticket, self.waiting.count_of(shard));
                 self.take_up(write);
                 // The count rises only if the write was proposed, and neither refused nor queued for another key.
-                if is_hold && self.waiting.count_of(shard) > before {
-                    self.features.holds.stop_line_behind(shard, &key, ticket);
+                if is_lock && self.waiting.count_of(shard) > before {
+                    self.features.locks.stop_line_behind(shard, &key, ticket);
                 }
             }
         }

@@ -3,8 +3,8 @@
 pub mod cuts;
 mod drive;
 pub mod exports;
-pub mod holds;
 mod limits;
+pub mod locks;
 pub mod pages;
 pub mod polls;
 pub mod ranges;
@@ -16,8 +16,8 @@ pub mod waiting;
 use bytes::Bytes;
 
 use self::{
-    holds::Way,
     limits::{check_limits, check_load},
+    locks::Way,
     read::{Reader, bytes_of, read},
     waiting::{Turn, Waiting},
 };
@@ -170,11 +170,11 @@ impl Store {
             self.features.cuts.pause_write(request, &mut self.waiting);
             return Ok(());
         }
-        match self.features.holds.way_of(&mut request, &mut context!(self)) {
+        match self.features.locks.way_of(&mut request, &mut context!(self)) {
             Way::Free => return self.propose_write(request, epoch_version),
             Way::Conflict => self.out.reply(request.ticket, TxnAnswer::Conflict.into()),
             Way::Wait(key) => {
-                let refusal = self.features.holds.wait_in_line(request, key, &mut context!(self));
+                let refusal = self.features.locks.wait_in_line(request, key, &mut context!(self));
                 self.out.send_before_commit.extend(refusal);
             }
         }
@@ -279,15 +279,15 @@ impl Store {
             }
             return None;
         };
-        self.features.holds.wake_line_of(&request);
+        self.features.locks.wake_line_of(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
-            Outcome::Applied(Reply::Held(key, holder)) => {
-                return self.features.holds.meet(request, key, &holder, &mut context!(self));
+            Outcome::Applied(Reply::Locked(key, owner)) => {
+                return self.features.locks.meet(request, key, &owner, &mut context!(self));
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let Transacted { answer, released, dues } = *transacted;
-                self.features.holds.learn_transacted(&request, &answer, released, &mut context!(self));
+                self.features.locks.learn_transacted(&request, &answer, released, &mut context!(self));
                 for (key, due) in dues {
                     self.features.lifetimes.learn_due(shard, key, due, &context!(self));
                 }
@@ -380,9 +380,9 @@ impl Store {
             }
             read => read?,
         };
-        if let Err(Unread::Held(blocked)) = read {
-            let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.features.holds.meet(request, key, &holder, &mut context!(self)));
+        if let Err(Unread::Locked(blocked)) = read {
+            let (request, Blocked(key, owner)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
+            return Ok(self.features.locks.meet(request, key, &owner, &mut context!(self)));
         }
         if let Err(Unread::Expired(keys)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, keys);

@@ -1,7 +1,7 @@
 //! Deletions of ranges, and the sweeps of their rows, in the shards that this store leads.
 //!
-//! Invariant: a deletion ends before the first key that is held, or that a command before it in the log may hold
-//! (asserted, story `the_deletion_of_a_range_ends_before_a_held_key`).
+//! Invariant: a deletion ends before the first key that is locked, or that a command before it in the log may lock
+//! (asserted, story `the_deletion_of_a_range_ends_before_a_locked_key`).
 
 use bytes::Bytes;
 
@@ -25,9 +25,9 @@ const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 8);
 enum Deletable {
     /// The keys from its start on, as far as the shard has them.
     Range(KeyRange),
-    /// None, since its first key is held.
-    Held,
-    /// None, until the leader knows the holds of earlier leaders.
+    /// No key can be deleted, since the first key of the range is locked.
+    Locked,
+    /// No key can be deleted until the leader knows the locks that were taken under earlier leaders.
     Unknown,
 }
 
@@ -51,8 +51,8 @@ impl Store {
             },
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
                 Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
-                Deletable::Held => {
-                    self.out.reply(ticket, RangeAnswer::Held(range.start.clone().into()).into());
+                Deletable::Locked => {
+                    self.out.reply(ticket, RangeAnswer::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
                 Deletable::Unknown => return Err(Refused::Overloaded),
@@ -60,7 +60,7 @@ impl Store {
             Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
         };
         if let Command::DeleteRange { range, .. } = &command {
-            invariant!(self.features.holds.first_held(shard, range).is_none(), "{shard}: a deletion covers a lock");
+            invariant!(self.features.locks.first_locked(shard, range).is_none(), "{shard}: a deletion covers a lock");
         }
         let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
@@ -76,15 +76,15 @@ impl Store {
         }
         let proposed = self.waiting.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
-            let TxnOp::Hold(take) = &**op else { return None };
-            op.keys().find(|key| range.contains(key) && **key != take.holder.anchor)
+            let TxnOp::Lock(take) = &**op else { return None };
+            op.keys().find(|key| range.contains(key) && **key != take.owner.anchor)
         });
-        let held = proposed.chain(self.features.holds.first_held(shard, range)).map(|key| &key[..]).min();
-        planted!(DeleteHeld, let held = None);
-        let end = held.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
+        let locked = proposed.chain(self.features.locks.first_locked(shard, range)).map(|key| &key[..]).min();
+        planted!(DeleteHeld, let locked = None);
+        let end = locked.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
-            Some(end) if *end == *range.start => Deletable::Held,
+            Some(end) if *end == *range.start => Deletable::Locked,
             _ => Deletable::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() }),
         }
     }
@@ -118,6 +118,6 @@ pub(super) fn deleted(op: &Op, end: Bytes, is_at_border: bool) -> RangeAnswer {
     match (is_all, is_at_border) {
         (true, _) => RangeAnswer::Done,
         (false, true) => RangeAnswer::Next(end),
-        (false, false) => RangeAnswer::Held(end),
+        (false, false) => RangeAnswer::Locked(end),
     }
 }

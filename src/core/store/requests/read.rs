@@ -82,11 +82,11 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
     let times = reader.times;
     let since = Since { overdue: times.overdue, waited: reader.waited };
     planted!(FollowerReadsPastHold if !reader.replicas.group(reader.shard).is_none_or(Group::leads), let since = {
-        Since { waited: row.hold().map(|hold| TxnId { number: u64::MAX, ..hold.holder.id }), ..since }
+        Since { waited: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
     });
     let found = match row.current(since) {
         Current::Free(found) | Current::BeforeLock(found) => found,
-        Current::Locked(holder) => return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), holder))))),
+        Current::Locked(owner) => return Ok(Err(Unread::Locked(Box::new(Blocked(read.key.clone(), owner))))),
         Current::Expired(due) => return Ok(Err(Unread::Expired(vec![(Bytes::copy_from_slice(&read.key), due)]))),
     };
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Lifetime);

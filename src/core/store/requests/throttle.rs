@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - a write waits only for a part of the time that it has left (asserted);
-//! - the end of a transaction never waits, since its keys are held (asserted);
+//! - the end of a transaction never waits, since its keys are locked (asserted);
 //! - a follower's flush is seldom overtaken (test `a_follower_slows_down_to_the_speed_of_its_flush`).
 
 use std::collections::{BTreeSet, VecDeque};
@@ -162,15 +162,15 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Edit, Holder, Lifetime, Program, Seen, Step, TxnId},
+        wire::{Edit, Lifetime, LockOwner, Program, Seen, Step, TxnId},
     };
 
     #[test]
-    fn a_program_does_not_wait_while_its_other_keys_are_held() {
+    fn a_program_does_not_wait_while_its_other_keys_are_locked() {
         let put = Step::Write("key".into(), Edit::Put("value".into()), Lifetime::Millis(5));
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
-        let commit = |held| TxnOp::Commit(Holder { id, anchor: "anchor".into() }, program.clone(), held);
+        let commit = |locked| TxnOp::Commit(LockOwner { id, anchor: "anchor".into() }, program.clone(), locked);
         let seen = Seen { found: None, unix_end: None, revision: 1, removed: 0, is_in_doubt: false };
         let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), seen)])];
         assert_eq!(ops.map(|op| begins_write(&Op::Txn(op.into()))), [true, true, false]);

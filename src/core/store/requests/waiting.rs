@@ -23,7 +23,7 @@ pub struct Waiting {
     pub turn: Turn,
 }
 
-/// Whether a request has waited for a held key.
+/// Whether a request has waited for a locked key.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Turn {
     /// It has not.
@@ -48,7 +48,7 @@ pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
-    /// The number of those that wait elsewhere, for a held key, a cut or a flush. `bytes` has theirs too.
+    /// The number of requests that wait elsewhere, for a locked key, a cut or a flush. `bytes` includes their bytes.
     aside: usize,
     /// By token of a follower's read: the time of the shard that came with its read index.
     leader_times: BTreeMap<u64, u64>,

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - only stores count whose pauses have all begun before the first of them ends (check T);
-//! - a held key has its transaction's write if the anchor is committed in the cut. So a cut splits no transaction, and
-//!   waits for none (check T).
+//! - a locked key has its transaction's write if the anchor is committed in the cut. So a cut splits no transaction,
+//!   and waits for none (check T).
 
 mod pieces;
 
@@ -256,11 +256,11 @@ impl<E: Env> CutCoordinator<E> {
             let (mut committed, mut bytes) = (BTreeMap::new(), 0);
             for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
                 planted!(CutIgnoresAnchor, let writer = None);
-                if let Some((holder, version)) = writer {
-                    let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(holder.id) {
+                if let Some((owner, version)) = writer {
+                    let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => {
-                            match self.ask_piece(cut, &holder.anchor, CutStep::Effects(holder.clone())).await? {
+                            match self.ask_piece(cut, &owner.anchor, CutStep::Effects(owner.clone())).await? {
                                 CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
                                 _ => return Err(Error::unexpected_reply("a cut")),
                             }

@@ -259,7 +259,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::KnowsPolicy(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
-            | Request::LongHolds
+            | Request::LongLocks
             | Request::Disk(_)
             | Request::Cut(..) => {
                 return;
@@ -344,8 +344,8 @@ impl<E: Env> Dispatcher<E> {
                 let response = Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, Request::LongHolds) => {
-                let response = Response::LongHolds(self.transactions.own_long_holds());
+            (Channel::Client, Request::LongLocks) => {
+                let response = Response::LongLocks(self.transactions.own_long_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Cut(cut, step)) => {
@@ -453,7 +453,7 @@ impl<E: Env> Dispatcher<E> {
             Request::ScanCursor(cursor) => {
                 drop(reply.send(Response::ScanCursor(self.cursors.own(self.context.router.store(), cursor))))
             }
-            Request::LongHolds => drop(reply.send(Response::LongHolds(self.transactions.own_long_holds()))),
+            Request::LongLocks => drop(reply.send(Response::LongLocks(self.transactions.own_long_locks()))),
             Request::Cut(cut, step) => {
                 transactions::step_cut(&self.context, &self.store, ReplyTo::Local(reply), cut, step)
             }

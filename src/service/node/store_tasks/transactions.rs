@@ -13,15 +13,15 @@ use crate::{
     wire::{CutId, CutReply, CutStep, Response},
 };
 
-/// Ends a transaction that holds keys of this node's store, unless its coordinator works on it.
+/// Ends a transaction that has locked keys of this node's store, unless its coordinator works on it.
 pub(super) fn look_after<E: Env>(
     context: &Context<E>,
     transactions: &Arc<Transactions<E>>,
-    Overdue { hold, holder, keys }: Overdue,
+    Overdue { lock, owner, keys }: Overdue,
 ) {
     let (transactions, metrics) = (transactions.clone(), context.metrics.clone());
     context.env.spawn("resolve a transaction", async move {
-        if let Some(is_committed) = transactions.look_after(hold, holder, keys).await {
+        if let Some(is_committed) = transactions.look_after(lock, owner, keys).await {
             metrics.transaction(if is_committed { "finished" } else { "aborted" });
         }
     });

@@ -1,4 +1,5 @@
-//! Lua scripts. The node that is asked evaluates one while it holds the declared keys, so no replica ever runs it.
+//! Lua scripts. The node that is asked evaluates a script while the declared keys are locked, so no replica ever runs a
+//! script.
 //!
 //! Invariants:
 //! - each script gets a new Lua state, on a thread outside of the runtime (by construction);

@@ -66,7 +66,7 @@ impl<G: Cluster> Teller<G> {
         }
     }
 
-    /// Some lifetimes end while the next transaction holds the twins.
+    /// Some lifetimes end while the next transaction has the twins locked.
     pub fn draw_twin_write(&mut self) -> Vec<Step> {
         let (number, knobs) = (self.new_number(), self.client.cluster.knobs());
         let soon = (knobs.latency_max() + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;

@@ -42,7 +42,7 @@ pub(crate) struct Left {
     shard: ShardId,
     pub losses: u64,
     pub version: Option<u64>,
-    pub is_held: bool,
+    pub is_locked: bool,
     has_row: bool,
     /// The milliseconds that its TTL had left then.
     pub ttl_left: Option<u64>,
@@ -72,16 +72,16 @@ impl Rows {
         !self.last().any(|(key, _, last)| last.has_row && range.contains(key))
     }
 
-    /// A key whose last change has left it held, in words.
-    pub fn held(&self) -> Option<String> {
-        let (key, place, Left { shard, .. }) = self.last().find(|(.., last)| last.is_held)?;
+    /// Describes a key that is still locked after its last change, if there is such a key.
+    pub fn locked(&self) -> Option<String> {
+        let (key, place, Left { shard, .. }) = self.last().find(|(.., last)| last.is_locked)?;
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
-    /// The keys of `shard` that a change before `place` has left held.
-    pub(crate) fn held_before(&self, shard: ShardId, place: Place) -> impl Iterator<Item = &Bytes> {
+    /// The keys of `shard` that a change before `place` has left locked.
+    pub(crate) fn locked_before(&self, shard: ShardId, place: Place) -> impl Iterator<Item = &Bytes> {
         self.last()
-            .filter(move |(_, at, last)| last.is_held && last.shard == shard && **at < place)
+            .filter(move |(_, at, last)| last.is_locked && last.shard == shard && **at < place)
             .map(|(key, ..)| key)
     }
 
@@ -92,12 +92,12 @@ impl Rows {
 
     pub(super) fn fact(&mut self, fact: &Fact) {
         let Fact::Wrote { shard, index, command, ref change, .. } = *fact else { return };
-        let RowChange { key, epoch, is_held, after, time, .. } = change;
+        let RowChange { key, epoch, is_locked, after, time, .. } = change;
         let left = Left {
             shard,
             losses: epoch.losses(),
             version: after.version,
-            is_held: *is_held,
+            is_locked: *is_locked,
             has_row: after.hash != 0,
             ttl_left: after.expiry.map(|expiry| expiry.saturating_sub(*time)),
         };

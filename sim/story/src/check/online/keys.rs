@@ -9,7 +9,7 @@
 //!   changes no key.
 //! - A value that a range deletion has covered is never found again, and no other one is swept.
 //! - A write with an id is applied once in ten minutes of that time.
-//! - While a transaction holds a key, nothing else changes its content.
+//! - While a key is locked, only the lock owner changes its content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ struct Link {
     losses: u64,
     time: u64,
     after: RowState,
-    is_held: bool,
+    is_locked: bool,
     /// The hash of the row that each replica has left.
     reports: Vec<(ReplicaId, u64)>,
 }
@@ -115,7 +115,7 @@ impl Check for Keys {
                 if self.commands.deletions.insert((place, shard), (range.clone(), epoch.losses())).is_some() {
                     return None;
                 }
-                let key = model.rows.held_before(shard, place).find(|key| range.contains(key) && !is_anchor(key))?;
+                let key = model.rows.locked_before(shard, place).find(|key| range.contains(key) && !is_anchor(key))?;
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
@@ -166,9 +166,10 @@ impl Chain {
         }
         let time_before = before.map(|(_, link)| link.time);
         let has_moved = before.is_some_and(|(earlier, _)| commands.has_moved(&change.key, *earlier, place));
-        let (was_held, is_held) = (before.is_some_and(|(_, link)| link.is_held), change.is_held);
+        let (was_locked, is_locked) = (before.is_some_and(|(_, link)| link.is_locked), change.is_locked);
         let is_new = self.links.last_key_value().is_none_or(|(last, _)| *last < place);
-        let link = self.links.entry(place).or_insert(Link { shard, losses, time, after, is_held, reports: Vec::new() });
+        let link =
+            self.links.entry(place).or_insert(Link { shard, losses, time, after, is_locked, reports: Vec::new() });
         link.reports.push((replica, after.hash));
         if !is_new {
             return None;
@@ -178,12 +179,12 @@ impl Chain {
             Some(earlier) if has_moved => self.ids.values_mut().for_each(|at| *at = time.saturating_sub(earlier - *at)),
             Some(_) => {}
         }
-        if let Some(what) = judge_hold(change).filter(|_| was_held) {
+        if let Some(what) = judge_lock(change).filter(|_| was_locked) {
             return Some((Invariant::Transactions, what));
         }
         let broken = [
             judge_time(change, time_before.filter(|_| !has_moved)),
-            judge_merge(change, time_before, was_held),
+            judge_merge(change, time_before, was_locked),
             self.judge_deleted(place, change, commands),
             self.judge_id(change),
             self.judge_version(change),
@@ -211,7 +212,7 @@ impl Chain {
     }
 
     fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
-        if *cause == Cause::Hold && (before.version, before.expiry) != (after.version, after.expiry) {
+        if *cause == Cause::Lock && (before.version, before.expiry) != (after.version, after.expiry) {
             return Some(format!("leaves {} without a write", describe(*after)));
         }
         let (version, highest) = (after.version?, self.highest_version);
@@ -236,28 +237,28 @@ impl Chain {
     }
 }
 
-/// Whether a row has the decision of a transaction. It is held, and has no value to delete.
+/// Whether `key` is the row with the decision of a transaction. That row is locked, and has no value to delete.
 pub(super) fn is_anchor(key: &[u8]) -> bool {
     key.windows(ANCHOR.len()).any(|part| part == ANCHOR)
 }
 
-/// The content of a key that was held changes only as its transaction releases it.
-fn judge_hold(RowChange { cause, before, after, is_held, .. }: &RowChange) -> Option<String> {
+/// The content of a key that was locked changes only as its transaction releases it.
+fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
-    let is_settled = matches!(cause, Cause::Transaction { .. }) && !is_held;
+    let is_settled = matches!(cause, Cause::Transaction { .. }) && !is_locked;
     (is_changed && !is_settled && *cause != Cause::Merge)
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
-/// A merge keeps a value and its hold, and leaves it no more of its lifetime than it had at its last change. The
+/// A merge keeps a value and its lock, and leaves it no more of its lifetime than it had at its last change. The
 /// clients find a lifetime that has become shorter.
-fn judge_merge(change: &RowChange, time_before: Option<u64>, was_held: bool) -> Option<String> {
-    let RowChange { cause, time, before, after, is_held, .. } = change;
+fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
+    let RowChange { cause, time, before, after, is_locked, .. } = change;
     let earlier = time_before.filter(|_| *cause == Cause::Merge)?;
     let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
     let has = after.expiry.map(|expiry| expiry.saturating_sub(*time));
     let is_kept =
-        before.version == after.version && was_held == *is_held && had.is_some() == has.is_some() && has <= had;
+        before.version == after.version && was_locked == *is_locked && had.is_some() == has.is_some() && has <= had;
     let (before, after) = (describe(*before), describe(*after));
     (!is_kept).then(|| format!("makes {after} at {time} ms by a merge, of {before} at {earlier} ms or later"))
 }
@@ -295,7 +296,16 @@ mod tests {
     }
 
     fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {
-        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after, is_held: false, value_hash: None }
+        RowChange {
+            key: "k".into(),
+            epoch: Epoch::FIRST,
+            time,
+            cause,
+            before,
+            after,
+            is_locked: false,
+            value_hash: None,
+        }
     }
 
     fn apply(keys: &mut Rig<Keys>, replica: u64, index: u64, change: RowChange) -> Found {
@@ -372,18 +382,18 @@ mod tests {
     }
 
     #[test]
-    fn a_held_key_changes_only_at_its_release() {
-        let held = || RowChange { is_held: true, ..change(Cause::Hold, 0, value(1), value(1)) };
-        let then = |cause, is_held| judge([held(), RowChange { is_held, ..change(cause, 501, value(1), NONE) }]);
+    fn a_locked_key_changes_only_at_its_release() {
+        let locked = || RowChange { is_locked: true, ..change(Cause::Lock, 0, value(1), value(1)) };
+        let then = |cause, is_locked| judge([locked(), RowChange { is_locked, ..change(cause, 501, value(1), NONE) }]);
         assert_eq!(then(Cause::Transaction { id: None }, false), None);
-        for (cause, is_held) in [(WRITE, false), (Cause::Expiry, false), (Cause::Transaction { id: None }, true)] {
-            assert!(then(cause, is_held).unwrap().contains("changes a held key"));
+        for (cause, is_locked) in [(WRITE, false), (Cause::Expiry, false), (Cause::Transaction { id: None }, true)] {
+            assert!(then(cause, is_locked).unwrap().contains("changes a held key"));
         }
         let mut keys = Rig::<Keys>::default();
-        apply(&mut keys, 1, 6, held());
-        assert!(keys.model.rows.held().is_some());
-        apply(&mut keys, 1, 7, change(Cause::Hold, 0, value(1), value(1)));
-        assert_eq!(keys.model.rows.held(), None);
+        apply(&mut keys, 1, 6, locked());
+        assert!(keys.model.rows.locked().is_some());
+        apply(&mut keys, 1, 7, change(Cause::Lock, 0, value(1), value(1)));
+        assert_eq!(keys.model.rows.locked(), None);
     }
 
     #[test]

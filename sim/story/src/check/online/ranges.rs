@@ -313,10 +313,10 @@ mod tests {
             key: "x".into(),
             epoch,
             time: 0,
-            cause: Cause::Hold,
+            cause: Cause::Lock,
             before: row,
             after: row,
-            is_held: true,
+            is_locked: true,
             value_hash: None,
         };
         let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, change };

@@ -97,7 +97,7 @@ fn judge_read(model: &ClusterModel, as_of: AsOf, range: &KeyRange, rows: &[(Byte
         if last.losses == as_of.epoch.losses() {
             let (written, _) = changes.take_while(|(_, left)| left.version == last.version).last()?;
             let version = last.version.filter(|_| !model.changes.is_deleted(key, *written, place));
-            compared.push((key.clone(), found, KeyState { version, is_locked: last.is_held }));
+            compared.push((key.clone(), found, KeyState { version, is_locked: last.is_locked }));
         }
     }
     // No change has made these rows. A scan also reports the row before which it stops.
@@ -113,7 +113,7 @@ fn words(KeyState { version, is_locked }: KeyState) -> String {
 }
 
 fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: AsOf, end: &[u8]) -> Option<String> {
-    let is_flagged = |left: &Left| left.losses == as_of.epoch.losses() && (left.is_held || left.ttl_left.is_some());
+    let is_flagged = |left: &Left| left.losses == as_of.epoch.losses() && (left.is_locked || left.ttl_left.is_some());
     let range = KeyRange { start: walk.start.clone(), end: end.into() };
     let (missed, _) = model.rows.within(&range).find(|(key, chain)| {
         let first = chain.range(..=walk.began).next_back();
@@ -139,7 +139,7 @@ mod tests {
         let (before, after) = (RowState::default(), RowState { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
         let cause = Cause::Write { id: None, is_done: true };
         let change =
-            RowChange { key: "k".into(), epoch, time: 0, cause, before, after, is_held: false, value_hash: None };
+            RowChange { key: "k".into(), epoch, time: 0, cause, before, after, is_locked: false, value_hash: None };
         views.fact(0, &Fact::Wrote { shard: SHARD, replica, index: 6, command: 0, change });
         views.fact(
             0,

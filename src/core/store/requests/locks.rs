@@ -1,11 +1,11 @@
-//! The held keys of the shards that this store leads, and the requests that wait for them.
+//! The locked keys of the shards that this store leads, and the requests that wait for them.
 //!
-//! The rows decide whether a key is held, when a command is applied. This is only the leader's knowledge of that. It
-//! lets requests wait in line instead of filling the log, and finds the holds that last too long.
+//! The rows decide whether a key is locked, when a command is applied. The lock table is only the leader's knowledge of
+//! those rows. It lets requests wait in line instead of filling the log, and finds the locks that last too long.
 //!
 //! Invariants:
 //! - a request that waits here has not happened, and is refused when its time or the leadership is over (asserted);
-//! - requests leave a line by their deadlines, and none passes one that is about to hold the key. So none starves
+//! - requests leave a line by their deadlines, and none passes one that is about to lock the key. So none starves
 //!   (asserted).
 
 use std::{
@@ -30,17 +30,17 @@ use crate::{
         lifecycle::replica::Replicas,
     },
     types::{Instant, KeyRange, ShardId},
-    wire::{DataReply, Holder, LongHold, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
+    wire::{DataReply, LockOwner, LongLock, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
 };
 
-/// A hold that is known for so long is reported to the node, which looks after its transaction.
+/// A lock that has been known for this long is reported to the node, which looks after its transaction.
 const DUE: Duration = Duration::from_millis(200);
 /// It is reported again at this interval.
 const AGAIN: Duration = Duration::from_millis(400);
 
-/// The transaction that holds a key.
-struct Held {
-    holder: Holder,
+/// A lock on a key, as the leader knows it.
+struct KnownLock {
+    owner: LockOwner,
     since: Instant,
     due: Instant,
     /// Whether its release is proposed.
@@ -50,16 +50,16 @@ struct Held {
 /// The line in front of a key.
 #[derive(Default)]
 struct Line {
-    held: Option<Held>,
-    /// The request that has left the line to hold the key, until it has its result.
+    lock: Option<KnownLock>,
+    /// The request that has left the line to lock the key, until it has its result.
     passing: Option<Ticket>,
     writes: BTreeMap<(Instant, Ticket), Waiting>,
     reads: Vec<Waiting>,
 }
 
 impl Line {
-    fn is_held_by(&self, id: Option<TxnId>) -> bool {
-        self.held.as_ref().is_some_and(|held| Some(held.holder.id) == id)
+    fn is_locked_by(&self, id: Option<TxnId>) -> bool {
+        self.lock.as_ref().is_some_and(|lock| Some(lock.owner.id) == id)
     }
 
     fn has_requests(&self) -> bool {
@@ -68,16 +68,16 @@ impl Line {
 
     /// Whether the next command in the log will find the key free, and passes no other request.
     fn is_opening(&self) -> bool {
-        let is_opening = self.held.as_ref().is_some_and(|held| held.is_ending) && !self.has_requests();
+        let is_opening = self.lock.as_ref().is_some_and(|lock| lock.is_ending) && !self.has_requests();
         probe!(Transactions, is_opening, "a write follows the release of its key into the log");
         is_opening
     }
 
     /// Refuses the requests of the transaction `id` for this key.
     fn refuse_own(&mut self, id: TxnId, cx: &mut Context) {
-        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
+        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Lock(take) if take.owner.id == id));
         for (_, request) in self.writes.extract_if(.., |_, request| is_own(&request.op)) {
-            refuse(request, Refusal::Held, cx);
+            refuse(request, Refusal::Locked, cx);
         }
     }
 
@@ -109,18 +109,18 @@ struct Lines {
     by_key: BTreeMap<Bytes, Line>,
 }
 
-/// The lines of all shards.
+/// The known locks and their wait queues (lines), for all shards that this store leads.
 #[derive(Default)]
-pub struct Holds {
+pub struct LockTable {
     shards: BTreeMap<ShardId, Lines>,
     /// Lines that may move.
     moving: BTreeSet<(ShardId, Bytes)>,
-    /// Holds to report, if the rows still have them.
+    /// Locks to report, if the rows still have them.
     due: BTreeSet<(ShardId, Bytes)>,
 }
 
-impl Holds {
-    /// The number of keys that are held or waited for.
+impl LockTable {
+    /// The number of keys that are locked or waited for.
     pub fn len(&self) -> usize {
         self.shards.values().map(|lines| lines.by_key.len()).sum()
     }
@@ -131,9 +131,9 @@ impl Holds {
         lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
 
-    /// The first key of `range` that is known to be held. No transaction reads the value of its anchor.
-    pub fn first_held(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
-        let is_read = |key: &Bytes, line: &Line| line.held.as_ref().is_some_and(|held| held.holder.anchor != *key);
+    /// The first key of `range` that is known to be locked. No transaction reads the value of its anchor.
+    pub fn first_locked(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
+        let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.anchor != *key);
         let lines =
             self.shards.get(&shard)?.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         lines.take_while(|(key, _)| range.contains(key)).find(|(key, line)| is_read(key, line)).map(|(key, _)| key)
@@ -143,12 +143,12 @@ impl Holds {
         self.shards.get_mut(&shard)?.by_key.get_mut(key)
     }
 
-    /// The key is not held any more.
+    /// Notes that `key` is not locked any more.
     fn release(&mut self, shard: ShardId, key: Bytes) {
         let Some(lines) = self.shards.get_mut(&shard) else { return };
         // The line keeps its own key: this one may be a slice of a whole entry.
         if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
-            lines.by_key.insert(key.clone(), Line { held: None, ..line });
+            lines.by_key.insert(key.clone(), Line { lock: None, ..line });
             self.moving.insert((shard, key));
         }
     }
@@ -161,31 +161,32 @@ impl Holds {
         Some(lines.by_key.entry(key).or_default())
     }
 
-    /// The row of `key` has a hold of `holder`.
-    pub fn learn(&mut self, shard: ShardId, key: Bytes, holder: &Holder, cx: &mut Context) {
+    /// Notes that `owner` has locked the row of `key`.
+    pub fn learn(&mut self, shard: ShardId, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_held_by(Some(holder.id))) {
-            line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE, is_ending: false });
+        if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_locked_by(Some(owner.id))) {
+            line.lock = Some(KnownLock { owner: owner.clone(), since: now, due: now + DUE, is_ending: false });
             // After a broken connection a retry waits behind its first copy, whose answer no one gets. It would wait
             // for its own lock. The router sends it again, and then it passes the line.
-            line.refuse_own(holder.id, cx);
+            line.refuse_own(owner.id, cx);
         }
     }
 
-    /// The way of a write that is about to be proposed. A hold that waits is cut before its first key with a line.
+    /// The way of a write that is about to be proposed. A lock request that may wait is shortened to end before its
+    /// first key with a line.
     pub fn way_of(&mut self, request: &mut Waiting, cx: &mut Context) -> Way {
         let Some(lines) = self.shards.get(&request.shard) else { return Way::Free };
         let is_closed = |key: &Bytes, id| {
             let is_its_turn = matches!(&request.turn, Turn::After(own) if own == key);
-            lines.by_key.get(key).is_some_and(|line| !line.is_held_by(id) && !is_its_turn && !line.is_opening())
+            lines.by_key.get(key).is_some_and(|line| !line.is_locked_by(id) && !is_its_turn && !line.is_opening())
         };
         let closed = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
             Op::Txn(op) => match &**op {
                 op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
-                TxnOp::Hold(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.holder.id))) {
+                TxnOp::Lock(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.owner.id))) {
                     Some(place) if take.waits && place > 0 => {
-                        *op = Arc::new(TxnOp::Hold(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
+                        *op = Arc::new(TxnOp::Lock(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
                         None
                     }
                     place => place.map(|place| take.keys[place].0.clone()),
@@ -213,7 +214,7 @@ impl Holds {
     /// The transaction is about to release this key, and waits for it no more.
     fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
         let Some(line) = self.line(shard, key) else { return };
-        line.held.iter_mut().for_each(|held| held.is_ending |= held.holder.id == id);
+        line.lock.iter_mut().for_each(|lock| lock.is_ending |= lock.owner.id == id);
         line.refuse_own(id, cx);
     }
 
@@ -221,22 +222,22 @@ impl Holds {
     /// node in the line would lock the key for as long again. So they are refused. A living coordinator sends them
     /// again, and their deadlines give them their old places.
     fn dismiss_coordinator(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue = |held: &Held| held.holder.id == id && cx.now.since(held.since) >= DUE;
-        let Some(line) = self.line(shard, key).filter(|line| line.held.as_ref().is_some_and(is_overdue)) else {
+        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.since) >= DUE;
+        let Some(line) = self.line(shard, key).filter(|line| line.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
-        let is_its = |op: &TxnOp| matches!(op, TxnOp::Hold(take) if take.holder.id.store == id.store);
+        let is_its = |op: &TxnOp| matches!(op, TxnOp::Lock(take) if take.owner.id.store == id.store);
         for (_, request) in line.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_its(op))) {
-            refuse(request, Refusal::Held, cx);
+            refuse(request, Refusal::Locked, cx);
         }
     }
 
-    /// A request has met a hold of `holder` on `key`. Gives the answer, unless it waits.
-    pub fn meet(&mut self, request: Waiting, key: Bytes, holder: &Holder, cx: &mut Context) -> Option<Send> {
-        self.learn(request.shard, key.clone(), holder, cx);
+    /// A request has met a lock of `owner` on `key`. Gives the answer, unless it waits.
+    pub fn meet(&mut self, request: Waiting, key: Bytes, owner: &LockOwner, cx: &mut Context) -> Option<Send> {
+        self.learn(request.shard, key.clone(), owner, cx);
         match Way::at(&key, &request) {
             Way::Wait(key) if request.op.is_read() => {
-                self.wait_in_line(Waiting { turn: Turn::Past(holder.id), ..request }, key, cx)
+                self.wait_in_line(Waiting { turn: Turn::Past(owner.id), ..request }, key, cx)
             }
             Way::Wait(key) => self.wait_in_line(request, key, cx),
             _ => Some(Send::Reply { ticket: request.ticket, reply: TxnAnswer::Conflict.into() }),
@@ -255,7 +256,7 @@ impl Holds {
         }
         // A tick would refuse it too late, and its sender could not know that it did not happen.
         if !request.op.may_repeat() && request.until < next_refusals(cx) {
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Held) });
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Locked) });
         }
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
@@ -265,7 +266,7 @@ impl Holds {
             true => line.reads.push(request),
             false => drop(line.writes.insert((request.until, ticket), request)),
         }
-        if line.held.is_none() {
+        if line.lock.is_none() {
             self.moving.insert((shard, key));
         }
         None
@@ -285,15 +286,15 @@ impl Holds {
     pub fn learn_transacted(&mut self, request: &Waiting, answer: &TxnAnswer, released: Vec<Bytes>, cx: &mut Context) {
         let shard = request.shard;
         if let (Op::Txn(op), TxnAnswer::Seen(seen)) = (&request.op, answer)
-            && let TxnOp::Hold(take) = &**op
+            && let TxnOp::Lock(take) = &**op
         {
-            take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn(shard, key.clone(), &take.holder, cx));
+            take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn(shard, key.clone(), &take.owner, cx));
         }
         if let (Op::Txn(op), TxnAnswer::Concluded(_, settlements)) = (&request.op, answer)
-            && let TxnOp::Commit(holder, ..) = &**op
+            && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {
-            self.learn(shard, holder.anchor.clone(), holder, cx);
+            self.learn(shard, owner.anchor.clone(), owner, cx);
         }
         released.into_iter().for_each(|key| self.release(shard, key));
     }
@@ -316,7 +317,7 @@ impl Holds {
         }
     }
 
-    /// Refuses requests while their senders still wait, and finds the holds that are due.
+    /// Refuses requests while their senders still wait, and finds the locks that are due.
     pub fn tick(&mut self, cx: &mut Context) {
         self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.check_lines(shard, cx));
         self.shards.retain(|_, lines| !lines.by_key.is_empty());
@@ -326,13 +327,13 @@ impl Holds {
                 assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
                 late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
                 late.extend(line.reads.extract_if(.., |request| request.until < soon));
-                if let Some(held) = line.held.as_mut().filter(|held| held.due <= cx.now) {
-                    held.due = cx.now + AGAIN;
+                if let Some(lock) = line.lock.as_mut().filter(|lock| lock.due <= cx.now) {
+                    lock.due = cx.now + AGAIN;
                     self.due.insert((*shard, key.clone()));
                 }
             }
         }
-        late.into_iter().for_each(|request| refuse(request, Refusal::Held, cx));
+        late.into_iter().for_each(|request| refuse(request, Refusal::Locked, cx));
         invariant!(
             self.requests().all(|request| request.until > cx.now),
             "a request waits for a lock past its deadline"
@@ -356,7 +357,7 @@ impl Holds {
 
     /// Takes the write with the earliest deadline out of the line, if the key is free. Drops a line without writes.
     pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<Waiting> {
-        let line = self.line(shard, key).filter(|line| line.held.is_none() && line.passing.is_none())?;
+        let line = self.line(shard, key).filter(|line| line.lock.is_none() && line.passing.is_none())?;
         let Some((_, write)) = line.writes.pop_first() else {
             self.shards.get_mut(&shard)?.by_key.remove(key);
             return None;
@@ -386,22 +387,22 @@ impl Holds {
         if self.due.is_empty() {
             return Ok(Vec::new());
         }
-        let mut overdue = BTreeMap::<(ShardId, Holder), Overdue>::new();
+        let mut overdue = BTreeMap::<(ShardId, LockOwner), Overdue>::new();
         for (shard, key) in std::mem::take(&mut self.due) {
             if broken.last().is_some_and(|(damaged, _)| *damaged == shard) {
                 continue;
             }
-            let Some(held) = self.line(shard, &key).and_then(|line| line.held.as_ref()) else { continue };
-            let (holder, age) = (held.holder.clone(), now.since(held.since));
+            let Some(lock) = self.line(shard, &key).and_then(|line| line.lock.as_ref()) else { continue };
+            let (owner, age) = (lock.owner.clone(), now.since(lock.since));
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::Damaged(why)) => broken.push((shard, why)),
                 // The lock is due again soon.
                 Err(EngineError::DamagedValue(_)) => {}
                 Err(error) => return Err(error),
-                Ok(Ok(row)) if row.hold().is_some_and(|hold| hold.holder == holder) => {
-                    let hold = LongHold { id: holder.id, shard, age };
-                    let new = Overdue { hold, holder: holder.clone(), keys: Vec::new() };
-                    overdue.entry((shard, holder)).or_insert(new).keys.push(key);
+                Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
+                    let lock = LongLock { id: owner.id, shard, age };
+                    let new = Overdue { lock, owner: owner.clone(), keys: Vec::new() };
+                    overdue.entry((shard, owner)).or_insert(new).keys.push(key);
                 }
                 Ok(_) => self.release(shard, key),
             }
@@ -410,7 +411,7 @@ impl Holds {
     }
 }
 
-impl Feature for Holds {
+impl Feature for LockTable {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
         (!self.moving.is_empty() || !self.due.is_empty()) && !when.are_writes_paused
@@ -429,7 +430,7 @@ impl Feature for Holds {
                         "{shard}: the queue of {key:?} waits behind a request that has its result"
                     ),
                     None => invariant!(
-                        line.held.is_some() || self.moving.contains(&(*shard, key.clone())),
+                        line.lock.is_some() || self.moving.contains(&(*shard, key.clone())),
                         "{shard}: nothing will wake the queue of the free key {key:?}"
                     ),
                 }
@@ -449,12 +450,12 @@ pub enum Way {
 }
 
 impl Way {
-    /// The way of a request that has met a hold on `key`. A program waits once: its other keys may be held by then.
+    /// The way of a request that has met a lock on `key`. A program waits once: its other keys may be locked by then.
     fn at(key: &Bytes, request: &Waiting) -> Way {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
-                TxnOp::Hold(take) => take.waits,
-                // It may hold later keys, so it could wait for a transaction that waits for it.
+                TxnOp::Lock(take) => take.waits,
+                // Its transaction may have locked later keys, so it could wait for a transaction that waits for it.
                 TxnOp::Commit(..) => false,
                 _ => request.turn == Turn::First,
             },
@@ -489,15 +490,15 @@ mod tests {
                 .insert((until, ticket), Waiting { ticket, shard, op, since: Instant(0), until, turn: Turn::First });
         }
         let lines = Lines { of: Leadership { term: 1, version: 1 }, by_key: [(key.clone(), line)].into() };
-        let mut holds = Holds { shards: [(shard, lines)].into(), ..Holds::default() };
+        let mut locks = LockTable { shards: [(shard, lines)].into(), ..LockTable::default() };
 
-        let first = holds.next_write(shard, &key).unwrap();
+        let first = locks.next_write(shard, &key).unwrap();
         assert_eq!(first.ticket, Ticket(2));
-        holds.stop_line_behind(shard, &key, first.ticket);
-        assert!(holds.next_write(shard, &key).is_none());
-        holds.wake_line_of(&first);
-        assert_eq!(holds.next_write(shard, &key).unwrap().ticket, Ticket(1));
-        assert!(holds.next_write(shard, &key).is_none());
-        assert_eq!(holds.len(), 0);
+        locks.stop_line_behind(shard, &key, first.ticket);
+        assert!(locks.next_write(shard, &key).is_none());
+        locks.wake_line_of(&first);
+        assert_eq!(locks.next_write(shard, &key).unwrap().ticket, Ticket(1));
+        assert!(locks.next_write(shard, &key).is_none());
+        assert_eq!(locks.len(), 0);
     }
 }
