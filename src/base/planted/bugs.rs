@@ -273,19 +273,19 @@ bugs! {
     ReadPastHold = "read-past-hold",
     /// A follower answers the get of a locked key.
     FollowerReadsPastHold = "follower-reads-past-hold",
-    /// A transaction commits although its anchor is gone.
+    /// A transaction commits although its primary lock is gone.
     DecideWithoutAnchor = "decide-without-anchor",
-    /// An aborted transaction gets a new anchor.
+    /// An aborted transaction gets a new primary lock.
     IgnoreFence = "ignore-fence",
     /// The right half of a split forgets which transactions were aborted.
     SplitLosesFence = "split-loses-fence",
-    /// The anchor of a committed transaction is released before its writes are settled.
+    /// The primary lock of a committed transaction is released before its writes are settled.
     AnchorFirst = "anchor-first",
     /// A write is settled over a lock that has reserved another version.
     SettleAnyVersion = "settle-any-version",
     /// A coordinator releases its keys although its decision got no answer.
     ReleaseUndecided = "release-undecided",
-    /// A decision that is sent again and finds no anchor is said not to have happened.
+    /// A decision that is sent again and finds no primary lock is said not to have happened.
     ResentDecisionAborts = "resent-decision-aborts",
     /// A transaction that only reads asks each shard once.
     ReadOnce = "read-once",
@@ -307,7 +307,7 @@ bugs! {
     CutChangedLog = "cut-changed-log",
     /// A cut takes the view of a leader that no majority has confirmed.
     CutUnconfirmed = "cut-unconfirmed",
-    /// A cut lacks the committed writes that only an anchor has.
+    /// A cut lacks the committed writes that only a primary lock has.
     CutIgnoresAnchor = "cut-ignores-anchor",
     /// A page of a cut is read from the newest view.
     CutFromNewest = "cut-from-newest",

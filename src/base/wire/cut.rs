@@ -63,7 +63,7 @@ pub enum CutStep {
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
     },
-    /// Read the anchor of this transaction.
+    /// Read the primary lock of this transaction.
     Effects(LockOwner),
     /// Go on, and give up the view.
     End,
@@ -98,7 +98,7 @@ pub enum CutReply {
     Pieces(Vec<KeyRange>),
     /// A page.
     Page(CutPage),
-    /// The effects that the anchor has; none unless the transaction is committed in the cut.
+    /// The effects that the primary lock has; none unless the transaction is committed in the cut.
     Effects(Settlements),
     /// The store cannot do that now, and why.
     Later(String),

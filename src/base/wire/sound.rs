@@ -138,14 +138,14 @@ fn operation(op: &Op) -> bool {
     }
 }
 
-/// The anchor is one more key, and is not among those that a decision settles.
+/// The primary lock is one more key, and is not among those that a decision settles.
 fn transaction(op: &TxnOp) -> bool {
     let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
         TxnOp::Look(_) | TxnOp::Lock(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
-        TxnOp::Decide(owner, _) => are_keys_sound() && op.keys().all(|key| *key != owner.anchor),
+        TxnOp::Decide(owner, _) => are_keys_sound() && op.keys().all(|key| *key != owner.primary),
         TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) => number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_uses();
@@ -153,7 +153,7 @@ fn transaction(op: &TxnOp) -> bool {
             let is_same = |((key, _), (locked, _)): &(&(&Bytes, _), &(Bytes, _))| *key == locked;
             let before = keys.iter().zip(locked).take_while(is_same).count();
             let after = keys[before..].iter().rev().zip(locked[before..].iter().rev()).take_while(is_same).count();
-            before + after == locked.len() && keys.iter().all(|(key, _)| **key != owner.anchor)
+            before + after == locked.len() && keys.iter().all(|(key, _)| **key != owner.primary)
         }
     }
 }

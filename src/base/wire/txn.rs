@@ -36,9 +36,9 @@ impl fmt::Display for TxnId {
 pub struct LockOwner {
     /// Its id.
     pub id: TxnId,
-    /// The key of the transaction's anchor, a private row that decides between commit and abort.
+    /// The key of the transaction's primary lock, a private row that decides between commit and abort.
     #[serde(deserialize_with = "shared::bytes")]
-    pub anchor: Bytes,
+    pub primary: Bytes,
 }
 
 /// A key as a transaction finds it.
@@ -110,7 +110,7 @@ pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 pub struct Take {
     /// The transaction.
     pub owner: LockOwner,
-    /// The keys, and the anchor if it is among them.
+    /// The keys, and the primary lock if it is among them.
     #[serde(deserialize_with = "shared::keys")]
     pub keys: Vec<(Bytes, KeyUse)>,
     /// What the request does if a key is locked already. If set, it locks the keys before that key, or waits if there
@@ -131,22 +131,22 @@ pub enum TxnOp {
     Look(Vec<(Bytes, bool)>),
     /// Lock keys, and read them.
     Lock(Take),
-    /// Commit: the anchor keeps all effects, and the keys of its shard are settled.
+    /// Commit: the primary lock keeps all effects, and the keys of its shard are settled.
     Decide(LockOwner, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Write and release keys.
     Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Abort, unless the transaction is committed.
     Resolve(LockOwner),
-    /// Release the anchors of transactions whose writes are all settled.
+    /// Release the primary locks of transactions whose writes are all settled.
     Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
-    /// Take the anchor, lock some adjacent keys of a program, evaluate it, and decide, all in one command. The
+    /// Take the primary lock, lock some adjacent keys of a program, evaluate it, and decide, all in one command. The
     /// transaction has locked the other keys already, and sends what it found in them. A retry would evaluate the
     /// program again, so the command is sent only once.
     Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
     /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
     /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
-    /// its anchor is gone. The commit would have left the shard at this revision or a later one.
+    /// its primary lock is gone. The commit would have left the shard at this revision or a later one.
     Inquire(LockOwner, u64),
 }
 
@@ -208,7 +208,7 @@ impl TxnOp {
     pub fn key(&self) -> &[u8] {
         let first = match self {
             TxnOp::Decide(owner, _) | TxnOp::Resolve(owner) | TxnOp::Inquire(owner, _) | TxnOp::Commit(owner, ..) => {
-                Some(&owner.anchor)
+                Some(&owner.primary)
             }
             TxnOp::Run(program, _) => program.named_keys().min(),
             _ => self.listed_key(0),
@@ -222,7 +222,7 @@ impl TxnOp {
             TxnOp::Lock(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
-            TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
+            TxnOp::Forget(primaries) => primaries.get(place).map(|(key, _)| key),
             TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
         }
     }
@@ -302,23 +302,23 @@ pub enum TxnAnswer {
     Conflict,
     /// Nothing happened, because the keys do not fit into one command of this shard.
     Spans,
-    /// Nothing happened, because anchors up to this number are refused.
+    /// Nothing happened, because primary locks up to this number are refused.
     Fenced(u64),
     /// The transaction is committed.
     Decided {
         /// The places of the keys that are settled.
         settled: Range<usize>,
-        /// Whether the anchor stays until the others are.
-        has_anchor: bool,
+        /// Whether the primary lock stays until the other keys are settled.
+        has_primary: bool,
     },
     /// So many of the first keys are settled.
     Settled(usize),
     /// The transaction is committed, and these keys may lack their effects.
     Committed(Settlements),
-    /// There is no anchor, and there will be no new one: the transaction is aborted, or it is over.
-    NoAnchor,
+    /// There is no primary lock, and there will be no new one: the transaction is aborted, or it is over.
+    NoPrimaryLock,
     /// The program is evaluated and committed, and the keys that were locked before are to be settled. If one of them
-    /// has an effect, there is an anchor.
+    /// has an effect, there is a primary lock.
     Concluded(Ran, Settlements),
     /// Whether the transaction has committed; `None` if the leader does not remember. It cannot commit any more.
     Outcome(Option<bool>),

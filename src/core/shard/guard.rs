@@ -270,7 +270,7 @@ impl Row {
     #[inline]
     pub(crate) fn is_private(&self, key: &[u8]) -> bool {
         self.content.is_none()
-            && self.lock.as_ref().map_or_else(|| WriteId::is_bucket(key), |lock| lock.owner.anchor == key)
+            && self.lock.as_ref().map_or_else(|| WriteId::is_bucket(key), |lock| lock.owner.primary == key)
     }
 }
 

@@ -48,8 +48,8 @@ pub struct KvMachine {
     /// then there is no field, as older builds have it.
     #[serde(deserialize_with = "zero_if_missing")]
     pub(super) time: u64,
-    /// A transaction with a number up to this one gets no new anchor here. It is zero while `time` is, and has no field
-    /// then.
+    /// A transaction with a number up to this one gets no new primary lock here. The number is zero while `time` is
+    /// zero, and then it is not stored.
     #[serde(deserialize_with = "zero_if_missing")]
     pub(super) fence: u64,
     #[serde(deserialize_with = "zero_if_missing")]
@@ -192,7 +192,7 @@ impl KvMachine {
         self.removals.latest(key)
     }
 
-    /// This machine, refusing the anchors that `other` refuses.
+    /// Returns this machine, which now also refuses the primary locks that `other` refuses.
     pub(crate) fn with_fence_of(self, other: &KvMachine) -> KvMachine {
         KvMachine { fence: other.fence, ..self }
     }
@@ -311,7 +311,7 @@ impl KvMachine {
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
-            // An anchor is gone again before the next flush, and then costs it nothing.
+            // A primary lock is gone again before the next flush, and then costs that flush nothing.
             Some(bytes) if cause == Cause::Lock && old.sums == Sums::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }

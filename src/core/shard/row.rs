@@ -42,7 +42,7 @@ pub struct RowLock {
     pub owner: LockOwner,
     /// The version of its write, if it may write the key.
     pub reserved: Option<u64>,
-    /// Of an anchor whose transaction is committed: the effects on the keys that the decision has not settled.
+    /// Set in the primary lock of a committed transaction: the effects on the keys that the decision has not settled.
     pub effects: Option<Settlements>,
 }
 
@@ -195,7 +195,7 @@ mod tests {
     fn lock() -> Option<Box<RowLock>> {
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
         let effects = Some(vec![("other".into(), None)]);
-        Some(Box::new(RowLock { owner: LockOwner { id, anchor: "anchor".into() }, reserved: Some(4), effects }))
+        Some(Box::new(RowLock { owner: LockOwner { id, primary: "anchor".into() }, reserved: Some(4), effects }))
     }
 
     fn row(version: u64, expiry: Option<u64>, value: &'static [u8]) -> Row {
@@ -220,8 +220,8 @@ mod tests {
             }
         }
         let removed = Row { writes, ..Row::default() };
-        let anchor = Row { lock: lock(), ..Row::default() };
-        assert_eq!(Row::decode(&anchor.encode().unwrap()).unwrap(), anchor);
+        let primary = Row { lock: lock(), ..Row::default() };
+        assert_eq!(Row::decode(&primary.encode().unwrap()).unwrap(), primary);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
         assert_eq!(Row::default().encode(), None);
         for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - the content of a locked key changes only by the effect that has the lock's reserved version. So a copy of a
 //!   command that evaluates no program, however late, writes nothing twice;
-//! - a transaction commits only while it has its anchor, and an aborted transaction gets no new anchor. So one log
-//!   decides;
+//! - a transaction commits only while it has its primary lock, and an aborted transaction gets no new primary lock. So
+//!   one log decides;
 //! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one;
 //! - a key that the store keeps for long is copied, since that of a command is a slice of its entry.
 
@@ -88,7 +88,7 @@ impl KvMachine {
             }
             TxnOp::Resolve(owner) => Ok(applying.resolve(owner)?),
             TxnOp::Inquire(owner, revision) => Ok(applying.inquire(owner, revision)?),
-            TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.settle(&anchors, |id| (*id, None))?)),
+            TxnOp::Forget(primaries) => Ok(TxnAnswer::Settled(applying.settle(&primaries, |id| (*id, None))?)),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
         let Applying { released, dues, bytes, .. } = applying;
@@ -213,7 +213,7 @@ impl Applying<'_> {
         }))
     }
 
-    /// The effect of [`Self::lock`] for the anchor and the keys that are not `locked`, and then that of
+    /// The effect of [`Self::lock`] for the primary lock and the keys that are not `locked`, and then that of
     /// [`Self::decide`].
     fn commit(
         &mut self,
@@ -222,9 +222,9 @@ impl Applying<'_> {
         locked: &[(Bytes, Seen)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut anchor = self.open(&owner.anchor, true)?;
+        let mut primary = self.open(&owner.primary, true)?;
         // A client's key has this name. The leader must know of its lock before, or a range deletion could pass it.
-        if anchor.row != Row::default() {
+        if primary.row != Row::default() {
             return Ok(Ok(TxnAnswer::Spans));
         }
         if self.is_fenced(owner.id) {
@@ -238,13 +238,13 @@ impl Applying<'_> {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
                 let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
-                self.change(&mut anchor, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
+                self.change(&mut primary, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
         Ok(answer)
     }
 
-    /// Whether a resolver may have aborted the transaction, so that it gets no anchor.
+    /// Whether a resolver may have aborted the transaction, so that it gets no primary lock.
     fn is_fenced(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fence;
         planted!(IgnoreFence, let is_fenced = false);
@@ -269,7 +269,7 @@ impl Applying<'_> {
                     break;
                 }
                 return Ok(Err(locked));
-            } else if *key == owner.anchor && self.is_fenced(owner.id) {
+            } else if *key == owner.primary && self.is_fenced(owner.id) {
                 return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
             }
             let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
@@ -290,7 +290,7 @@ impl Applying<'_> {
         let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
         for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
             let must_lock = open.row.lock.is_none();
-            planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.anchor, let must_lock = false);
+            planted!(SkipReadHolds if !key_use.may_write && *open.key != owner.primary, let must_lock = false);
             if must_lock {
                 let lock =
                     RowLock { owner: owner.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
@@ -308,30 +308,30 @@ impl Applying<'_> {
     }
 
     fn decide(&mut self, owner: LockOwner, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
-        let mut anchor = self.open(&owner.anchor, true)?;
-        let is_locked = anchor.is_locked_by(owner.id);
+        let mut primary = self.open(&owner.primary, true)?;
+        let is_locked = primary.is_locked_by(owner.id);
         planted!(DecideWithoutAnchor, let is_locked = true);
         if !is_locked {
             probe!(Transactions, "a decision finds no anchor");
-            return Ok(TxnAnswer::NoAnchor);
+            return Ok(TxnAnswer::NoPrimaryLock);
         }
-        if anchor.row.lock.as_ref().is_some_and(|lock| lock.effects.is_some()) {
+        if primary.row.lock.as_ref().is_some_and(|lock| lock.effects.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
-            return Ok(TxnAnswer::Decided { settled: 0..0, has_anchor: true });
+            return Ok(TxnAnswer::Decided { settled: 0..0, has_primary: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
         let settled = first..first + self.settle(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
         let others = settlements.into_iter().enumerate().filter(|(place, _)| !settled.contains(place));
         let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
-        let has_anchor = !effects.is_empty();
-        if has_anchor {
+        let has_primary = !effects.is_empty();
+        if has_primary {
             let lock = RowLock { owner: owner.clone(), reserved: None, effects: Some(effects) };
-            self.change(&mut anchor, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
+            self.change(&mut primary, Cause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
-            self.release(anchor, None)?;
+            self.release(primary, None)?;
         }
         self.remember_commit(owner.id);
-        Ok(TxnAnswer::Decided { settled, has_anchor })
+        Ok(TxnAnswer::Decided { settled, has_primary })
     }
 
     fn remember_commit(&mut self, id: TxnId) {
@@ -341,8 +341,8 @@ impl Applying<'_> {
     fn inquire(&mut self, owner: LockOwner, revision: u64) -> Result<TxnAnswer, EngineError> {
         let remembered = self.machine.commits.outcome(owner.id, revision);
         // This raises the fence, so that a commit which is still on its way cannot make the answer wrong.
-        let has_anchor = matches!(self.resolve(owner)?, TxnAnswer::Committed(_));
-        Ok(TxnAnswer::Outcome(if has_anchor { Some(true) } else { remembered }))
+        let has_primary = matches!(self.resolve(owner)?, TxnAnswer::Committed(_));
+        Ok(TxnAnswer::Outcome(if has_primary { Some(true) } else { remembered }))
     }
 
     /// Settles the first of the keys with which the command ends, and gives their number.
@@ -375,17 +375,17 @@ impl Applying<'_> {
     }
 
     fn resolve(&mut self, owner: LockOwner) -> Result<TxnAnswer, EngineError> {
-        let anchor = self.open(&owner.anchor, true)?;
-        if anchor.is_locked_by(owner.id) {
-            if let Some(effects) = anchor.row.lock.as_ref().and_then(|lock| lock.effects.clone()) {
+        let primary = self.open(&owner.primary, true)?;
+        if primary.is_locked_by(owner.id) {
+            if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.effects.clone()) {
                 probe!(Transactions, "a resolver finds a committed transaction");
                 return Ok(TxnAnswer::Committed(effects));
             }
             probe!(Transactions, "a resolver aborts a transaction");
-            self.release(anchor, None)?;
+            self.release(primary, None)?;
         }
         self.machine.fence = self.machine.fence.max(owner.id.number);
-        Ok(TxnAnswer::NoAnchor)
+        Ok(TxnAnswer::NoPrimaryLock)
     }
 
     fn release(&mut self, mut open: Open, effect: Option<&Effect>) -> Result<(), EngineError> {

@@ -149,12 +149,12 @@ impl Meter {
     }
 }
 
-/// The first key of `op` that a client has named. A transaction may be routed by its anchor, whose name is new each
-/// time: Prophet would take one hot key for many keys, and split the shard between that key and its anchors.
+/// The first key of `op` that a client has named. A transaction may be routed by its primary lock, whose name is new
+/// each time: Prophet would take one hot key for many keys, and split the shard between that key and its primary locks.
 fn client_key(op: &Op) -> Option<&[u8]> {
     let Op::Txn(txn) = op else { return Some(op.key()) };
-    let anchor = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.anchor) } else { None };
-    txn.keys().filter(|key| Some(*key) != anchor).min().map(|key| &key[..])
+    let primary = if let TxnOp::Lock(take) = &**txn { Some(&take.owner.primary) } else { None };
+    txn.keys().filter(|key| Some(*key) != primary).min().map(|key| &key[..])
 }
 
 impl Feature for Meter {
@@ -172,17 +172,17 @@ mod tests {
     };
 
     #[test]
-    fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_anchor() {
+    fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        // The anchor of a long key has only the beginning of that key, and so comes before it.
-        let owner = LockOwner { id, anchor: "cou!txn.1.1.1".into() };
+        // The primary lock of a long key has only the beginning of that key, and so comes before it.
+        let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
             TxnOp::Lock(Take { owner: owner.clone(), keys, waits: false, write_id: None, may_grow: true })
         };
         let program =
             Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };
-        let keys = [owner.anchor.clone(), "count".into()];
+        let keys = [owner.primary.clone(), "count".into()];
         let mut meter = Meter::default();
         for op in [TxnOp::Commit(owner.clone(), program, Vec::new()), lock(&keys), lock(&keys[..1])] {
             meter.count(ShardId(1), &Op::Txn(op.into()));

@@ -28,32 +28,32 @@ impl ActiveTries {
         store: StoreId,
         keys: &[(Bytes, T)],
         place: usize,
-        anchor_bytes_max: usize,
+        primary_bytes_max: usize,
     ) -> LockOwner {
-        let owner = self.issue(store, keys, place, anchor_bytes_max);
+        let owner = self.issue(store, keys, place, primary_bytes_max);
         assert!(self.working.insert(owner.id.number), "the number of a try is issued once");
         owner
     }
 
-    /// Issues an id, and an anchor (primary lock) that follows the key at `place`, and equals none of `keys`.
+    /// Issues an id, and a primary lock that follows the key at `place`, and equals none of `keys`.
     pub fn issue<T>(
         &mut self,
         store: StoreId,
         keys: &[(Bytes, T)],
         place: usize,
-        anchor_bytes_max: usize,
+        primary_bytes_max: usize,
     ) -> LockOwner {
         let (followed, _) = &keys[place];
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
             invariant!(self.working.last() < Some(&id.number), "the number of try {id} goes back");
-            // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its anchors.
+            // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
-            let kept = followed.len().min(anchor_bytes_max.saturating_sub(name.len()));
-            let anchor = Bytes::from([&followed[..kept], name.as_bytes()].concat());
-            if keys.iter().all(|(key, _)| *key != anchor) {
-                break LockOwner { id, anchor };
+            let kept = followed.len().min(primary_bytes_max.saturating_sub(name.len()));
+            let primary = Bytes::from([&followed[..kept], name.as_bytes()].concat());
+            if keys.iter().all(|(key, _)| *key != primary) {
+                break LockOwner { id, primary };
             }
         }
     }
@@ -98,16 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn no_text_lies_between_a_key_and_its_anchor() {
-        let anchor = ActiveTries::default().begin(STORE, &[KEY], 0, 100).anchor;
-        assert!(anchor > "k" && anchor < "k\x01", "{anchor:?}");
+    fn no_text_lies_between_a_key_and_its_primary_lock() {
+        let primary = ActiveTries::default().begin(STORE, &[KEY], 0, 100).primary;
+        assert!(primary > "k" && primary < "k\x01", "{primary:?}");
     }
 
     #[test]
-    fn numbers_pass_fences_and_anchors_that_are_keys() {
-        let first_anchor = ActiveTries::default().begin(STORE, &[KEY], 0, 100).anchor;
+    fn numbers_pass_fences_and_primary_locks_that_are_keys() {
+        let first_primary = ActiveTries::default().begin(STORE, &[KEY], 0, 100).primary;
         let mut active = ActiveTries::default();
-        assert_eq!(active.begin(STORE, &[KEY, (first_anchor, ())], 0, 100).id.number, 2);
+        assert_eq!(active.begin(STORE, &[KEY, (first_primary, ())], 0, 100).id.number, 2);
         active.pass_fence(9);
         active.pass_fence(4);
         assert_eq!(active.begin(STORE, &[KEY], 0, 100).id.number, 10);

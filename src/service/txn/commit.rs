@@ -1,7 +1,7 @@
 //! The commit point of a try: the one command that decides it, and the inquiry after a lost answer.
 //!
-//! Invariant: once a decision is sent, only its answer or the anchor's shard says whether the keys may be released
-//! (test `connections_break_under_decisions`).
+//! Invariant: once a decision is sent, only its answer or the primary lock's shard says whether the keys may be
+//! released (test `connections_break_under_decisions`).
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -27,9 +27,9 @@ use crate::{
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
 pub(super) struct Try {
     pub owner: LockOwner,
-    /// The try's keys and its anchor, ascending, each with whether the try may have locked it.
+    /// The try's keys and its primary lock, ascending, each with whether the try may have locked it.
     pub keys: Vec<(Bytes, bool)>,
-    /// The anchor's shard has at least this revision after the commit; zero if that is not known.
+    /// The primary lock's shard has at least this revision after the commit; zero if that is not known.
     pub revision: u64,
     may_be_decided: bool,
     /// `None` once it has ended.
@@ -37,13 +37,13 @@ pub(super) struct Try {
 }
 
 impl Try {
-    /// The keys that the try may have locked, without its anchor.
+    /// The keys that the try may have locked, without its primary lock.
     fn locked(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.anchor).map(|(key, _)| key)
+        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
     }
 
     fn end(&mut self, end: End) {
-        let owner = LockOwner { id: self.owner.id, anchor: std::mem::take(&mut self.owner.anchor) };
+        let owner = LockOwner { id: self.owner.id, primary: std::mem::take(&mut self.owner.primary) };
         // The receiver is gone if the node stops.
         let _ = self.ends.take().map(|ends| ends.send((owner, end)));
     }
@@ -70,19 +70,20 @@ pub(super) enum Decision {
 }
 
 impl<E: Env> Transactions<E> {
-    /// Begins a try on these ascending keys. Its anchor follows the one at `place`, within `anchor_bytes_max` bytes.
-    pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], place: usize, anchor_bytes_max: usize) -> Try {
+    /// Begins a try on these ascending keys. Its primary lock follows the key at `place`, within `primary_bytes_max`
+    /// bytes.
+    pub(super) fn begin_try<T>(&self, keys: &[(Bytes, T)], place: usize, primary_bytes_max: usize) -> Try {
         let store = self.router.store();
-        let owner = lock(&self.active).begin(store, keys, place, anchor_bytes_max);
+        let owner = lock(&self.active).begin(store, keys, place, primary_bytes_max);
         Try { owner, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
-    /// A shard refuses anchors up to this number.
+    /// Notes that a shard refuses the primary locks of transactions up to this number.
     pub(super) fn pass_fence(&self, fence: u64) {
         lock(&self.active).pass_fence(fence);
     }
 
-    /// Commits a try that has locked all its keys. `settlements` has each of these keys but the anchor.
+    /// Commits a try that has locked all its keys. `settlements` has each of these keys but the primary lock.
     pub(super) async fn send_decision(
         &self,
         mut own: Try,
@@ -97,16 +98,16 @@ impl<E: Env> Transactions<E> {
         let answer = self.router.ask_shard(TxnOp::Decide(own.owner.clone(), settlements.clone()), deadline).await;
         own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         match answer? {
-            (TxnAnswer::Decided { settled, has_anchor }, _) if settlements.get(settled.clone()).is_some() => {
+            (TxnAnswer::Decided { settled, has_primary }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
                 if starts_ttl(&settlements) {
                     self.await_secondaries(own, settlements, deadline).await;
                 } else {
-                    own.end(End::Settle(settlements, has_anchor));
+                    own.end(End::Settle(settlements, has_primary));
                 }
                 Ok(Decision::Committed)
             }
-            (TxnAnswer::NoAnchor, earlier) => {
+            (TxnAnswer::NoPrimaryLock, earlier) => {
                 probe!(Transactions, earlier.may_have_happened(), "a decision that is sent again finds no anchor");
                 planted!(ResentDecisionAborts, return Ok(Decision::Aborted));
                 if !earlier.may_have_happened() {
@@ -154,11 +155,11 @@ impl<E: Env> Transactions<E> {
         key: Bytes,
         revision: u64,
         program: Program,
-        anchor_bytes_max: usize,
+        primary_bytes_max: usize,
         deadline: Instant,
     ) -> Result<Decision, Error> {
         let store = self.router.store();
-        let owner = lock(&self.active).issue(store, &[(key, ())], 0, anchor_bytes_max);
+        let owner = lock(&self.active).issue(store, &[(key, ())], 0, primary_bytes_max);
         match self.router.ask_shard(TxnOp::Commit(owner.clone(), program, Vec::new()), deadline).await {
             Ok((TxnAnswer::Ran(ran), _)) if ran.is_then => Ok(Decision::Committed),
             Ok((TxnAnswer::Ran(_) | TxnAnswer::Conflict | TxnAnswer::Spans, _)) => Ok(Decision::Aborted),
@@ -173,8 +174,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Lets the anchor's shard evaluate and commit a program whose other keys the try has locked, and read as `locked`.
-    /// `None` if nothing has happened, and another try is needed.
+    /// Lets the primary lock's shard evaluate and commit a program whose other keys the try has locked, and read as
+    /// `locked`. `None` if nothing has happened, and another try is needed.
     pub(super) async fn send_commit(
         &self,
         mut own: Try,
@@ -189,7 +190,7 @@ impl<E: Env> Transactions<E> {
         own.may_be_decided = answer.as_ref().is_err_and(Error::is_unknown);
         probe!(Transactions, own.may_be_decided, "the answer to a commit in one command is lost");
         if answer.as_ref().is_err_and(Error::is_transient) && self.router.env().now() < deadline {
-            self.stalls.note_down(&own.owner.anchor);
+            self.stalls.note_down(&own.owner.primary);
             return Ok(None);
         }
         match answer?.0 {

@@ -128,9 +128,9 @@ impl<E: Env> Transactions<E> {
         let mut yields = true;
         loop {
             let mut own = self.begin_try(uses, 0, self.limits.key_bytes_max);
-            let anchor = &own.owner.anchor;
-            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
-            let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
+            let primary = &own.owner.primary;
+            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < primary));
+            let keys = [before, &[(primary.clone(), KeyUse::default())], after].concat();
             let (gathered, memory) = self.try_to_lock(&mut own, &keys, Wanted { waits, ..wanted }, yields).await?;
             match gathered {
                 Ok(mut seen) => {
@@ -168,8 +168,8 @@ impl<E: Env> Transactions<E> {
         }
     }
 
-    /// Locks and reads `others`, without the anchor, which follows the key at `place`. `None` if another transaction
-    /// has locked one of them.
+    /// Locks and reads `others`, without the primary lock, which follows the key at `place`. `None` if another
+    /// transaction has locked one of them.
     pub(super) async fn take_others(
         &self,
         wanted: Wanted<'_>,

@@ -30,8 +30,8 @@ const LONG_LOCKS_MAX: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     Coordinator(StoreId),
-    /// The shard of the anchor (primary lock), if its route is known.
-    Anchor(Option<ShardId>),
+    /// The shard of the primary lock, if its route is known.
+    PrimaryLock(Option<ShardId>),
 }
 
 /// The overdue locks of the shards that this node leads.

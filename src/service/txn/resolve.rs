@@ -67,7 +67,7 @@ impl<E: Env> Transactions<E> {
 
     /// Ends a claimed transaction, and gives whether it is committed.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
-        let target = Target::Anchor(self.router.shard_of(&owner.anchor));
+        let target = Target::PrimaryLock(self.router.shard_of(&owner.primary));
         let queue = lock(&self.overdue).queue(target);
         let _permit = queue.acquire().await;
         let keys = lock(&self.overdue).keys_of(owner.id);

@@ -24,13 +24,13 @@ use crate::{
     },
 };
 
-/// Bytes of a decision beside its settlements and the key of its anchor.
+/// Bytes of a decision beside its settlements and the key of its primary lock.
 const DECISION_BYTES: usize = 128;
 
 /// The end of a try that one of its shards commits. Nothing has happened unless it is done.
 enum Short {
     Done(Ran),
-    /// A key is locked, or the shard has refused the anchor.
+    /// A key is locked, or the shard has refused the primary lock.
     Conflict,
     /// The values that it has found do not fit into the command.
     TooLong,

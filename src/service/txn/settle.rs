@@ -1,9 +1,9 @@
-//! The ends of transactions: their last writes, and the release of their keys and anchors. A client waits for those
-//! writes only if they start a TTL, so short transactions share their commands.
+//! The ends of transactions: their last writes, and the release of their keys and primary locks. A client waits for
+//! those writes only if they start a TTL, so short transactions share their commands.
 //!
 //! Invariants:
-//! - the anchor of a committed transaction is released after all its writes, since a lock without an anchor counts as
-//!   aborted (test `readers_reach_one_shard_late`);
+//! - the primary lock of a committed transaction is released after all its writes, since a lock without a primary lock
+//!   counts as aborted (test `readers_reach_one_shard_late`);
 //! - a try ends in another task than its request, so that it ends although its client has gone
 //!   (test `a_client_that_vanishes_leaves_all_or_nothing_and_no_lock`);
 //! - only transactions of the same shard share a command, so a shard that is down holds up no other one
@@ -42,20 +42,20 @@ pub(super) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shar
 const SETTLE_AFTER: Duration = Duration::from_millis(1);
 /// Bytes of a command that several transactions share.
 const SHARED_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
-/// The anchors of finished transactions gather for this time, and share a command. No request waits for them.
+/// The primary locks of finished transactions gather for this time, and share a command. No request waits for them.
 const FORGET_AFTER: Duration = Duration::from_millis(20);
 
 /// The work that is left of a try.
 pub(super) enum End {
     /// It was not decided, and never will be.
     Release(Vec<Bytes>),
-    /// Only its anchor knows whether it is committed.
+    /// Only the primary lock knows whether the transaction is committed.
     Resolve(Vec<Bytes>),
-    /// It is committed. The flag says whether its anchor is left.
+    /// The transaction is committed. The flag says whether its primary lock is left.
     Settle(Settlements, bool),
     /// It is committed by [`TxnOp::Commit`].
     Short(Settlements),
-    /// It is committed, and its anchor is left. The sender is dropped when the writes have ended.
+    /// The transaction is committed, and its primary lock is left. The sender is dropped when the writes have ended.
     Awaited(Settlements, oneshot::Sender<()>),
 }
 
@@ -69,18 +69,18 @@ pub(super) struct Settler<E: Env> {
     ends: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, End)>>>,
     /// Short transactions, each with the first of its keys that are left.
     short: Mutex<Vec<(Bytes, (LockOwner, Settlements))>>,
-    /// The anchors of those that are settled.
-    anchors: Mutex<Vec<(Bytes, TxnId)>>,
+    /// The primary locks of the transactions whose writes are settled.
+    primaries: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
 impl<E: Env> Settler<E> {
     pub fn new(router: Router<E>, active: Arc<Mutex<ActiveTries>>) -> Settler<E> {
-        Settler { router, active, ends: Mutex::default(), short: Mutex::default(), anchors: Mutex::default() }
+        Settler { router, active, ends: Mutex::default(), short: Mutex::default(), primaries: Mutex::default() }
     }
 
     /// The number of transactions that wait to share a command.
     pub fn queued(&self) -> usize {
-        lock(&self.short).len() + lock(&self.anchors).len()
+        lock(&self.short).len() + lock(&self.primaries).len()
     }
 
     /// The way for a new try to hand in its end.
@@ -119,14 +119,14 @@ impl<E: Env> Settler<E> {
         let _ = match end {
             End::Release(keys) => self.settle(owner.id, released(keys)).await,
             End::Resolve(keys) => self.resolve(&owner, keys).await.map(drop),
-            End::Settle(keys, has_anchor) => self.finish(&owner, keys, has_anchor).await,
+            End::Settle(keys, has_primary) => self.finish(&owner, keys, has_primary).await,
             End::Short(keys) => {
-                let has_anchor = has_effects(&keys);
-                self.finish(&owner, keys, has_anchor).await
+                let has_primary = has_effects(&keys);
+                self.finish(&owner, keys, has_primary).await
             }
             End::Awaited(keys, waiter) => {
                 let writes = self.settle(owner.id, keys).inspect(|_| drop(waiter));
-                self.forget_after(writes, vec![(owner.anchor.clone(), owner.id)]).await
+                self.forget_after(writes, vec![(owner.primary.clone(), owner.id)]).await
             }
         };
         lock(&self.active).end(owner.id.number);
@@ -147,14 +147,14 @@ impl<E: Env> Settler<E> {
     async fn end_together(&self, shared: Vec<(LockOwner, Settlements)>) {
         probe!(Transactions, shared.len() > 1, "several transactions are settled by one command");
         let numbers: Vec<_> = shared.iter().map(|(owner, _)| owner.id.number).collect();
-        let (mut keys, mut anchors) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
-        for (LockOwner { id, anchor }, settlements) in shared {
-            anchors.extend(has_effects(&settlements).then_some((anchor, id)));
+        let (mut keys, mut primaries) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
+        for (LockOwner { id, primary }, settlements) in shared {
+            primaries.extend(has_effects(&settlements).then_some((primary, id)));
             keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // After a failure, the nodes that lead their keys end the transactions.
-        let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), anchors).await;
+        let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), primaries).await;
         let mut active = lock(&self.active);
         for number in numbers {
             active.end(number);
@@ -195,24 +195,24 @@ impl<E: Env> Settler<E> {
             .collect()
     }
 
-    /// Settles the keys of a committed transaction, and then its anchor.
-    async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_anchor: bool) -> Result<(), Error> {
-        let anchors = Vec::from_iter(has_anchor.then(|| (owner.anchor.clone(), owner.id)));
-        self.forget_after(self.settle(owner.id, settlements), anchors).await
+    /// Settles the keys of a committed transaction, and then its primary lock.
+    async fn finish(&self, owner: &LockOwner, settlements: Settlements, has_primary: bool) -> Result<(), Error> {
+        let primaries = Vec::from_iter(has_primary.then(|| (owner.primary.clone(), owner.id)));
+        self.forget_after(self.settle(owner.id, settlements), primaries).await
     }
 
-    /// Releases anchors if the writes of their transactions succeed.
+    /// Releases primary locks if the writes of their transactions succeed.
     async fn forget_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,
-        anchors: Vec<(Bytes, TxnId)>,
+        primaries: Vec<(Bytes, TxnId)>,
     ) -> Result<(), Error> {
-        planted!(AnchorFirst, self.forget(anchors.clone()).await?);
+        planted!(AnchorFirst, self.forget(primaries.clone()).await?);
         writes.await?;
-        let is_first = !anchors.is_empty() && {
-            let mut waiting = lock(&self.anchors);
+        let is_first = !primaries.is_empty() && {
+            let mut waiting = lock(&self.primaries);
             let is_first = waiting.is_empty();
-            waiting.extend(anchors);
+            waiting.extend(primaries);
             is_first
         };
         if !is_first {
@@ -220,22 +220,22 @@ impl<E: Env> Settler<E> {
         }
         self.router.env().sleep(FORGET_AFTER).await;
         buggify!(E, Transactions, "txn-primary-removal-late");
-        let anchors = std::mem::take(&mut *lock(&self.anchors));
-        self.forget(anchors).await
+        let primaries = std::mem::take(&mut *lock(&self.primaries));
+        self.forget(primaries).await
     }
 
-    async fn forget(&self, mut anchors: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
-        anchors.sort_unstable();
-        anchors.dedup_by(|(a, _), (b, _)| a == b);
-        self.release(&anchors, TxnOp::Forget).await
+    async fn forget(&self, mut primaries: Vec<(Bytes, TxnId)>) -> Result<(), Error> {
+        primaries.sort_unstable();
+        primaries.dedup_by(|(a, _), (b, _)| a == b);
+        self.release(&primaries, TxnOp::Forget).await
     }
 
     /// Ends a transaction that has locked these keys, and perhaps others. True if the transaction is committed.
     pub async fn resolve(&self, owner: &LockOwner, mut keys: Vec<Bytes>) -> Result<bool, Error> {
-        keys.retain(|key| *key != owner.anchor);
+        keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.deadline();
         match self.router.ask_shard(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
-            TxnAnswer::NoAnchor => self.settle(owner.id, released(keys)).await.map(|()| false),
+            TxnAnswer::NoPrimaryLock => self.settle(owner.id, released(keys)).await.map(|()| false),
             TxnAnswer::Committed(effects) => {
                 let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
                 self.finish(owner, all.into_iter().collect(), true).await.map(|()| true)
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn a_shared_command_has_whole_transactions_within_its_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let short = |bytes| (LockOwner { id, anchor: Bytes::new() }, released([vec![0; bytes].into()]));
+        let short = |bytes| (LockOwner { id, primary: Bytes::new() }, released([vec![0; bytes].into()]));
         let commands = share([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }

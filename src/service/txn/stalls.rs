@@ -18,7 +18,8 @@ use crate::{
 const CHECK_AFTER: Duration = Duration::from_millis(200);
 /// A shard that serves no request for this time counts as down.
 pub(super) const SHARD_TIMEOUT: Duration = Duration::from_millis(500);
-/// One transaction that keeps a key for this time counts as stuck, as it is while the shard of its anchor is down.
+/// A transaction that keeps a key for this time counts as stuck. That happens while the shard of its primary lock is
+/// down.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// A shard that no transaction has needed for this time is forgotten. It may have been merged.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);

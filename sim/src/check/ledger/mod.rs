@@ -91,7 +91,8 @@ impl Key {
         [&Key::LISTS[..], &Key::ACCOUNTS, &Key::TWINS].concat().try_into().expect("there are so many")
     }
 
-    /// Its name in the cluster. Where keys are as long as they may be, one list is too: an anchor is cut from it.
+    /// The key's name in the cluster. In runs with keys of the maximum length, one list has such a name too, so that
+    /// the key of a primary lock must truncate it.
     pub fn name(self, knobs: &Knobs) -> String {
         match (self, knobs.key_shape) {
             (Key::List(1), KeyShape::Longest) => format!("{:.<KEY_BYTES_MAX$}", self.to_string()),

@@ -153,7 +153,7 @@ impl Call<'_> {
         matches!(self.answer, Some((_, Answer::Txn(TxnAnswer::Decided { .. } | TxnAnswer::Committed(_)))))
     }
 
-    /// Takes in a copy of this decision. A missing anchor may be the work of a copy without an answer.
+    /// Takes in a copy of this decision. A missing primary lock may be the work of a copy without an answer.
     fn merge_decision(&mut self, copy: &Self) {
         if !self.shows_commit() && (copy.shows_commit() || copy.answer.is_none()) {
             self.answer = copy.answer;

@@ -11,7 +11,7 @@ use matrixkv::wire::{
 use matrixkv::{store::Overdue, types::StoreId};
 
 use super::{Cluster, commands::Words, txn};
-use crate::check::online::keys::ANCHOR;
+use crate::check::online::keys::PRIMARY_LOCK_MARK;
 
 /// A transaction has a coordinator, and another node may end it at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,12 +38,12 @@ impl Coordinator {
         let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
         let lock =
             |key| TxnOp::Lock(Take { owner: owner.clone(), keys: vec![key], waits, write_id: None, may_grow: true });
-        let requests = std::iter::once((owner.anchor.clone(), KeyUse::default())).chain(keys).map(lock).collect();
+        let requests = std::iter::once((owner.primary.clone(), KeyUse::default())).chain(keys).map(lock).collect();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
 
     fn rescuer(owner: LockOwner, keys: impl Iterator<Item = Bytes>) -> Coordinator {
-        let values = keys.filter(|key| *key != owner.anchor).map(|key| (key, Bytes::new())).collect();
+        let values = keys.filter(|key| *key != owner.primary).map(|key| (key, Bytes::new())).collect();
         let requests = [TxnOp::Resolve(owner.clone())].into();
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
@@ -54,16 +54,16 @@ impl Coordinator {
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
             (TxnOp::Lock(take), TxnAnswer::Seen(seen)) => self.note_lock(&take.keys[0].0, &seen[0]),
             (TxnOp::Lock(_), _) => self.requests = [TxnOp::Resolve(self.owner.clone())].into(),
-            (_, TxnAnswer::Decided { settled, has_anchor }) => {
+            (_, TxnAnswer::Decided { settled, has_primary }) => {
                 let mut rest = self.effects.clone();
                 rest.drain(settled.clone());
-                self.settle(rest, *has_anchor);
+                self.settle(rest, *has_primary);
             }
             (_, TxnAnswer::Committed(effects)) => {
                 let all: BTreeMap<_, _> = self.released().into_iter().chain(effects.clone()).collect();
                 self.settle(all.into_iter().collect(), true);
             }
-            (_, TxnAnswer::NoAnchor) => self.settle(self.released(), false),
+            (_, TxnAnswer::NoPrimaryLock) => self.settle(self.released(), false),
             (_, TxnAnswer::Settled(1)) => {}
             (op, _) => panic!("{op:?} is answered with {answer:?}"),
         }
@@ -86,15 +86,16 @@ impl Coordinator {
         self.values.keys().map(|key| (key.clone(), None)).collect()
     }
 
-    /// The anchor goes last, since it is the only record of the commit.
-    fn settle(&mut self, keys: Settlements, has_anchor: bool) {
-        let LockOwner { id, anchor } = self.owner.clone();
+    /// The primary lock goes last, since it is the only record of the commit.
+    fn settle(&mut self, keys: Settlements, has_primary: bool) {
+        let LockOwner { id, primary } = self.owner.clone();
         self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
-        self.requests.extend(has_anchor.then(|| TxnOp::Forget(vec![(anchor, id)])));
+        self.requests.extend(has_primary.then(|| TxnOp::Forget(vec![(primary, id)])));
     }
 }
 
-/// By anchor, which is the name of the transaction and a mark by which the checks know anchors.
+/// The coordinators by the key of their primary lock: the transaction's name, followed by the mark by which the checks
+/// recognise primary locks.
 #[derive(Default)]
 pub(super) struct Coordinators(BTreeMap<(Bytes, Role), Coordinator>);
 
@@ -108,13 +109,13 @@ impl Coordinators {
 
     /// A store reports keys that have been locked for too long. The store's node would end their transaction.
     pub fn take_overdue(&mut self, Overdue { owner, keys, .. }: Overdue) {
-        if self.0.contains_key(&(owner.anchor.clone(), Role::Coordinator)) {
+        if self.0.contains_key(&(owner.primary.clone(), Role::Coordinator)) {
             self.rescue(owner, keys);
         }
     }
 
     fn rescue(&mut self, owner: LockOwner, keys: Vec<Bytes>) {
-        let name = (owner.anchor.clone(), Role::Rescuer);
+        let name = (owner.primary.clone(), Role::Rescuer);
         if self.0.get(&name).is_none_or(|rescuer| rescuer.requests.is_empty()) {
             self.0.insert(name, Coordinator::rescuer(owner, keys.into_iter()));
         }
@@ -124,10 +125,10 @@ impl Coordinators {
 impl Cluster {
     /// These commands. False for all others.
     pub(super) fn coordinate(&mut self, words: &Words) -> bool {
-        let anchor = || [words.word(1).as_bytes(), ANCHOR].concat().into();
+        let primary = || [words.word(1).as_bytes(), PRIMARY_LOCK_MARK].concat().into();
         // The letter stands for the coordinator's store, so that `f1` and `g1` are two transactions.
         let id = || TxnId { store: StoreId(words.word(1).as_bytes()[0].into()), ..txn::owner(words.word(1)).id };
-        let owner = || LockOwner { id: id(), anchor: anchor() };
+        let owner = || LockOwner { id: id(), primary: primary() };
         let all = &mut self.requests.coordinators;
         match words.word(0) {
             "transact" => {
@@ -137,17 +138,17 @@ impl Cluster {
                 words.allow(2 + pairs.len(), &["wait"]);
                 let values = pairs.into_iter().map(|(key, value)| (txn::bytes(key), txn::bytes(value))).collect();
                 let coordinator = Coordinator::new(owner(), values, words.after("wait").is_some());
-                all.0.entry((owner().anchor, Role::Coordinator)).or_insert(coordinator);
+                all.0.entry((owner().primary, Role::Coordinator)).or_insert(coordinator);
             }
-            "step" => self.send_next(&(owner().anchor, Role::Coordinator), words.last_number(2)),
+            "step" => self.send_next(&(owner().primary, Role::Coordinator), words.last_number(2)),
             "rescue" => {
-                let Some(first) = all.0.get(&(owner().anchor, Role::Coordinator)) else { return true };
+                let Some(first) = all.0.get(&(owner().primary, Role::Coordinator)) else { return true };
                 all.rescue(owner(), first.values.keys().cloned().collect());
-                self.send_next(&(owner().anchor, Role::Rescuer), words.last_number(2));
+                self.send_next(&(owner().primary, Role::Rescuer), words.last_number(2));
             }
             "abandon" => {
                 words.allow(2, &[]);
-                if let Some(coordinator) = all.0.get_mut(&(owner().anchor, Role::Coordinator)) {
+                if let Some(coordinator) = all.0.get_mut(&(owner().primary, Role::Coordinator)) {
                     (coordinator.requests, coordinator.tickets) = Default::default();
                 }
             }
@@ -172,7 +173,7 @@ impl Cluster {
     pub fn unfinished_transactions(&self) -> Vec<String> {
         let all = self.requests.coordinators.0.iter();
         let open = all.filter(|((_, role), sender)| *role == Role::Coordinator && !sender.requests.is_empty());
-        open.map(|((name, _), _)| name[..name.len() - ANCHOR.len()].escape_ascii().to_string()).collect()
+        open.map(|((name, _), _)| name[..name.len() - PRIMARY_LOCK_MARK.len()].escape_ascii().to_string()).collect()
     }
 
     /// Sends each request that is due, and names a transaction that is not over.

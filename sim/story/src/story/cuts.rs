@@ -1,7 +1,8 @@
 //! The command `moment`: the steps of cuts, and their pages as reads.
 //!
 //! A cut is consistent because each piece is current from its store's pause until the coordinator resumes it. So a page
-//! counts as a scan at that time. A key that a transaction may write is left out, since its anchor decides about it.
+//! counts as a scan at that time. A key that a transaction may write is left out, since the primary lock decides its
+//! value.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
 //! The command `txn`: the story coordinates a transaction, and sends each request by hand.
 //!
-//! A transaction has a name such as `p1`. That word is the key of its anchor, and its digits are its number.
+//! A transaction has a name such as `p1`. That word is the key of its primary lock, and its digits are its number.
 
 use bytes::Bytes;
 use matrixkv::{
@@ -20,7 +20,7 @@ pub(super) fn bytes(word: &str) -> Bytes {
 pub(super) fn owner(name: &str) -> LockOwner {
     let number = name.trim_start_matches(char::is_alphabetic).parse();
     let number = number.unwrap_or_else(|_| panic!("the end of the transaction's name {name} is no number"));
-    LockOwner { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, anchor: bytes(name) }
+    LockOwner { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, primary: bytes(name) }
 }
 
 /// The request of `txn STORE KIND ...`, after the `earlier` ones.
@@ -55,9 +55,9 @@ fn step(word: &str) -> Step {
 }
 
 /// `KEY?` is only read.
-fn key_use(word: &str, anchor: &str) -> (Bytes, KeyUse) {
+fn key_use(word: &str, primary: &str) -> (Bytes, KeyUse) {
     match word.strip_suffix('?') {
-        _ if word == anchor => (bytes(word), KeyUse::default()),
+        _ if word == primary => (bytes(word), KeyUse::default()),
         Some(key) => (bytes(key), KeyUse::READ),
         None => (bytes(word), KeyUse::UPDATE),
     }

@@ -158,6 +158,11 @@ fn transacted(answer: &TxnAnswer) -> String {
             format!("saw {}", show::list(seen.iter().map(one)))
         }
         TxnAnswer::Committed(effects) => format!("is committed, with {} effects", effects.len()),
+        // The output of stories is released, and says "anchor" for the primary lock.
+        TxnAnswer::Decided { settled, has_primary } => {
+            format!("Decided {{ settled: {settled:?}, has_anchor: {has_primary} }}")
+        }
+        TxnAnswer::NoPrimaryLock => "NoAnchor".into(),
         other => format!("{other:?}"),
     }
 }

@@ -24,7 +24,7 @@ pub enum Rescued {
     /// A row that a snapshot was replacing, or whose replica was destroyed or cannot be read. The key may have been
     /// changed or deleted since.
     Doubtful(Vec<u8>, Bytes),
-    /// A write that stands only in the raft log or in an anchor; `None` deletes the key. It may have been
+    /// A write that stands only in the raft log or in a primary lock; `None` deletes the key. It may have been
     /// acknowledged or not, and may have had a condition.
     Logged(Bytes, Option<Bytes>),
     /// A key whose value is damaged.
@@ -33,7 +33,7 @@ pub enum Rescued {
     Gap(Vec<u8>, Vec<u8>),
 }
 
-/// Gives `take` all rows of `view` in the order of their keys, then the writes in anchors and raft logs that
+/// Gives `take` all rows of `view` in the order of their keys, then the writes in primary locks and raft logs that
 /// may not be applied.
 pub fn rescue(view: &View, take: impl FnMut(Rescued)) -> Result<(), EngineError> {
     rescue_with(|| Ok(view.clone()), take)

@@ -325,7 +325,7 @@ impl Cuts {
     pub fn begin_page(&self, asked: Asked, view: Option<View>, out: &mut StoreReady) -> Option<CutPageJob> {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
-            CutStep::Effects(owner) => &owner.anchor[..],
+            CutStep::Effects(owner) => &owner.primary[..],
             CutStep::Page { range, .. } | CutStep::ReversePage { range, .. } => &range.start,
             _ => unreachable!("only these wait for a turn"),
         };

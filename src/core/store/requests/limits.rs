@@ -60,9 +60,9 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
 
 /// The nodes may be configured differently. The end of a transaction is never refused, since its keys are locked.
 fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
-    let anchor = if let TxnOp::Lock(take) = op { Some(&take.owner.anchor) } else { None };
+    let primary = if let TxnOp::Lock(take) = op { Some(&take.owner.primary) } else { None };
     let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);
-    let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending());
+    let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.is_ending());
     keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
     let Some(program) = op.program() else { return Ok(()) };
     program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)

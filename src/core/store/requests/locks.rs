@@ -131,9 +131,9 @@ impl LockTable {
         lines.flat_map(|line| line.writes.values().chain(&line.reads))
     }
 
-    /// The first key of `range` that is known to be locked. No transaction reads the value of its anchor.
+    /// The first key of `range` that is known to be locked. No transaction reads the value of its primary lock.
     pub fn first_locked(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
-        let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.anchor != *key);
+        let is_read = |key: &Bytes, line: &Line| line.lock.as_ref().is_some_and(|lock| lock.owner.primary != *key);
         let lines =
             self.shards.get(&shard)?.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         lines.take_while(|(key, _)| range.contains(key)).find(|(key, line)| is_read(key, line)).map(|(key, _)| key)
@@ -294,7 +294,7 @@ impl LockTable {
             && let TxnOp::Commit(owner, ..) = &**op
             && settlements.iter().any(|(_, effect)| effect.is_some())
         {
-            self.learn(shard, owner.anchor.clone(), owner, cx);
+            self.learn(shard, owner.primary.clone(), owner, cx);
         }
         released.into_iter().for_each(|key| self.release(shard, key));
     }

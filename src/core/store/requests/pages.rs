@@ -47,10 +47,10 @@ impl CutPageJob {
     }
 }
 
-/// Reads a page or an anchor of a piece whose shard had this time, and counts its bytes.
+/// Reads a page or a primary lock of a piece whose shard had this time, and counts its bytes.
 fn read_step(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Result<CutReply, EngineError> {
     let reply = match step {
-        CutStep::Effects(owner) => shard.row(&owner.anchor)?.map(|row| {
+        CutStep::Effects(owner) => shard.row(&owner.primary)?.map(|row| {
             let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.effects.clone());
             let effects = effects.unwrap_or_default();
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();

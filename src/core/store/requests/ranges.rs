@@ -77,7 +77,7 @@ impl Store {
         let proposed = self.waiting.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
             let TxnOp::Lock(take) = &**op else { return None };
-            op.keys().find(|key| range.contains(key) && **key != take.owner.anchor)
+            op.keys().find(|key| range.contains(key) && **key != take.owner.primary)
         });
         let locked = proposed.chain(self.features.locks.first_locked(shard, range)).map(|key| &key[..]).min();
         planted!(DeleteHeld, let locked = None);

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - only stores count whose pauses have all begun before the first of them ends (check T);
-//! - a locked key has its transaction's write if the anchor is committed in the cut. So a cut splits no transaction,
-//!   and waits for none (check T).
+//! - a locked key has its transaction's write if the primary lock is committed in the cut. So a cut splits no
+//!   transaction, and waits for none (check T).
 
 mod pieces;
 
@@ -260,7 +260,7 @@ impl<E: Env> CutCoordinator<E> {
                     let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(owner.id) {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => {
-                            match self.ask_piece(cut, &owner.anchor, CutStep::Effects(owner.clone())).await? {
+                            match self.ask_piece(cut, &owner.primary, CutStep::Effects(owner.clone())).await? {
                                 CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
                                 _ => return Err(Error::unexpected_reply("a cut")),
                             }

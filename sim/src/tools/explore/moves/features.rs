@@ -3,8 +3,8 @@
 use super::{Player, command};
 use crate::explore::mix::{any, pick};
 
-/// The first letters of anchors. They lie between the keys, and so in any of the shards.
-const ANCHORS: [&str; 4] = ["b", "f", "n", "u"];
+/// The first letters of primary locks. They lie between the keys, and so in any of the shards.
+const PRIMARY_LOCKS: [&str; 4] = ["b", "f", "n", "u"];
 
 impl Player {
     /// At least one key, ascending.
@@ -55,7 +55,7 @@ impl Player {
 
     fn begin_transaction(&mut self) -> String {
         // The numbers of a node's transactions rise, and a shard refuses those below one that was aborted.
-        let name = format!("{}{}", pick(&mut self.rng, &ANCHORS), self.schedule.len());
+        let name = format!("{}{}", pick(&mut self.rng, &PRIMARY_LOCKS), self.schedule.len());
         command!(self, "transact {name} {}{}", self.changes(), pick(&mut self.rng, &["", " wait"]));
         name
     }

@@ -102,7 +102,7 @@ impl<G: Cluster> Teller<G> {
         if speaks_redis { Box::pin(self.speak_redis(steps)).await } else { Box::pin(self.speak_http(steps)).await }
     }
 
-    /// Asks for a split at a key, or just behind it, where the anchors of its transactions are.
+    /// Asks for a split at a key, or just behind it, where the primary locks of its transactions are.
     async fn split(&mut self) {
         let key = pick(&mut self.rng, &Key::all()).to_string() + pick(&mut self.rng, &["", "", "\0"]);
         let body = serde_json::json!({ "key": key }).to_string();

@@ -16,7 +16,7 @@ use crate::{
 const END: &str = "txn0";
 
 /// A part of the name of each primary lock.
-const ANCHOR: &str = "!txn.";
+const PRIMARY_LOCK_MARK: &str = "!txn.";
 
 /// The reasons for which a calm cluster may refuse a cut: a store limits its pauses and its views, and lets an
 /// administrator go first.
@@ -131,7 +131,7 @@ impl<G: Cluster> Teller<G> {
         let content = |key| rows.iter().find(|row| row["key"] == self.name(key)).and_then(|row| text(&row["value"]));
         let found: Vec<_> = covered.map(|key| (key, content(key))).collect();
         let has_strangers = found.iter().filter(|(_, content)| content.is_some()).count() != rows.len();
-        let is_bad_next = |next: &str| next <= start || next >= end || next.contains(ANCHOR);
+        let is_bad_next = |next: &str| next <= start || next >= end || next.contains(PRIMARY_LOCK_MARK);
         if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(is_bad_next) {
             return Err(End::Wrong(format!("{:.600} from {position:.40} with the limit {limit}", body.to_string())));
         }

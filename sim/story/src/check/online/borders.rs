@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use matrixkv::{types::Fact, wire::WriteId};
 
-use super::{Check, Found, Invariant, Seen, keys::is_anchor};
+use super::{Check, Found, Invariant, Seen, keys::is_primary_lock};
 use crate::show;
 
 /// The merges so far.
@@ -18,7 +18,7 @@ pub struct Borders {
 impl Check for Borders {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         if let Fact::Split { right, .. } = fact
-            && (is_anchor(&right.range.start) || WriteId::is_bucket(&right.range.start))
+            && (is_primary_lock(&right.range.start) || WriteId::is_bucket(&right.range.start))
         {
             return Some((Invariant::Ranges, format!("node{node} splits at a private row: {}", show::shard(right))));
         }

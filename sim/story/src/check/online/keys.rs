@@ -22,8 +22,8 @@ use crate::{check::cluster::Place, show};
 /// For so many milliseconds docs/reference/limits.md promises that a key remembers a write.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
-/// The key of a transaction's anchor has these bytes before its id.
-pub(crate) const ANCHOR: &[u8] = b"!txn.";
+/// The key of a transaction's primary lock has these bytes before its id.
+pub(crate) const PRIMARY_LOCK_MARK: &[u8] = b"!txn.";
 
 /// The commands that concern whole ranges.
 #[derive(Clone, Default)]
@@ -115,7 +115,8 @@ impl Check for Keys {
                 if self.commands.deletions.insert((place, shard), (range.clone(), epoch.losses())).is_some() {
                     return None;
                 }
-                let key = model.rows.locked_before(shard, place).find(|key| range.contains(key) && !is_anchor(key))?;
+                let key =
+                    model.rows.locked_before(shard, place).find(|key| range.contains(key) && !is_primary_lock(key))?;
                 let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
                 Some((Invariant::Transactions, message))
             }
@@ -238,8 +239,8 @@ impl Chain {
 }
 
 /// Whether `key` is the row with the decision of a transaction. That row is locked, and has no value to delete.
-pub(super) fn is_anchor(key: &[u8]) -> bool {
-    key.windows(ANCHOR.len()).any(|part| part == ANCHOR)
+pub(super) fn is_primary_lock(key: &[u8]) -> bool {
+    key.windows(PRIMARY_LOCK_MARK.len()).any(|part| part == PRIMARY_LOCK_MARK)
 }
 
 /// The content of a key that was locked changes only as its transaction releases it.
